@@ -1,19 +1,25 @@
 //! Senders that bring ten times what the brokers' disks take (P13).
+//!
+//! Sends begin by the clock, not when an earlier one is answered: senders that wait for answers offer the less the longer the
+//! brokers keep them waiting. What is offered and what is confirmed are compared over the same time; what the brokers still
+//! owe at its end is waited for, but says nothing of their rate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
 
-use super::client::{Client, End, Shared};
+use super::client::{Client, End};
 use super::play::{Done, Play, Stop};
 use crate::sys::slow::SlowDisks;
 
 /// Bytes a second that each disk takes.
 const DISK: u64 = 2 << 20;
-const SENDERS: usize = 160;
+/// Sends that wait for their answers, each on a connection of its own; beyond them the next one waits, too.
+const SENDERS_MAX: usize = 512;
 /// So many times what is confirmed must be offered, else there was no pressure.
 const TIMES: u64 = 10;
 /// So many times what the disks take is offered: not as many as the machine can refuse, whose processors all nodes share.
@@ -27,43 +33,54 @@ const ABOVE: u64 = 20;
 
 #[derive(Debug, Default)]
 struct Counts {
-    offered: AtomicU64,
-    confirmed: AtomicU64,
-    refused: AtomicU64,
-    unknown: AtomicU64,
+    offered: u64,
+    /// Of `confirmed`, those that were confirmed while sends were offered.
+    confirmed_meanwhile: u64,
+    confirmed: u64,
+    refused: u64,
+    unknown: u64,
 }
 
-/// Between two sends of one sender.
-fn pause(filling: usize) -> Duration {
-    Duration::from_secs(1).mul_f64((SENDERS * filling) as f64 / (OFFERED * DISK) as f64)
-}
-
-/// What all senders do.
-#[derive(Debug, Clone, Copy)]
-struct Load {
-    /// Bytes of a message's filling.
-    filling: usize,
-    time: Duration,
-}
-
-/// One sender, the `number`th: they take turns.
-async fn send(shared: Arc<Shared>, node: String, counts: Arc<Counts>, number: usize, load: Load) {
-    let Load { filling, time } = load;
-    let mut client = Client::filled(&shared, filling);
-    let began = tokio::time::Instant::now();
-    let mut turns = tokio::time::interval_at(
-        began + pause(filling).mul_f64(number as f64 / SENDERS as f64),
-        pause(filling),
-    );
-    while turns.tick().await.duration_since(began) < time {
-        counts.offered.fetch_add(1, Ordering::Relaxed);
-        let counter = match client.send(&node, false).await {
-            End::Done => &counts.confirmed,
-            End::Refused => &counts.refused,
-            End::Open | End::Silent => &counts.unknown,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
+impl Counts {
+    fn ended(&mut self, end: End) {
+        match end {
+            End::Done => self.confirmed += 1,
+            End::Refused => self.refused += 1,
+            End::Open | End::Silent => self.unknown += 1,
+        }
     }
+
+    fn is_pressure(&self) -> bool {
+        self.confirmed_meanwhile > 0 && self.offered >= TIMES * self.confirmed_meanwhile
+    }
+}
+
+/// Begins a send of `filling` bytes at each turn within `time`; `send` gets a sender that is free, if there is one.
+async fn offer<S, F>(filling: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
+where
+    F: Future<Output = (S, End)>,
+{
+    let mut turns = tokio::time::interval(Duration::from_secs_f64(filling as f64 / (OFFERED * DISK) as f64));
+    let (mut counts, mut free, mut under_way) = (Counts::default(), Vec::new(), FuturesUnordered::new());
+    let end = Instant::now() + time;
+    while Instant::now() < end {
+        tokio::select! {
+            biased;
+            Some((sender, end)) = under_way.next() => {
+                counts.ended(end);
+                free.push(sender);
+            }
+            _ = turns.tick(), if under_way.len() < SENDERS_MAX => {
+                counts.offered += 1;
+                under_way.push(send(free.pop()));
+            }
+        }
+    }
+    counts.confirmed_meanwhile = counts.confirmed;
+    while let Some((_, end)) = under_way.next().await {
+        counts.ended(end);
+    }
+    counts
 }
 
 impl Play {
@@ -82,31 +99,33 @@ impl Play {
         }
         let folders: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.folder())).collect();
         let slow = SlowDisks::set(&folders, DISK).map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
-        let (counts, load) = (Arc::new(Counts::default()), Load { filling, time });
-        let senders = (0..SENDERS)
-            .map(|number| send(Arc::clone(&self.shared), leader.clone(), Arc::clone(&counts), number, load));
-        let senders = futures::future::join_all(senders);
+        let (shared, to) = (&Arc::clone(&self.shared), &leader);
+        let senders = offer(filling, time, |free: Option<Client>| async move {
+            let mut client = free.unwrap_or_else(|| Client::filled(shared, filling));
+            let end = client.send(to, false).await;
+            (client, end)
+        });
         tokio::pin!(senders);
         let mut most = BTreeMap::new();
-        while tokio::time::timeout(LOOK, &mut senders).await.is_err() {
+        let counts = loop {
+            if let Ok(counts) = tokio::time::timeout(LOOK, &mut senders).await {
+                break counts;
+            }
             for (node, pid) in &pids {
                 let now = resident_mib(*pid)?;
                 let most: &mut u64 = most.entry(node.clone()).or_default();
                 *most = now.max(*most);
             }
-        }
+        };
         drop(slow);
         let after = self.view(&leader).await.map(|view| view.group.term);
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let (offered, confirmed, refused) =
-            (count(&counts.offered), count(&counts.confirmed), count(&counts.refused));
-        let unknown = count(&counts.unknown);
+        let Counts { offered, confirmed_meanwhile, confirmed, refused, unknown } = counts;
         let text = format!(
-            "{offered} sends of {filling} bytes in {time:?}, {confirmed} confirmed, {refused} refused, {unknown} unknown; \
-             most memory in MiB {most:?}, budget {budget_mib}"
+            "{offered} sends of {filling} bytes in {time:?}, {confirmed_meanwhile} confirmed meanwhile, {confirmed} in all, \
+             {refused} refused, {unknown} unknown; most memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
-        self.note("slow-disk", "all", "probe", Some(offered >= TIMES * confirmed), text.clone());
+        self.note("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
         if most.values().any(|most| *most > budget_mib + budget_mib * ABOVE / 100) {
             return Err(Stop::Broken("memory", text));
         }
@@ -116,7 +135,7 @@ impl Play {
         if unknown > offered / UNKNOWN {
             return Err(Stop::Broken("untyped", text));
         }
-        if offered < TIMES * confirmed || confirmed == 0 {
+        if !counts.is_pressure() {
             return Err(Stop::Unmet(format!("no pressure: {text}")));
         }
         Ok(())
@@ -133,6 +152,34 @@ fn resident_mib(pid: i32) -> anyhow::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// What a broker answers whose disk takes so many bytes a second, and that admits five seconds of them.
+    async fn against_a_disk_of(bytes: u64) -> Counts {
+        const FILLING: usize = 64 << 10;
+        let busy_until = &Cell::new(Instant::now());
+        let broker = |_| async move {
+            let begin = busy_until.get().max(Instant::now());
+            if begin > Instant::now() + Duration::from_secs(5) {
+                return ((), End::Refused);
+            }
+            busy_until.set(begin + Duration::from_secs_f64(FILLING as f64 / bytes as f64));
+            tokio::time::sleep_until(busy_until.get()).await;
+            ((), End::Done)
+        };
+        offer(FILLING, Duration::from_secs(8), broker).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_broker_that_keeps_senders_waiting_is_under_pressure_and_one_with_a_fast_disk_is_not() {
+        let slow = against_a_disk_of(DISK).await;
+        assert!(slow.is_pressure() && slow.confirmed > 400, "{slow:?}");
+        assert_eq!(slow.offered, slow.confirmed + slow.refused);
+        assert!(!against_a_disk_of(2 * DISK).await.is_pressure());
+    }
+
     #[test]
     fn a_process_has_its_memory() {
         let own = super::resident_mib(i32::try_from(std::process::id()).expect("small")).expect("readable");
