@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::api::grpc::context::CallContext;
+use crate::api::grpc::context::{CallContext, Language};
 use crate::api::status;
 use crate::error::BrokerError;
 use crate::refusal::CallError;
@@ -317,22 +317,28 @@ pub fn respond<A: Answer>(
     leadership: Option<&Leadership>,
     result: Result<A, CallError>,
 ) -> tonic::Response<A> {
-    let mut reason = None;
-    let body = result.unwrap_or_else(|error| {
-        reason = status::reason(&error);
-        A::refused(status::of(&error))
-    });
-    let mut response = tonic::Response::new(body);
+    let mut response = reply_in(call.language, result);
     if let Some(leader) = leadership.and_then(|seen| seen.leader.as_ref().map(|leader| (seen.term, leader))) {
         let (term, leader) = leader;
         if let Ok(value) = format!("{},{},{}", leader.id, term, leader.client_address).parse() {
             response.metadata_mut().insert(headers::LEADER, value);
         }
     }
+    response
+}
+
+/// The reply of an outcome, in the codes that a client of this language knows.
+pub fn reply_in<A: Answer>(language: Language, result: Result<A, CallError>) -> tonic::Response<A> {
+    let mut reason = None;
+    let body = result.unwrap_or_else(|error| {
+        reason = status::reason(&error);
+        A::refused(status::of(&error))
+    });
+    let mut response = tonic::Response::new(body);
     if let Some(reason) = reason {
         response.metadata_mut().insert(headers::REASON, tonic::metadata::MetadataValue::from_static(reason));
     }
-    if call.language == crate::api::grpc::context::Language::Rust500 {
+    if language == Language::Rust500 {
         response.get_mut().map_codes(status::for_rust_5_0_0);
     }
     response

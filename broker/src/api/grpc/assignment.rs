@@ -5,30 +5,22 @@ use std::collections::BTreeSet;
 
 use mq_protocol::names::Field;
 use mq_protocol::v2;
-use tonic::{Request, Response};
+use tonic::Response;
 
 use super::MessagingApi;
+use super::context::CallContext;
 use crate::api::status;
 use crate::error::BrokerError;
-use crate::forward::respond;
 use crate::produce::admit;
-use crate::refusal::Refusal;
+use crate::refusal::{CallError, Refusal};
 
 impl MessagingApi {
     pub(super) async fn query_assignment_call(
         &self,
-        request: Request<v2::QueryAssignmentRequest>,
-    ) -> Result<Response<v2::QueryAssignmentResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = check(&request);
-        let (topic, group) = match checked {
-            Ok(names) => names,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::QueryAssignmentRequest,
+    ) -> Result<Response<v2::QueryAssignmentResponse>, CallError> {
+        let (topic, group) = check(&request)?;
         let asked =
             v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: request.endpoints.clone() };
         let route = self.route_of(&call, &asked, &topic).await;

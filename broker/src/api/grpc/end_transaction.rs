@@ -5,7 +5,7 @@ use mq_protocol::names::Field;
 use mq_protocol::token::TransactionId;
 use mq_protocol::v2;
 use mq_protocol::v2::TransactionResolution as Resolution;
-use tonic::{Request, Response};
+use tonic::Response;
 
 use super::context::CallContext;
 use super::{Leader, MessagingApi, known_topic};
@@ -18,20 +18,13 @@ use crate::refusal::{CallError, Refusal};
 impl MessagingApi {
     pub(super) async fn end_transaction_call(
         &self,
-        request: Request<v2::EndTransactionRequest>,
-    ) -> Result<Response<v2::EndTransactionResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            // The first end counts, and the same one repeated is OK.
-            Ok(call) => CallContext { idempotent: true, ..call },
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked =
-            check(&request).and_then(|(topic, id)| Ok((topic, self.target_of_broker(&id.broker_group)?, id)));
-        let (topic, target, id) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::EndTransactionRequest,
+    ) -> Result<Response<v2::EndTransactionResponse>, CallError> {
+        // The first end counts, and the same one repeated is OK.
+        let call = CallContext { idempotent: true, ..call };
+        let (topic, id) = check(&request)?;
+        let target = self.target_of_broker(&id.broker_group)?;
         let end = match request.resolution() {
             Resolution::Commit => End::Commit,
             Resolution::Rollback => End::Rollback,

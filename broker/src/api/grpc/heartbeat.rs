@@ -16,6 +16,7 @@ use crate::api::status;
 use crate::clients::Client;
 use crate::forward::respond;
 use crate::group::BrokerGroup;
+use crate::refusal::CallError;
 
 /// A copy to a leader is worth waiting for this long.
 const COPY_MAX: Duration = Duration::from_millis(800);
@@ -23,18 +24,11 @@ const COPY_MAX: Duration = Duration::from_millis(800);
 impl MessagingApi {
     pub(super) async fn heartbeat_call(
         &self,
-        request: Request<v2::HeartbeatRequest>,
-    ) -> Result<Response<v2::HeartbeatResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let heartbeat = request.into_inner();
-        let checked = served_type(heartbeat.client_type).and_then(|()| own_group(heartbeat.group.as_ref()));
-        let group = match checked {
-            Ok(group) => group,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        heartbeat: v2::HeartbeatRequest,
+    ) -> Result<Response<v2::HeartbeatResponse>, CallError> {
+        served_type(heartbeat.client_type)?;
+        let group = own_group(heartbeat.group.as_ref())?;
         self.clients.seen(&call.client_id, Client::of(&call, heartbeat.client_type, group));
         if call.forwarded.is_none() {
             self.copy_heartbeat(&call, &heartbeat);
@@ -60,17 +54,10 @@ impl MessagingApi {
 
     pub(super) async fn termination_call(
         &self,
-        request: Request<v2::NotifyClientTerminationRequest>,
-    ) -> Result<Response<v2::NotifyClientTerminationResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let goodbye = request.into_inner();
-        let consumer = match own_group(goodbye.group.as_ref()) {
-            Ok(group) => !group.is_empty(),
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        goodbye: v2::NotifyClientTerminationRequest,
+    ) -> Result<Response<v2::NotifyClientTerminationResponse>, CallError> {
+        let consumer = !own_group(goodbye.group.as_ref())?.is_empty();
         self.clients.gone(&call.client_id);
         if consumer {
             for group in self.groups.iter().filter(|group| group.leads()) {

@@ -41,7 +41,7 @@ use super::status;
 use crate::clients::Clients;
 use crate::config::Limits;
 use crate::error::BrokerError;
-use crate::forward::{Answer, Forward, MESSAGE_BYTES_MAX, respond};
+use crate::forward::{Answer, Forward, MESSAGE_BYTES_MAX, reply_in};
 use crate::group::{BrokerGroup, Groups, Lookup};
 use crate::metrics::Metrics;
 use crate::refusal::{CallError, Refusal};
@@ -235,24 +235,28 @@ impl MessagingApi {
         call.answer_by().min(Instant::now() + Duration::from_millis(self.limits.commit_wait_ms_max))
     }
 
-    /// An rpc that this version does not have.
-    fn not_offered<T, A: Answer>(&self, request: &Request<T>, rpc: &str) -> Result<Response<A>, Status> {
-        match self.admitted(request) {
-            Ok(call) => Ok(respond(&call, None, Err(Refusal::NotOffered(rpc.to_owned()).into()))),
-            Err(refused) => Ok(*refused),
-        }
-    }
-
-    async fn measured<A: Answer>(
-        &self,
+    /// A call with one answer: its headers are checked, an error of `serve` becomes the reply, and it is measured.
+    async fn unary<'a, Q, A, F>(
+        &'a self,
         rpc: &'static str,
-        call: impl Future<Output = Result<Response<A>, Status>>,
-    ) -> Result<Response<A>, Status> {
+        request: Request<Q>,
+        serve: impl FnOnce(&'a Self, CallContext, Q) -> F,
+    ) -> Response<A>
+    where
+        A: Answer,
+        F: Future<Output = Result<Response<A>, CallError>>,
+    {
         let began = Instant::now();
-        let outcome = call.await;
-        let code = outcome.as_ref().map_or(0, |response| response.get_ref().code());
-        self.metrics.rpc(rpc, code, false, began.elapsed());
-        outcome
+        let response = match self.admitted(&request) {
+            Ok(call) => {
+                let language = call.language;
+                let served = serve(self, call, request.into_inner()).await;
+                served.unwrap_or_else(|error| reply_in(language, Err(error)))
+            }
+            Err(refused) => *refused,
+        };
+        self.metrics.rpc(rpc, response.get_ref().code(), false, began.elapsed());
+        response
     }
 }
 
@@ -262,28 +266,28 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::QueryRouteRequest>,
     ) -> Result<Response<v2::QueryRouteResponse>, Status> {
-        self.measured("QueryRoute", self.query_route_call(request)).await
+        Ok(self.unary("QueryRoute", request, Self::query_route_call).await)
     }
 
     async fn heartbeat(
         &self,
         request: Request<v2::HeartbeatRequest>,
     ) -> Result<Response<v2::HeartbeatResponse>, Status> {
-        self.measured("Heartbeat", self.heartbeat_call(request)).await
+        Ok(self.unary("Heartbeat", request, Self::heartbeat_call).await)
     }
 
     async fn send_message(
         &self,
         request: Request<v2::SendMessageRequest>,
     ) -> Result<Response<v2::SendMessageResponse>, Status> {
-        self.measured("SendMessage", self.send_message_call(request)).await
+        Ok(self.unary("SendMessage", request, Self::send_message_call).await)
     }
 
     async fn query_assignment(
         &self,
         request: Request<v2::QueryAssignmentRequest>,
     ) -> Result<Response<v2::QueryAssignmentResponse>, Status> {
-        self.measured("QueryAssignment", self.query_assignment_call(request)).await
+        Ok(self.unary("QueryAssignment", request, Self::query_assignment_call).await)
     }
 
     type ReceiveMessageStream = ReceiveStream;
@@ -299,15 +303,16 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::AckMessageRequest>,
     ) -> Result<Response<v2::AckMessageResponse>, Status> {
-        self.measured("AckMessage", self.ack_message_call(request)).await
+        Ok(self.unary("AckMessage", request, Self::ack_message_call).await)
     }
 
     async fn forward_message_to_dead_letter_queue(
         &self,
         request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
     ) -> Result<Response<v2::ForwardMessageToDeadLetterQueueResponse>, Status> {
-        self.measured("ForwardMessageToDeadLetterQueue", self.forward_to_dead_letter_queue_call(request))
-            .await
+        Ok(self
+            .unary("ForwardMessageToDeadLetterQueue", request, Self::forward_to_dead_letter_queue_call)
+            .await)
     }
 
     type PullMessageStream = PullStream;
@@ -323,28 +328,28 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::UpdateOffsetRequest>,
     ) -> Result<Response<v2::UpdateOffsetResponse>, Status> {
-        self.measured("UpdateOffset", self.update_offset_call(request)).await
+        Ok(self.unary("UpdateOffset", request, Self::update_offset_call).await)
     }
 
     async fn get_offset(
         &self,
         request: Request<v2::GetOffsetRequest>,
     ) -> Result<Response<v2::GetOffsetResponse>, Status> {
-        self.measured("GetOffset", self.get_offset_call(request)).await
+        Ok(self.unary("GetOffset", request, Self::get_offset_call).await)
     }
 
     async fn query_offset(
         &self,
         request: Request<v2::QueryOffsetRequest>,
     ) -> Result<Response<v2::QueryOffsetResponse>, Status> {
-        self.measured("QueryOffset", self.query_offset_call(request)).await
+        Ok(self.unary("QueryOffset", request, Self::query_offset_call).await)
     }
 
     async fn end_transaction(
         &self,
         request: Request<v2::EndTransactionRequest>,
     ) -> Result<Response<v2::EndTransactionResponse>, Status> {
-        self.measured("EndTransaction", self.end_transaction_call(request)).await
+        Ok(self.unary("EndTransaction", request, Self::end_transaction_call).await)
     }
 
     type TelemetryStream = ReceiverStream<Result<v2::TelemetryCommand, Status>>;
@@ -360,27 +365,30 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> Result<Response<v2::NotifyClientTerminationResponse>, Status> {
-        self.measured("NotifyClientTermination", self.termination_call(request)).await
+        Ok(self.unary("NotifyClientTermination", request, Self::termination_call).await)
     }
 
     async fn change_invisible_duration(
         &self,
         request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, Status> {
-        self.measured("ChangeInvisibleDuration", self.change_invisible_call(request)).await
+        Ok(self.unary("ChangeInvisibleDuration", request, Self::change_invisible_call).await)
     }
 
     async fn recall_message(
         &self,
         request: Request<v2::RecallMessageRequest>,
     ) -> Result<Response<v2::RecallMessageResponse>, Status> {
-        self.measured("RecallMessage", self.recall_message_call(request)).await
+        Ok(self.unary("RecallMessage", request, Self::recall_message_call).await)
     }
 
     async fn sync_lite_subscription(
         &self,
         request: Request<v2::SyncLiteSubscriptionRequest>,
     ) -> Result<Response<v2::SyncLiteSubscriptionResponse>, Status> {
-        self.not_offered(&request, "SyncLiteSubscription")
+        let rpc = "SyncLiteSubscription";
+        Ok(self
+            .unary(rpc, request, |_, _, _| async { Err(Refusal::NotOffered(rpc.to_owned()).into()) })
+            .await)
     }
 }

@@ -3,14 +3,13 @@
 use mq_protocol::convert::timestamp_ms;
 use mq_protocol::names::Field;
 use mq_protocol::v2;
-use tonic::{Request, Response};
+use tonic::Response;
 
 use super::context::CallContext;
 use super::{Leader, MessagingApi, Target};
 use crate::api::status;
 use crate::consume::{QueueName, SearchBy, Subscription};
 use crate::error::BrokerError;
-use crate::forward::respond;
 use crate::produce::admit;
 use crate::refusal::{CallError, Refusal};
 
@@ -56,27 +55,14 @@ fn wire(offset: u64) -> i64 {
 impl MessagingApi {
     pub(super) async fn update_offset_call(
         &self,
-        request: Request<v2::UpdateOffsetRequest>,
-    ) -> Result<Response<v2::UpdateOffsetResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = named_queue(request.message_queue.as_ref()).and_then(|queue| {
-            let group = named_group(request.group.as_ref())?;
-            admit::topic_to_consume(queue.topic, group)?;
-            let offset = u64::try_from(request.offset).map_err(|_| negative(request.offset))?;
-            Ok((queue, group, offset))
-        });
-        let (queue, group, offset) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
-        let target = match self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return Ok(respond(&call, None, Err(error))),
-        };
+        call: CallContext,
+        request: v2::UpdateOffsetRequest,
+    ) -> Result<Response<v2::UpdateOffsetResponse>, CallError> {
+        let queue = named_queue(request.message_queue.as_ref())?;
+        let group = named_group(request.group.as_ref())?;
+        admit::topic_to_consume(queue.topic, group)?;
+        let offset = u64::try_from(request.offset).map_err(|_| negative(request.offset))?;
+        let target = self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await?;
         let (target_ref, call_ref) = (&target, &call);
         let local = |term| async move {
             let names = subscription(group, queue.topic);
@@ -91,26 +77,13 @@ impl MessagingApi {
 
     pub(super) async fn get_offset_call(
         &self,
-        request: Request<v2::GetOffsetRequest>,
-    ) -> Result<Response<v2::GetOffsetResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = named_queue(request.message_queue.as_ref()).and_then(|queue| {
-            let group = named_group(request.group.as_ref())?;
-            admit::topic_to_consume(queue.topic, group)?;
-            Ok((queue, group))
-        });
-        let (queue, group) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
-        let target = match self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return Ok(respond(&call, None, Err(error))),
-        };
+        call: CallContext,
+        request: v2::GetOffsetRequest,
+    ) -> Result<Response<v2::GetOffsetResponse>, CallError> {
+        let queue = named_queue(request.message_queue.as_ref())?;
+        let group = named_group(request.group.as_ref())?;
+        admit::topic_to_consume(queue.topic, group)?;
+        let target = self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await?;
         let (target_ref, call_ref) = (&target, &call);
         let local = |term| async move {
             self.require(target_ref, call_ref, (queue.topic, group), term).await?;
@@ -127,23 +100,12 @@ impl MessagingApi {
 
     pub(super) async fn query_offset_call(
         &self,
-        request: Request<v2::QueryOffsetRequest>,
-    ) -> Result<Response<v2::QueryOffsetResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked =
-            named_queue(request.message_queue.as_ref()).and_then(|queue| Ok((queue, search_by(&request)?)));
-        let (queue, by) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
-        let target = match self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return Ok(respond(&call, None, Err(error))),
-        };
+        call: CallContext,
+        request: v2::QueryOffsetRequest,
+    ) -> Result<Response<v2::QueryOffsetResponse>, CallError> {
+        let queue = named_queue(request.message_queue.as_ref())?;
+        let by = search_by(&request)?;
+        let target = self.target_of_topic(queue.topic, queue.broker, call.answer_by()).await?;
         let (target_ref, call_ref) = (&target, &call);
         let local = |_| async move {
             let deadline = self.commit_by(call_ref);

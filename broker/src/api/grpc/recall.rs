@@ -4,32 +4,24 @@ use mq_protocol::cluster::ItemRef;
 use mq_protocol::names::Field;
 use mq_protocol::token::RecallHandle;
 use mq_protocol::v2;
-use tonic::{Request, Response};
+use tonic::Response;
 
 use super::context::CallContext;
 use super::{Leader, MessagingApi, known_topic};
 use crate::api::status;
-use crate::forward::respond;
 use crate::produce::admit;
 use crate::refusal::{CallError, Refusal};
 
 impl MessagingApi {
     pub(super) async fn recall_message_call(
         &self,
-        request: Request<v2::RecallMessageRequest>,
-    ) -> Result<Response<v2::RecallMessageResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            // What is taken back is found as such: repeated, it is OK.
-            Ok(call) => CallContext { idempotent: true, ..call },
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = check(&request)
-            .and_then(|(topic, handle)| Ok((topic, self.target_of_broker(&handle.broker_group)?, handle)));
-        let (topic, target, handle) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::RecallMessageRequest,
+    ) -> Result<Response<v2::RecallMessageResponse>, CallError> {
+        // What is taken back is found as such: repeated, it is OK.
+        let call = CallContext { idempotent: true, ..call };
+        let (topic, handle) = check(&request)?;
+        let target = self.target_of_broker(&handle.broker_group)?;
         let (call_ref, handle, target_ref) = (&call, &handle, &target);
         let local = |term| async move {
             let deadline = self.commit_by(call_ref);

@@ -24,20 +24,12 @@ use crate::state::Topic;
 impl MessagingApi {
     pub(super) async fn query_route_call(
         &self,
-        request: Request<v2::QueryRouteRequest>,
-    ) -> Result<Response<v2::QueryRouteResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = admit::present(request.topic.as_ref(), Field::Topic)
-            .and_then(|topic| admit::topic_name(topic).map(|()| topic.clone()));
-        let topic = match checked {
-            Ok(topic) => topic,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
-        Ok(self.route_of(&call, &request, &topic).await)
+        call: CallContext,
+        request: v2::QueryRouteRequest,
+    ) -> Result<Response<v2::QueryRouteResponse>, CallError> {
+        let topic = admit::present(request.topic.as_ref(), Field::Topic)?;
+        admit::topic_name(topic)?;
+        Ok(self.route_of(&call, &request, topic).await)
     }
 
     /// The queues of a topic, from here or from whoever knows it.

@@ -7,14 +7,13 @@ use mq_protocol::convert::content_type;
 use mq_protocol::token::{RecallHandle, TransactionId};
 use mq_protocol::{headers, v2};
 use mq_store::Term;
+use tonic::Response;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response};
 
 use super::context::CallContext;
 use super::{Leader, MessagingApi};
 use crate::api::status;
 use crate::error::BrokerError;
-use crate::forward::respond;
 use crate::group::{BrokerGroup, Lookup};
 use crate::produce::{Produce, admit};
 use crate::refusal::CallError;
@@ -22,22 +21,13 @@ use crate::refusal::CallError;
 impl MessagingApi {
     pub(super) async fn send_message_call(
         &self,
-        request: Request<v2::SendMessageRequest>,
-    ) -> Result<Response<v2::SendMessageResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            // What is stored already is found by its numbers (P14) or its send key (P15), which the body is part of.
-            Ok(call) => CallContext { idempotent: true, ..call },
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let topic = match admit::request(&request, &self.limits) {
-            Ok(topic) => topic,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
-        let target = match self.target_of_topic(topic, None, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return Ok(respond(&call, None, Err(error))),
-        };
+        call: CallContext,
+        request: v2::SendMessageRequest,
+    ) -> Result<Response<v2::SendMessageResponse>, CallError> {
+        // What is stored already is found by its numbers (P14) or its send key (P15), which the body is part of.
+        let call = CallContext { idempotent: true, ..call };
+        let topic = admit::request(&request, &self.limits)?;
+        let target = self.target_of_topic(topic, None, call.answer_by()).await?;
         let (request, call_ref) = (&request, &call);
         // Set once: what sets it is the last answer.
         let reason = &OnceLock::new();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mq_protocol::names::Field;
 use mq_protocol::v2;
-use tonic::{Request, Response};
+use tonic::Response;
 
 use super::context::CallContext;
 use super::offsets::here;
@@ -30,21 +30,15 @@ struct Names<'a> {
 impl MessagingApi {
     pub(super) async fn ack_message_call(
         &self,
-        request: Request<v2::AckMessageRequest>,
-    ) -> Result<Response<v2::AckMessageResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            // What is settled stays settled (D18).
-            Ok(call) => CallContext { idempotent: true, ..call },
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let names = match check_names(request.group.as_ref(), request.topic.as_ref()) {
-            Ok(names) => names,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::AckMessageRequest,
+    ) -> Result<Response<v2::AckMessageResponse>, CallError> {
+        // What is settled stays settled (D18).
+        let call = CallContext { idempotent: true, ..call };
+        let names = check_names(request.group.as_ref(), request.topic.as_ref())?;
         if request.entries.is_empty() || request.entries.len() > ENTRIES_MAX {
             let refusal = format!("{} entries: 1 to {ENTRIES_MAX} are allowed", request.entries.len());
-            return Ok(respond(&call, None, Err(Refusal::BadRequest(refusal).into())));
+            return Err(Refusal::BadRequest(refusal).into());
         }
         Ok(self.ack(&call, &request, names).await)
     }
@@ -133,17 +127,10 @@ impl MessagingApi {
 
     pub(super) async fn change_invisible_call(
         &self,
-        request: Request<v2::ChangeInvisibleDurationRequest>,
-    ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => call,
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let target = match self.check_change(&request) {
-            Ok(target) => target,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::ChangeInvisibleDurationRequest,
+    ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, CallError> {
+        let target = self.check_change(&request)?;
         let local = |_| self.change_here(&target, &call, &request);
         let remote =
             |mut leader: Leader, request| async move { leader.change_invisible_duration(request).await };
@@ -152,22 +139,13 @@ impl MessagingApi {
 
     pub(super) async fn forward_to_dead_letter_queue_call(
         &self,
-        request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
-    ) -> Result<Response<v2::ForwardMessageToDeadLetterQueueResponse>, tonic::Status> {
-        let call = match self.admitted(&request) {
-            Ok(call) => CallContext { idempotent: true, ..call },
-            Err(refused) => return Ok(*refused),
-        };
-        let request = request.into_inner();
-        let checked = check_names(request.group.as_ref(), request.topic.as_ref()).and_then(|names| {
-            no_lite_topic(request.lite_topic.as_ref())?;
-            let target = self.target_of_broker(&group_of_handle(&request.receipt_handle)?)?;
-            Ok((names, target))
-        });
-        let (names, target) = match checked {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(respond(&call, None, Err(refusal.into()))),
-        };
+        call: CallContext,
+        request: v2::ForwardMessageToDeadLetterQueueRequest,
+    ) -> Result<Response<v2::ForwardMessageToDeadLetterQueueResponse>, CallError> {
+        let call = CallContext { idempotent: true, ..call };
+        let names = check_names(request.group.as_ref(), request.topic.as_ref())?;
+        no_lite_topic(request.lite_topic.as_ref())?;
+        let target = self.target_of_broker(&group_of_handle(&request.receipt_handle)?)?;
         let (target_ref, request, call_ref) = (&target, &request, &call);
         let local = |_| async move {
             self.clients.called(&call_ref.client_id);

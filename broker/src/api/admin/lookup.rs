@@ -13,8 +13,8 @@ use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{MessageItem, Place, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
-use super::admin::done;
-use super::admin_queues::record;
+use super::done;
+use super::queues::record;
 use crate::consume::read::read_one;
 use crate::error::BrokerError;
 use crate::group::BrokerGroup;

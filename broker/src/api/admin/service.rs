@@ -1,10 +1,8 @@
-//! What nodes and administrators ask of a broker, on the API port. Changes are decided by the leader: any node
-//! forwards them to it, once. `GetStatus` and `ReadDigest` are about the member that is asked.
+//! The calls of the service, each with where it is served: at the leader, or by the member that is asked.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
 use mq_protocol::cluster::{
     AdminResult, CheckTransactionRequest, CheckTransactionResponse, ConfirmDeliveriesRequest,
@@ -21,155 +19,25 @@ use mq_protocol::cluster::{
 use mq_protocol::token::ReceiptHandle;
 use mq_protocol::{command, v2};
 use mq_raft::TransferError;
-use mq_runtime::random::Random;
 use mq_store::QueueId;
 use prost::Message as _;
-use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::admin_commands::{changed, command_of_group, command_of_topic};
-use super::grpc::context::CallContext;
-use super::status;
-use super::{admin_clients, admin_groups, admin_lookup, admin_queues, admin_transactions};
-use crate::clients::Clients;
-use crate::disk::DiskRoom;
+use super::commands::{changed, command_of_group, command_of_topic};
+use super::{
+    AdminApi, Asked, HANDLES_MAX, Leader, clients, done, groups, lookup, own_view, queues, transactions,
+};
 use crate::error::BrokerError;
-use crate::forward::{Answer, Forward, MESSAGE_BYTES_MAX, respond};
-use crate::group::{BrokerGroup, Groups, encode_command};
-use crate::refusal::{CallError, Refusal};
+use crate::forward::Answer;
+use crate::group::{BrokerGroup, encode_command};
+use crate::refusal::Refusal;
 use crate::registration::topic_info;
-use crate::retention::Retention;
 use crate::retention::policy::Manual;
-use crate::routes::Routes;
-use crate::streams::Streams;
 
 /// A transfer of leadership may take this long.
 const TRANSFER_MAX: Duration = Duration::from_secs(5);
-/// Handles in one confirmation of deliveries.
-pub(super) const HANDLES_MAX: usize = 1_024;
-/// Longest wait for the commit of one.
+/// Longest wait for the commit of a confirmation of deliveries.
 const CONFIRM_MAX: Duration = Duration::from_secs(2);
-
-/// The service. Cheap to clone.
-#[derive(Clone)]
-pub struct AdminApi {
-    /// Name of the cluster.
-    pub cluster: Arc<str>,
-    /// Broker groups of this process.
-    pub groups: Arc<Groups>,
-    /// Way to other nodes.
-    pub forward: Arc<Forward>,
-    /// Source of digest marks.
-    pub random: Random,
-    /// Room on this node's disk.
-    pub disk: Arc<DiskRoom>,
-    /// The settings as they are used, as TOML.
-    pub settings: Arc<str>,
-    /// Gives up what is expired.
-    pub retention: Arc<Retention>,
-    /// Streams of producers that are connected here.
-    pub producers: Arc<Streams>,
-    /// Broker groups elsewhere.
-    pub routes: Arc<Routes>,
-    /// Who is connected.
-    pub clients: Arc<Clients>,
-}
-
-/// Whom a question is for.
-struct Asked {
-    group: String,
-    /// This member, wherever the leader is.
-    local: bool,
-}
-
-impl Asked {
-    fn of(group: &str, local: bool) -> Self {
-        Self { group: group.to_owned(), local }
-    }
-}
-
-impl AdminApi {
-    /// Serves a call at the leader of the named group.
-    async fn at_leader<A, T, L, LF, R, RF>(
-        &self,
-        request: Request<T>,
-        name: &str,
-        local: L,
-        remote: R,
-    ) -> Response<A>
-    where
-        A: Answer,
-        T: Clone,
-        L: Fn(Arc<BrokerGroup>, T, mq_store::Term, Instant) -> LF,
-        LF: Future<Output = Result<A, CallError>>,
-        R: Fn(BrokerAdminClient<Channel>, Request<T>) -> RF,
-        RF: Future<Output = Result<Response<A>, Status>>,
-    {
-        let refused = |error: CallError| Response::new(A::refused(status::of(&error)));
-        let call = match CallContext::of(&request) {
-            Ok(call) => call,
-            Err(refusal) => return refused(refusal.into()),
-        };
-        if call.deadline <= Instant::now() {
-            return respond(&call, None, Err(Refusal::Expired.into()));
-        }
-        let group = match self.group(name) {
-            Ok(group) => group,
-            Err(refusal) => return respond(&call, None, Err(refusal.into())),
-        };
-        let message = request.into_inner();
-        let (message, answer_by) = (&message, call.answer_by());
-        self.forward
-            .at_leader(
-                &call,
-                group.leadership(),
-                |term| local(Arc::clone(&group), message.clone(), term, answer_by),
-                |channel: Channel, headers: MetadataMap| {
-                    let client = BrokerAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                    remote(client, Request::from_parts(headers, tonic::Extensions::new(), message.clone()))
-                },
-            )
-            .await
-    }
-
-    /// A question that is answered behind everything that was confirmed before, or as one member sees it.
-    async fn read<A, T, L, LF, R, RF>(
-        &self,
-        request: Request<T>,
-        asked: Asked,
-        read: L,
-        remote: R,
-    ) -> Response<A>
-    where
-        A: Answer,
-        T: Clone,
-        L: Fn(Arc<BrokerGroup>, T, Instant) -> LF,
-        LF: Future<Output = Result<A, CallError>>,
-        R: Fn(BrokerAdminClient<Channel>, Request<T>) -> RF,
-        RF: Future<Output = Result<Response<A>, Status>>,
-    {
-        let read = &read;
-        if asked.local {
-            let answer = async {
-                let deadline = CallContext::of(&request)?.answer_by();
-                let group = self.group(&asked.group)?;
-                read(group, request.into_inner(), deadline).await
-            };
-            return own_view(answer.await);
-        }
-        let behind = |group: Arc<BrokerGroup>, request: T, _, deadline| async move {
-            group.barrier(deadline).await?;
-            read(group, request, deadline).await
-        };
-        self.at_leader(request, &asked.group, behind, remote).await
-    }
-
-    fn group(&self, name: &str) -> Result<Arc<BrokerGroup>, Refusal> {
-        let found = if name.is_empty() { self.groups.only() } else { self.groups.named(name) };
-        found.cloned().ok_or_else(|| Refusal::UnknownBrokerGroup(name.to_owned()))
-    }
-}
 
 #[tonic::async_trait]
 impl BrokerAdmin for AdminApi {
@@ -196,8 +64,7 @@ impl BrokerAdmin for AdminApi {
             self.lives_in_one_broker_group(&group, &request, deadline).await?;
             Ok(changed(&group.put_topic(&command, term, deadline).await?, &command.name))
         };
-        let remote =
-            |mut client: BrokerAdminClient<Channel>, request| async move { client.put_topic(request).await };
+        let remote = |mut leader: Leader, request| async move { leader.put_topic(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -215,9 +82,7 @@ impl BrokerAdmin for AdminApi {
             };
             Ok(changed(&group.put_topic(&command, term, deadline).await?, &command.name))
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.delete_topic(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.delete_topic(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -243,9 +108,7 @@ impl BrokerAdmin for AdminApi {
             }
             Ok(ListTopicsResponse { result: Some(done(false)), topics })
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.list_topics(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.list_topics(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -258,9 +121,8 @@ impl BrokerAdmin for AdminApi {
             let command = command_of_group(request)?;
             Ok(changed(&group.put_subscription_group(&command, term, deadline).await?, &command.name))
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.put_subscription_group(request).await
-        };
+        let remote =
+            |mut leader: Leader, request| async move { leader.put_subscription_group(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -278,9 +140,8 @@ impl BrokerAdmin for AdminApi {
             };
             Ok(changed(&group.put_subscription_group(&command, term, deadline).await?, &command.name))
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.delete_subscription_group(request).await
-        };
+        let remote =
+            |mut leader: Leader, request| async move { leader.delete_subscription_group(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -290,11 +151,10 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<ListSubscriptionGroupsResponse>, Status> {
         let group = request.get_ref().group.clone();
         let local = |group: Arc<BrokerGroup>, _: ListSubscriptionGroupsRequest, _, _| async move {
-            admin_groups::list(&group)
+            groups::list(&group)
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.list_subscription_groups(request).await
-        };
+        let remote =
+            |mut leader: Leader, request| async move { leader.list_subscription_groups(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -309,9 +169,7 @@ impl BrokerAdmin for AdminApi {
             let result = group.propose_one(item, "digest mark", term, deadline).await?;
             Ok(MarkDigestResponse { result: Some(done(false)), mark, index: result.index })
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.mark_digest(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.mark_digest(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -358,9 +216,8 @@ impl BrokerAdmin for AdminApi {
                 index: done_now.bound.index,
             })
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.delete_expired_commit_log(request).await
-        };
+        let remote =
+            |mut leader: Leader, request| async move { leader.delete_expired_commit_log(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -381,9 +238,7 @@ impl BrokerAdmin for AdminApi {
                 Err(TransferError::Stopped) => Err(BrokerError::Stopped.into()),
             }
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.transfer_leadership(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.transfer_leadership(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -393,10 +248,9 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<ReadQueueResponse>, Status> {
         let asked = Asked::of(&request.get_ref().group, request.get_ref().local);
         let read = |group: Arc<BrokerGroup>, request: ReadQueueRequest, _| async move {
-            admin_queues::read_queue(&group, request).await
+            queues::read_queue(&group, request).await
         };
-        let remote =
-            |mut client: BrokerAdminClient<Channel>, request| async move { client.read_queue(request).await };
+        let remote = |mut leader: Leader, request| async move { leader.read_queue(request).await };
         Ok(self.read(request, asked, read, remote).await)
     }
 
@@ -406,11 +260,9 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<QueueOffsetsResponse>, Status> {
         let asked = Asked::of(&request.get_ref().group, request.get_ref().local);
         let read = |group: Arc<BrokerGroup>, request: QueueOffsetsRequest, _| async move {
-            admin_queues::queue_offsets(&group, request).await
+            queues::queue_offsets(&group, request).await
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.queue_offsets(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.queue_offsets(request).await };
         Ok(self.read(request, asked, read, remote).await)
     }
 
@@ -420,11 +272,9 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<FindMessagesResponse>, Status> {
         let asked = Asked::of(&request.get_ref().group, request.get_ref().local);
         let read = |group: Arc<BrokerGroup>, request: FindMessagesRequest, deadline| async move {
-            admin_lookup::find(&group, request, deadline).await
+            lookup::find(&group, request, deadline).await
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.find_messages(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.find_messages(request).await };
         Ok(self.read(request, asked, read, remote).await)
     }
 
@@ -464,11 +314,9 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<ResetOffsetResponse>, Status> {
         let group = request.get_ref().group.clone();
         let local = |group: Arc<BrokerGroup>, request: ResetOffsetRequest, _, deadline| async move {
-            admin_groups::reset_offset(&group, request, deadline).await
+            groups::reset_offset(&group, request, deadline).await
         };
-        let remote = |mut client: BrokerAdminClient<Channel>, request| async move {
-            client.reset_offset(request).await
-        };
+        let remote = |mut leader: Leader, request| async move { leader.reset_offset(request).await };
         Ok(self.at_leader(request, &group, local, remote).await)
     }
 
@@ -476,7 +324,7 @@ impl BrokerAdmin for AdminApi {
         &self,
         request: Request<ListClientsRequest>,
     ) -> Result<Response<ListClientsResponse>, Status> {
-        Ok(own_view(admin_clients::list(&self.clients, self.forward.node(), request.get_ref())))
+        Ok(own_view(clients::list(&self.clients, self.forward.node(), request.get_ref())))
     }
 
     async fn list_given_up(
@@ -485,7 +333,7 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<ListGivenUpResponse>, Status> {
         let listing = async {
             let group = self.group(&request.get_ref().group)?;
-            admin_transactions::list(&group, request.into_inner()).await
+            transactions::list(&group, request.into_inner()).await
         };
         Ok(own_view(listing.await))
     }
@@ -494,13 +342,4 @@ impl BrokerAdmin for AdminApi {
 /// A part of a digest on the wire.
 fn digest_part(part: mq_store::DigestPart) -> DigestPart {
     DigestPart { name: part.name, count: part.count, digest: part.digest.into() }
-}
-
-/// The answer of the member that was asked, about itself.
-fn own_view<A: Answer>(answer: Result<A, CallError>) -> Response<A> {
-    Response::new(answer.unwrap_or_else(|error| A::refused(status::of(&error))))
-}
-
-pub(super) fn done(changed: bool) -> AdminResult {
-    AdminResult { code: v2::Code::Ok as i32, message: "OK".into(), changed }
 }

@@ -4,7 +4,7 @@ use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ClientSubscription, ConnectedClient, ListClientsRequest, ListClientsResponse};
 use mq_protocol::names;
 
-use super::admin::done;
+use super::done;
 use crate::clients::{Client, Clients, Use, Wanted};
 use crate::refusal::{CallError, Refusal};
 

@@ -8,8 +8,8 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2;
 
-use super::admin::{AdminApi, done};
-use super::status;
+use super::{AdminApi, done};
+use crate::api::status;
 use crate::error::BrokerError;
 use crate::group::BrokerGroup;
 use crate::produce::admit;

@@ -9,7 +9,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::{names, v2};
 
-use super::admin::done;
+use super::done;
 use crate::consume::{Contradiction, ResetTo, Subscription, loses_order};
 use crate::group::BrokerGroup;
 use crate::produce::admit;

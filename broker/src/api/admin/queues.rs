@@ -12,7 +12,7 @@ use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{Record, fill_positions};
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueTable, StoreError, Unit};
 
-use super::admin::done;
+use super::done;
 use crate::consume::read::{self, Stored};
 use crate::error::BrokerError;
 use crate::group::BrokerGroup;

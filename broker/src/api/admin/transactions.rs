@@ -3,7 +3,7 @@
 use mq_protocol::cluster::{GivenUp, ListGivenUpRequest, ListGivenUpResponse};
 use mq_protocol::message::properties::{Properties, name};
 
-use super::admin::done;
+use super::done;
 use crate::consume::read::read_one;
 use crate::error::BrokerError;
 use crate::group::BrokerGroup;
