@@ -24,8 +24,8 @@ sandbox_tool mkfs.ext4 e2fsprogs
 sandbox_tool nsenter util-linux
 sandbox_tool losetup mount
 command -v strace >/dev/null || need strace
-# bindgen, for RocksDB's wrapper, loads libclang at build time and needs clang's own headers.
-if ! compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null && [ -z "${LIBCLANG_PATH:-}" ]; then
+# bindgen, for RocksDB's wrapper, loads libclang at build time and needs clang's own headers; libclang-cpp is another library.
+if ! compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null && [ -z "${LIBCLANG_PATH:-}" ]; then
   need libclang1-14
 fi
 compgen -G '/usr/lib/llvm-*/lib/clang/*/include/stddef.h' >/dev/null || need libclang-common-14-dev
