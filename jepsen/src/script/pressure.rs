@@ -152,32 +152,22 @@ fn resident_mib(pid: i32) -> anyhow::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use super::*;
 
-    /// What a broker answers whose disk takes so many bytes a second, and that admits five seconds of them.
-    async fn against_a_disk_of(bytes: u64) -> Counts {
-        const FILLING: usize = 64 << 10;
-        let busy_until = &Cell::new(Instant::now());
-        let broker = |_| async move {
-            let begin = busy_until.get().max(Instant::now());
-            if begin > Instant::now() + Duration::from_secs(5) {
-                return ((), End::Refused);
+    #[tokio::test]
+    async fn senders_that_are_kept_waiting_offer_no_less_and_late_answers_are_no_rate() {
+        const TIME: Duration = Duration::from_secs(1);
+        let first = &std::cell::Cell::new(true);
+        let keeps_waiting = |_| async move {
+            if !first.replace(false) {
+                tokio::time::sleep(3 * TIME).await;
             }
-            busy_until.set(begin + Duration::from_secs_f64(FILLING as f64 / bytes as f64));
-            tokio::time::sleep_until(busy_until.get()).await;
             ((), End::Done)
         };
-        offer(FILLING, Duration::from_secs(8), broker).await
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_broker_that_keeps_senders_waiting_is_under_pressure_and_one_with_a_fast_disk_is_not() {
-        let slow = against_a_disk_of(DISK).await;
-        assert!(slow.is_pressure() && slow.confirmed > 400, "{slow:?}");
-        assert_eq!(slow.offered, slow.confirmed + slow.refused);
-        assert!(!against_a_disk_of(2 * DISK).await.is_pressure());
+        let counts = offer(128 << 10, TIME, keeps_waiting).await;
+        assert!(counts.is_pressure() && counts.confirmed == counts.offered, "{counts:?}");
+        let counts = offer(128 << 10, TIME, |_| async { ((), End::Done) }).await;
+        assert!(!counts.is_pressure(), "everything is confirmed at once: {counts:?}");
     }
 
     #[test]
