@@ -186,12 +186,14 @@ impl Forward {
         let mut map = MetadataMap::new();
         let left = call.deadline.saturating_duration_since(Instant::now());
         let producer = call.producer.map(|numbers| numbers.to_string());
+        let key = call.key.map(|key| key.to_string());
         for (name, value) in [
             (headers::CLIENT_ID, call.client_id.as_str()),
             (headers::LANGUAGE, &call.language_text),
             (headers::CLIENT_VERSION, &call.version),
             (headers::FORWARDED, &self.node),
             (headers::PRODUCER, producer.as_deref().unwrap_or("")),
+            (headers::CALL_KEY, key.as_deref().unwrap_or("")),
             ("grpc-timeout", &format!("{}m", left.as_millis().clamp(1, 99_999_999))),
         ] {
             if let (false, Ok(value)) = (value.is_empty(), value.parse()) {

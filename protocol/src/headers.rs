@@ -31,6 +31,9 @@ pub const NO_FORWARD: &str = "x-mq-no-forward";
 pub const LEADER: &str = "x-mq-leader";
 /// Numbers of a native producer's send: [`ProducerNumbers`].
 pub const PRODUCER: &str = "x-mq-producer";
+/// A random number other than 0, the same in all tries of one ChangeInvisibleDuration: a try that finds the change made
+/// answers its handle. Set by a native client, else by the node that the call came to.
+pub const CALL_KEY: &str = "x-mq-call-key";
 /// Why a send is *unknown*: [`REASON_BELOW_FLOOR`], [`REASON_OLDER_EPOCH`].
 pub const REASON: &str = "x-mq-reason";
 /// The sequence lies below the floor: its result is no longer kept.

@@ -1,6 +1,7 @@
 //! What clients say about deliveries: done, later, or goodbye.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,7 +76,8 @@ impl Consumer {
         Ok(outcomes)
     }
 
-    /// Makes a delivery visible again after `duration`; answers the new handle, which replaces the old one.
+    /// Makes a delivery visible again after `duration`; answers the new handle, which replaces the old one. A repeat
+    /// with the same `call_key` changes nothing and answers the same handle, as long as no other one has replaced that.
     ///
     /// # Errors
     /// Nothing was changed, or, with `Unknown`, perhaps.
@@ -84,6 +86,7 @@ impl Consumer {
         subscription: Subscription<'_>,
         handle: &str,
         duration: Duration,
+        call_key: Option<NonZeroU64>,
         deadline: Instant,
     ) -> Result<String, BrokerError> {
         let term = self.leading()?;
@@ -98,13 +101,14 @@ impl Consumer {
             deliver_index: handle.deliver_index,
             invisible_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             renewal: false,
+            call_key: call_key.map_or(0, NonZeroU64::get),
         };
         let results = self.propose(term, vec![item(command::CHANGE_INVISIBLE, &change)], deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
         match handle_error(&result) {
             Some(error) => Err(error),
             None => {
-                handle.deliver_index = result.index;
+                handle.deliver_index = result.deliver_index;
                 Ok(handle.encode())
             }
         }

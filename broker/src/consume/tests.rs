@@ -353,6 +353,7 @@ async fn handles_that_are_not_ours_are_refused_one_by_one() {
         SUBSCRIPTION,
         handle(&delivered[1]),
         Duration::from_secs(60),
+        None,
         soon(5_000),
     );
     let changed = changed.await.expect("changed");
@@ -362,7 +363,8 @@ async fn handles_that_are_not_ours_are_refused_one_by_one() {
     let elsewhere = Subscription { topic: "other", ..SUBSCRIPTION };
     let unknown = node.consumer.ack(elsewhere, vec![changed.clone()], soon(5_000)).await;
     assert!(matches!(unknown, Err(BrokerError::UnknownTopic { .. })), "{unknown:?}");
-    let stale = node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, soon(5_000)).await;
+    let stale =
+        node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, None, soon(5_000)).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
     node.stop().await;
 }
@@ -376,8 +378,13 @@ async fn change_to_zero_makes_visible_at_once() {
     let waiting = node.receive(poll(5_000));
     let changing = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let change =
-            node.consumer.change_invisible(SUBSCRIPTION, handle(&first[0]), Duration::ZERO, soon(5_000));
+        let change = node.consumer.change_invisible(
+            SUBSCRIPTION,
+            handle(&first[0]),
+            Duration::ZERO,
+            None,
+            soon(5_000),
+        );
         change.await.expect("changed");
         Instant::now()
     };

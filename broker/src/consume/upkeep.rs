@@ -146,6 +146,7 @@ impl Consumer {
             deliver_index: entry.deliver_index,
             invisible_ms: end.saturating_sub(now),
             renewal: true,
+            call_key: 0,
         };
         item(command::CHANGE_INVISIBLE, &renewal)
     }

@@ -13,6 +13,7 @@ mod ends;
 mod in_flight;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{
@@ -281,33 +282,36 @@ impl Deliveries {
         }
     }
 
-    /// Moves the end of one invisible time; by a client this makes a new handle.
+    /// Moves the end of one invisible time; by a client this makes a new handle. Gives the number of the valid handle.
     pub(crate) fn change(
         &mut self,
         key: ProgressKey,
         command: &ChangeInvisibleCommand,
         at: At,
         batch: &mut WriteBatch,
-    ) -> Result<(), Code> {
-        if !self.held(key, command.position, command.deliver_index, at)? {
-            return Err(Code::HandleExpired);
+    ) -> Result<u64, Code> {
+        let entry = self.queues.get(&key).and_then(|progress| progress.in_flight.get(&command.position));
+        let mut entry = entry.cloned().ok_or(Code::HandleExpired)?;
+        let call_key = NonZeroU64::new(command.call_key);
+        if call_key.is_some() && entry.changed_by == call_key && command.deliver_index < entry.deliver_index {
+            // An earlier try of this call has made the change.
+            return Ok(entry.deliver_index);
         }
-        let progress = self.queues.get(&key).ok_or(Code::HandleExpired)?;
-        let Some(mut entry) = progress.in_flight.get(&command.position).cloned() else {
-            return Err(Code::HandleExpired);
-        };
+        self.held(key, command.position, command.deliver_index, at)?;
         entry.invisible_end = at.lease_time.saturating_add(command.invisible_ms);
         match command.renewal {
             // Nothing is renewed for a client that is not known to have it.
             true => entry.held = true,
             false => {
                 entry.deliver_index = at.index;
+                entry.changed_by = call_key;
                 // The client said itself when it is to come again.
                 entry.auto_renew = false;
             }
         }
+        let deliver_index = entry.deliver_index;
         self.put(key, command.position, entry, batch);
-        Ok(())
+        Ok(deliver_index)
     }
 
     /// Shortens what the server would renew for a client; returns the topics in which something moved.

@@ -1,8 +1,11 @@
 //! Rows of the state in words, for `mqbroker dump`. The layouts are those of `keys`.
 
+use std::collections::BTreeSet;
+
 use mq_store::dump::{Line, hex};
 use prost::Message;
 
+use super::delivery::InFlight;
 use super::groups::GroupRecord;
 use super::keys::{
     CHECKS, CURSORS, DELAYED, GIVEN_UP, GIVEN_UP_TIMES, GROUPS, HALVES, IN_FLIGHT, META, MOVED, NEEDED,
@@ -138,13 +141,13 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
         }
         _ => {}
     }
+    let delivery = (family == IN_FLIGHT).then(|| InFlight::decode(value, &mut BTreeSet::new())).flatten();
     line = add(line, &mut value, &of_value);
-    if family == IN_FLIGHT
-        && let Some((len, texts)) = value.split_first_chunk()
-        && let Some((client, attempt_id)) = texts.split_at_checked(usize::from(u16::from_be_bytes(*len)))
-    {
-        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        line = line.with("client", text(client)).with("attempt_id", text(attempt_id));
+    if let Some(InFlight { client, attempt_id, changed_by, .. }) = delivery {
+        line = line.with("client", client.to_string()).with("attempt_id", attempt_id.to_string());
+        if let Some(key) = changed_by {
+            line = line.with("changed_by", key.get());
+        }
         value = &[];
     }
     let width: usize = repeated.iter().map(|(_, width)| width).sum();

@@ -201,6 +201,49 @@ async fn a_send_repeated_after_a_lost_answer_is_stored_once_across_leaders_and_r
     crate::support::stop(brokers).await;
 }
 
+async fn sent_and_received(client: &Client, count: usize) -> Vec<v2::Message> {
+    let sends = (0..count).map(|number| client.store(message("t", format!("{number}"))));
+    futures::future::join_all(sends).await;
+    let mut held = Vec::new();
+    while held.len() < count {
+        let (answer, messages) = client.receive(receive("g", "t", 1_000)).await;
+        assert_eq!(answer, OK);
+        held.extend(messages);
+    }
+    held
+}
+
+/// RB-61: whoever changes an invisible time through a node that survives gets a handle that counts, also when the leader dies
+/// with the change.
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_under_way_when_their_leader_dies_get_their_handles_from_the_next() {
+    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
+    put_group(&configs[0], "g").await;
+    let leads = leader(&brokers).expect("there is one");
+    let client = &Client { timeout: Duration::from_secs(8), ..Client::of(&configs[(leads + 1) % 3]) };
+    let changes = sent_and_received(client, 300).await.into_iter().map(|mut message| async move {
+        let changed = client.change("g", &message, &crate::support::handle(&message), 600).await;
+        message.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
+        (code(&changed.status), code(&client.ack("g", &message).await.status))
+    });
+    let answers = through_the_death_of(brokers.remove(leads), changes).await;
+    let failed: Vec<_> = answers.iter().filter(|answer| **answer != (OK, OK)).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+
+    // A client that brings its own key may try again itself, at any node.
+    let message = &sent_and_received(client, 1).await[0];
+    let with_key = async |node: usize, key| {
+        let client = Client::of(&configs[(leads + node) % 3]).with("x-mq-call-key", key);
+        let changed = client.change("g", message, &crate::support::handle(message), 600).await;
+        (code(&changed.status), changed.receipt_handle)
+    };
+    let first = with_key(1, "7").await;
+    assert_eq!((first.0, &with_key(2, "7").await), (OK, &first));
+    assert_eq!([with_key(1, "8").await.0, with_key(1, "0").await.0], [40_013, 40_000]);
+    crate::support::stop(brokers).await;
+}
+
 /// RB-55: whoever settles through a node that survives gets OK, also when the leader dies with the ack; nothing that was
 /// settled comes again.
 #[tokio::test(flavor = "multi_thread")]
@@ -212,14 +255,7 @@ async fn acks_under_way_when_their_leader_dies_are_settled_by_the_next() {
     let leads = leader(&brokers).expect("there is one");
     let mut client = Client::of(&configs[(leads + 1) % 3]);
     client.timeout = Duration::from_secs(8);
-    let sends = (0..MESSAGES).map(|number| client.store(message("t", format!("{number}"))));
-    futures::future::join_all(sends).await;
-    let mut held = Vec::new();
-    while held.len() < MESSAGES {
-        let (answer, messages) = client.receive(receive("g", "t", 1_000)).await;
-        assert_eq!(answer, OK);
-        held.extend(messages);
-    }
+    let mut held = sent_and_received(&client, MESSAGES).await;
     // Ends long after this test, so that nothing comes again by itself.
     let changes = held.iter().map(|message| async {
         let handle = crate::support::handle(message);

@@ -212,8 +212,10 @@ impl SimpleConsumer {
             ..Default::default()
         };
         let group = shared.core.routes.group(message.broker_group());
+        let key = mq_runtime::random::u64().max(1).to_string();
         let call = |mut client: MessagingClient, time| {
-            let request = direct(&shared.core, body.clone(), time);
+            let mut request = direct(&shared.core, body.clone(), time);
+            crate::identity::put(request.metadata_mut(), headers::CALL_KEY, &key);
             async move { client.change_invisible_duration(request).await }
         };
         let codes = |answer: &v2::ChangeInvisibleDurationResponse| vec![status_of(answer.status.as_ref())];

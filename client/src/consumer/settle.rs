@@ -23,7 +23,8 @@ const PATIENCE: Patience =
 pub(super) enum Settlement {
     /// Ends it. The handle of a delivery that was acked before is answered with OK.
     Ack,
-    /// Changes its invisible time. That replaces the handle: the next attempt finds the old one invalid.
+    /// Changes its invisible time. A later attempt gets the handle that an earlier one made, until the message is handed
+    /// out again: then it finds the old one invalid.
     Change,
 }
 

@@ -1,6 +1,7 @@
 //! What the headers of a call say: who calls, until when, and how it may be served.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -91,6 +92,8 @@ pub struct CallContext {
     pub no_forward: bool,
     /// Numbers of a native producer (P14).
     pub producer: Option<ProducerNumbers>,
+    /// What all tries of this call have in common ([`headers::CALL_KEY`]).
+    pub key: Option<NonZeroU64>,
     /// The other side of the connection.
     pub peer: Option<SocketAddr>,
     /// The connection itself.
@@ -154,6 +157,7 @@ impl CallContext {
             forwarded,
             no_forward,
             producer,
+            key: call_key(text(headers::CALL_KEY))?,
             peer,
             link: Link::default(),
             idempotent: false,
@@ -179,6 +183,16 @@ impl CallContext {
     pub fn stays_here(&self) -> bool {
         self.no_forward || self.forwarded.is_some()
     }
+}
+
+fn call_key(text: String) -> Result<Option<NonZeroU64>, Refusal> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.parse().map(Some).map_err(|_| {
+        let (header, expected) = (headers::CALL_KEY, "a number of 1 to 2^64 - 1");
+        Refusal::BadRequest(HeaderError { header, value: shortened(text), expected }.to_string())
+    })
 }
 
 /// What is kept of a client that is known must not be as long as headers may be.

@@ -2,6 +2,7 @@
 //! other one handed out.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use mq_protocol::names::Field;
 use mq_protocol::v2;
@@ -130,8 +131,22 @@ impl MessagingApi {
         call: CallContext,
         request: v2::ChangeInvisibleDurationRequest,
     ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, CallError> {
-        let target = self.check_change(&request)?;
-        let local = |_| self.change_here(&target, &call, &request);
+        // A try that finds the change of its own key made answers the same handle (`docs/adr/0062`).
+        let key = call.key.unwrap_or_else(|| NonZeroU64::MIN | mq_runtime::random::u64());
+        let call = CallContext { idempotent: true, key: Some(key), ..call };
+        let names = check_names(request.group.as_ref(), request.topic.as_ref())?;
+        no_lite_topic(request.lite_topic.as_ref())?;
+        let asked = request.invisible_duration.unwrap_or_default();
+        let duration = duration_in(&asked, 0, self.limits.invisible_ms_max)?;
+        let target = self.target_of_broker(&group_of_handle(&request.receipt_handle)?)?;
+        let local = |_| async {
+            self.clients.called(&call.client_id);
+            let consumer = &here(&target)?.open()?.consumer;
+            let (handle, deadline) = (&request.receipt_handle, self.commit_by(&call));
+            let receipt_handle =
+                consumer.change_invisible(subscription(names), handle, duration, call.key, deadline).await?;
+            Ok(v2::ChangeInvisibleDurationResponse { status: Some(status::ok()), receipt_handle })
+        };
         let remote =
             |mut leader: Leader, request| async move { leader.change_invisible_duration(request).await };
         Ok(self.at_leader(&call, (&target, &request), local, remote).await)
@@ -160,32 +175,6 @@ impl MessagingApi {
             leader.forward_message_to_dead_letter_queue(request).await
         };
         Ok(self.at_leader(call_ref, (target_ref, request), local, remote).await)
-    }
-
-    fn check_change(&self, request: &v2::ChangeInvisibleDurationRequest) -> Result<Target, Refusal> {
-        check_names(request.group.as_ref(), request.topic.as_ref())?;
-        no_lite_topic(request.lite_topic.as_ref())?;
-        let asked = request.invisible_duration.unwrap_or_default();
-        duration_in(&asked, 0, self.limits.invisible_ms_max)?;
-        self.target_of_broker(&group_of_handle(&request.receipt_handle)?)
-    }
-
-    async fn change_here(
-        &self,
-        target: &Target,
-        call: &CallContext,
-        request: &v2::ChangeInvisibleDurationRequest,
-    ) -> Result<v2::ChangeInvisibleDurationResponse, CallError> {
-        let group = here(target)?;
-        self.clients.called(&call.client_id);
-        let names = check_names(request.group.as_ref(), request.topic.as_ref())?;
-        let duration =
-            duration_in(&request.invisible_duration.unwrap_or_default(), 0, self.limits.invisible_ms_max)?;
-        let consumer = &group.open()?.consumer;
-        let (handle, deadline) = (&request.receipt_handle, self.commit_by(call));
-        let receipt_handle =
-            consumer.change_invisible(subscription(names), handle, duration, deadline).await?;
-        Ok(v2::ChangeInvisibleDurationResponse { status: Some(status::ok()), receipt_handle })
     }
 }
 

@@ -103,8 +103,13 @@ async fn giving_up_a_delivery_again_changes_nothing() {
         let consumer = Arc::clone(&node.consumer);
         async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, soon(5_000)).await }
     };
-    let changed =
-        node.consumer.change_invisible(SUBSCRIPTION, handle(&first[0]), Duration::from_secs(20), soon(5_000));
+    let changed = node.consumer.change_invisible(
+        SUBSCRIPTION,
+        handle(&first[0]),
+        Duration::from_secs(20),
+        None,
+        soon(5_000),
+    );
     let changed = changed.await.expect("changed");
     let stale = give_up(handle(&first[0]).to_owned()).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
@@ -140,7 +145,7 @@ async fn a_message_that_always_fails_costs_little_beside_its_record() {
             got.extend(delivered);
         }
         let give_back = got.iter().map(|one| {
-            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, soon(20_000))
+            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, soon(20_000))
         });
         for changed in futures::future::join_all(give_back).await {
             changed.expect("given back");

@@ -155,7 +155,7 @@ async fn a_push_consumer_waits_for_the_pause_of_its_group() {
     let mut delivered = node.receive(renewed()).await;
     for (attempt, pause) in [(2, 1_000), (3, 2_000)] {
         let handle = handle(&delivered[0]).to_owned();
-        let change = node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, soon(5_000));
+        let change = node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, None, soon(5_000));
         change.await.expect("changed");
         let at = Instant::now();
         delivered =
@@ -166,7 +166,7 @@ async fn a_push_consumer_waits_for_the_pause_of_its_group() {
     }
     let simple = handle(&delivered[0]).to_owned();
     node.consumer
-        .change_invisible(SUBSCRIPTION, &simple, Duration::from_secs(4), soon(5_000))
+        .change_invisible(SUBSCRIPTION, &simple, Duration::from_secs(4), None, soon(5_000))
         .await
         .expect("more than the pause is as asked");
     assert!(node.receive(poll(2_500)).await.is_empty());

@@ -16,6 +16,7 @@ pub(super) fn first_delivery(command: &DeliverCommand, rules: Rules, at: At) -> 
         auto_renew: command.auto_renew,
         last: rules.max_attempts <= 1,
         held: false,
+        changed_by: None,
         delivered_at: at.lease_time,
         client: Arc::from(client),
         attempt_id: Arc::from(if rules.ordered { command.attempt_id.as_str() } else { "" }),

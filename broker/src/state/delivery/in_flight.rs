@@ -8,9 +8,11 @@
 //! | deliver index | invisible end | attempt | flags | delivered at | len client | client id | attempt id |
 //! +---------------+---------------+---------+-------+--------------+------------+-----------+------------+
 //! ```
-//! Big-endian; times are lease times. Flags: 1 = renewed by the server, 2 = the last attempt, 4 = its client has it.
+//! Big-endian; times are lease times. Flags: 1 = renewed by the server, 2 = the last attempt, 4 = its client has it,
+//! 8 = eight more bytes stand before `len client`: the key of the call that changed its invisible time.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::state::keys::Numbers;
@@ -18,6 +20,7 @@ use crate::state::keys::Numbers;
 const RENEWED: u8 = 1;
 const LAST: u8 = 2;
 const HELD: u8 = 4;
+const CHANGED: u8 = 8;
 
 /// One delivery that was neither settled nor handed out again.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub(crate) struct InFlight {
     pub held: bool,
     /// Lease time of this delivery.
     pub delivered_at: u64,
+    /// Key of the call whose `change_invisible` made the present handle.
+    pub changed_by: Option<NonZeroU64>,
     /// Who has it.
     pub client: Arc<str>,
     /// Key of the receive of an ordered group that got it; else empty.
@@ -44,13 +49,21 @@ pub(crate) struct InFlight {
 
 impl InFlight {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut value = Vec::with_capacity(31 + self.client.len() + self.attempt_id.len());
+        let mut value = Vec::with_capacity(39 + self.client.len() + self.attempt_id.len());
         value.extend_from_slice(&self.deliver_index.to_be_bytes());
         value.extend_from_slice(&self.invisible_end.to_be_bytes());
         value.extend_from_slice(&self.attempt.to_be_bytes());
         let flag = |set, flag| if set { flag } else { 0 };
-        value.push(flag(self.auto_renew, RENEWED) | flag(self.last, LAST) | flag(self.held, HELD));
+        value.push(
+            flag(self.auto_renew, RENEWED)
+                | flag(self.last, LAST)
+                | flag(self.held, HELD)
+                | flag(self.changed_by.is_some(), CHANGED),
+        );
         value.extend_from_slice(&self.delivered_at.to_be_bytes());
+        if let Some(key) = self.changed_by {
+            value.extend_from_slice(&key.get().to_be_bytes());
+        }
         // Apply cuts longer client ids off.
         value.extend_from_slice(&(self.client.len() as u16).to_be_bytes());
         value.extend_from_slice(self.client.as_bytes());
@@ -58,10 +71,11 @@ impl InFlight {
         value
     }
 
-    pub(super) fn decode(value: &[u8], texts: &mut BTreeSet<Arc<str>>) -> Option<Self> {
+    pub(in crate::state) fn decode(value: &[u8], texts: &mut BTreeSet<Arc<str>>) -> Option<Self> {
         let mut numbers = Numbers(value);
         let (deliver_index, invisible_end) = (numbers.u64()?, numbers.u64()?);
         let (attempt, flags, delivered_at) = (numbers.u32()?, numbers.u8()?, numbers.u64()?);
+        let changed_by = if flags & CHANGED == 0 { None } else { NonZeroU64::new(numbers.u64()?) };
         let len = u16::from_be_bytes([numbers.u8()?, numbers.u8()?]);
         let (client, attempt_id) = numbers.rest().split_at_checked(usize::from(len))?;
         let mut text = |bytes| {
@@ -81,6 +95,7 @@ impl InFlight {
             last: flags & LAST != 0,
             held: flags & HELD != 0,
             delivered_at,
+            changed_by,
             client: text(client)?,
             attempt_id: text(attempt_id)?,
         })

@@ -78,9 +78,9 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
         let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
-        self.deliveries.lock().change(key, command, at, batch)?;
+        let deliver_index = self.deliveries.lock().change(key, command, at, batch)?;
         effects.wake.insert(key.queue.topic_id);
-        Ok(ItemResult::default())
+        Ok(ItemResult { deliver_index, ..ItemResult::default() })
     }
 
     pub(super) fn client_gone(

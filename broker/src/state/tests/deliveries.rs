@@ -187,6 +187,29 @@ fn change_makes_a_new_handle_and_no_attempt() {
 }
 
 #[test]
+fn a_change_that_is_tried_again_gets_the_same_handle_and_changes_nothing() {
+    let mut bench = Bench::with_topic_and_group();
+    bench.send(1, 0);
+    let first = delivered(&mut bench, deliver(0, 1, &[0], &[]));
+    let call = |call_key| {
+        item(command::CHANGE_INVISIBLE, &ChangeInvisibleCommand { call_key, ..change(0, first.index, 5_000) })
+    };
+    let changed = bench.one(call(7));
+    let entry = held(&bench, 0);
+    bench.restart();
+    bench.lease += 1_000;
+    let repeated = bench.one(call(7));
+    assert_eq!((repeated.code(), repeated.deliver_index), (Code::Ok, changed.index));
+    assert_eq!(held(&bench, 0), entry);
+    for other in [0, 8] {
+        assert_eq!(bench.one(call(other)).code(), Code::HandleExpired, "another call with the old handle");
+    }
+    bench.lease += 5_000;
+    assert_eq!(delivered(&mut bench, deliver(1, 1, &[], &[again(0, 2, changed.index)])).code(), Code::Ok);
+    assert_eq!(bench.one(call(7)).code(), Code::HandleExpired, "the next delivery is somebody else's");
+}
+
+#[test]
 fn renewal_keeps_the_handle() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(1, 0);

@@ -251,5 +251,6 @@ pub(super) fn change(position: u64, deliver_index: u64, invisible_ms: u64) -> Ch
         deliver_index,
         invisible_ms,
         renewal: false,
+        call_key: 0,
     }
 }

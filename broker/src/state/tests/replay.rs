@@ -255,6 +255,7 @@ impl Random {
                     group_incarnation: group.1,
                     queue: Some(queue),
                     renewal,
+                    call_key: invisible % 3,
                     ..change(position, index.saturating_sub(back), invisible)
                 };
                 item(command::CHANGE_INVISIBLE, &command)
@@ -398,6 +399,7 @@ fn change_of(bench: &Bench, which: usize, (invisible, renewal): (u64, bool)) -> 
         group_incarnation: key.group.incarnation,
         queue: Some(QueueRef { topic_id, incarnation, queue }),
         renewal,
+        call_key: invisible % 3,
         ..change(position, deliver_index, invisible)
     };
     Some(item(command::CHANGE_INVISIBLE, &command))
