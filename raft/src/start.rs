@@ -241,7 +241,8 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
         // On, it would resume an old term and give an id that followers hold to another entry: confirmed data is
         // lost (tests/scenarios/leader_restore.rs).
         enable_leader_restore: Some(leader_restore),
-        allow_log_reversion: Some(false),
+        // Damage in a member's last write batch looks like a torn tail and is cut: it gets those entries again (docs/adr/0063).
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
 }

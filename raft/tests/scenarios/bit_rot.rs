@@ -9,6 +9,9 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_store::fs::{CrashingFs, FileSystem};
 use mq_store::{LogIndex, StoreError};
 
+use super::purge::fill;
+use super::snapshots::until;
+
 /// Flips a bit in the body of entry `index` of member `id`, which does not run any more.
 fn flip(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
     let size = cluster.member(id).config.segment_size;
@@ -245,5 +248,36 @@ async fn a_range_that_does_not_fit_into_memory_is_repaired_piece_by_piece() {
     let upto = LogIndex(last);
     assert_eq!(log.segment_summaries(upto).expect("reads"), leaders.segment_summaries(upto).expect("reads"));
     assert!(cluster.member(follower).fatal.lock().is_none());
+    cluster.stop().await;
+}
+
+/// P11: a flipped bit in the last batch, or an older copy of the newest segment, takes entries from a member that it has
+/// confirmed to the leader that still leads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leader() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (mut cluster, ..) = filled_with(3, dir.path(), Options::default()).await;
+    let (leader, term) = cluster.leader().await;
+    let follower = leader % 3 + 1;
+    let segment = cluster.member(follower).config.dir.join("commitlog").join(format!("{:020}", 0));
+    let older_end = cluster.group(leader).status().log_end.0;
+    for older_copy in [false, true] {
+        let offset = cluster.group(leader).status().log_end.0;
+        let last = fill(&cluster, "last", 1).await;
+        let matched =
+            || cluster.group(leader).members().iter().all(|one| one.matched == Some(LogIndex(last)));
+        until("the leader knows that all have it", 10, matched).await;
+        cluster.kill(follower).await;
+        if older_copy {
+            let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("its segment");
+            file.set_len(older_end).expect("cut");
+        } else {
+            flip(&cluster, follower, offset);
+        }
+        cluster.start(follower).await.expect("it looks like a torn tail");
+        cluster.applied(last).await;
+        are_equal(&cluster).await;
+        assert_eq!(cluster.leader().await, (leader, term));
+    }
     cluster.stop().await;
 }
