@@ -50,8 +50,8 @@ impl Damage {
     }
 }
 
-/// Runs as long as Raft does.
-pub(crate) async fn mend(inner: Arc<Inner>, raft: Raft) {
+/// Runs as long as Raft does, and without one while it is being made. Returns when the own disk fails.
+pub(crate) async fn mend(inner: Arc<Inner>, raft: Option<Raft>) {
     let damage = &inner.endpoint.damage;
     let group = &inner.config.group;
     loop {
@@ -59,7 +59,9 @@ pub(crate) async fn mend(inner: Arc<Inner>, raft: Raft) {
         let alone = inner.peers().is_empty();
         let held_back = ranges > 0 && !alone;
         let before = damage.present.swap(held_back, Ordering::AcqRel);
-        raft.runtime_config().elect(!held_back);
+        if let Some(raft) = &raft {
+            raft.runtime_config().elect(!held_back);
+        }
         if !held_back {
             if before {
                 damage.repaired.notify_waiters();

@@ -152,7 +152,7 @@ impl LogStorage {
         placed.into_iter().map(Entry::from_placed).collect::<Result<_, _>>().map_err(io::Error::other)
     }
 
-    /// The same for apply, which goes on behind a repair only.
+    /// The same for apply and the start, which go on behind a repair only.
     async fn read_repaired(&self, from: u64, to: u64) -> Result<Vec<Entry>, io::Error> {
         let until = tokio::time::Instant::now() + REPAIR_MAX;
         let mut entries = self.read(from, to, self.read_bytes).await?;
@@ -223,7 +223,7 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         let (mut from, to) = self.clip(&range);
         let mut entries = Vec::new();
         while from < to {
-            let portion = self.read(from, to, self.read_bytes).await?;
+            let portion = self.read_repaired(from, to).await?;
             let Some(last) = portion.last() else { break };
             from = last.log_id.index + 1;
             entries.extend(portion);

@@ -66,7 +66,14 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let checkpoints = machine.checkpoints();
     let network = Network { endpoint: inner.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
-    let raft = inner.transport.handle().spawn(new).await.map_err(raft_error)?.map_err(raft_error)?;
+    let damage = inner.endpoint.damage.clone();
+    log.on_damage(Box::new(move |_| damage.tell()));
+    // It reads entries below the checkpoint, whose bodies recovery has not looked at.
+    let raft = tokio::select! {
+        biased;
+        () = damage::mend(inner.clone(), None) => return Err(raft_error("a repair of the log failed")),
+        raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
+    };
     inner.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
     if let Start::Initialise(stores) = start {
         let nodes = initial_nodes(&inner.config, &stores);
@@ -99,9 +106,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     if let Some(checkpoints) = checkpoints {
         inner.spawn_running(floor::follow(inner.clone(), raft.clone(), log.clone(), checkpoints));
     }
-    let damage = inner.endpoint.damage.clone();
-    log.on_damage(Box::new(move |_| damage.tell()));
-    inner.spawn_running(damage::mend(inner.clone(), raft.clone()));
+    inner.spawn_running(damage::mend(inner.clone(), Some(raft.clone())));
     inner.spawn_running(election::watch(inner.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
     inner.run(Running { raft, log, calls, apply: tokio::sync::Mutex::new(apply), body_limit });

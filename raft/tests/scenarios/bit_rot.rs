@@ -281,3 +281,16 @@ async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leade
     }
     cluster.stop().await;
 }
+
+/// Recovery does not read bodies below the checkpoint; Raft's start reads some of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_below_the_checkpoint_that_the_start_meets_is_fetched_by_the_same_start() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (mut cluster, ..) = filled_with(3, dir.path(), super::purge::options()).await;
+    let follower = cluster.leader().await.0 % 3 + 1;
+    cluster.shutdown(follower).await;
+    flip(&cluster, follower, 0);
+    cluster.start(follower).await.expect("repaired, it starts");
+    are_equal(&cluster).await;
+    cluster.stop().await;
+}
