@@ -30,7 +30,7 @@ use crate::snapshot::progress::Transfers;
 use crate::start::{form_and_start, start_raft};
 use crate::state_machine::ApplyThread;
 use crate::status;
-use crate::transfer::{Closed, hand_over};
+use crate::transfer::hand_over;
 use crate::types::Raft;
 use crate::uncommitted::Uncommitted;
 use crate::view::{GroupState, GroupStatusView, Leadership};
@@ -67,7 +67,7 @@ pub(crate) struct Inner {
     pub files: Arc<GroupFiles>,
     pub make_apply: MakeApply,
     pub(crate) uncommitted: Arc<Uncommitted>,
-    closed: Arc<AtomicUsize>,
+    pub(crate) closed: Arc<AtomicUsize>,
     stopping: AtomicBool,
     running: RwLock<Option<Arc<Running>>>,
     /// Start, restart in place and end, one at a time.
@@ -131,9 +131,7 @@ impl Inner {
         deadline: tokio::time::Instant,
     ) -> Result<(), TransferError> {
         let Some(running) = self.running() else { return Err(TransferError::NotLeader { leader: None }) };
-        let _closed = Closed::close(&self.closed);
-        let leadership = self.leadership.subscribe();
-        hand_over(&running.raft, &self.endpoint, target, leadership, deadline).await
+        hand_over(&running.raft, self, target, deadline).await
     }
 
     /// The other members, also those that were added later, as far as this node knows them: by the newest membership, or
@@ -328,7 +326,7 @@ impl RaftGroup {
     }
 
     /// Hands leadership to `target`, or to the best member, and waits until another one leads. Nothing is proposed
-    /// meanwhile.
+    /// from the moment at which that one is nearly current.
     ///
     /// # Errors
     /// Not the leader, nobody has the whole log, or not in time.

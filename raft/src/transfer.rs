@@ -1,29 +1,30 @@
 //! Handing over leadership: only to a member that has the whole log, and only as a whole.
 //!
-//! openraft's transfer is sticky: the old leader refuses writes until some other node wins. So new proposals are
-//! refused first, the target catches up, and only then it is told.
+//! openraft's transfer is sticky: the old leader refuses writes until some other node wins. So it waits for a target
+//! that answers and is nearly current, then refuses new proposals until that one has the rest, and only then tells it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::{NodeId, Role};
 use crate::error::TransferError;
-use crate::network::endpoint::Endpoint;
+use crate::group::Inner;
 use crate::types::Raft;
-use crate::view::Leadership;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
+/// Proposals are refused at most so long for a target that does not get the rest of the log.
+const CLOSED_MAX: Duration = Duration::from_millis(1_500);
 
 /// While one lives, nothing new is proposed.
-pub(crate) struct Closed(Arc<AtomicUsize>);
+struct Closed(Arc<AtomicUsize>);
 
 impl Closed {
-    pub(crate) fn close(count: &Arc<AtomicUsize>) -> Self {
+    fn close(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count.clone())
     }
@@ -38,25 +39,19 @@ impl Drop for Closed {
 /// Hands over to `target`, or to the best member, and waits until another one leads.
 pub(crate) async fn hand_over(
     raft: &Raft,
-    endpoint: &Endpoint,
+    inner: &Inner,
     target: Option<NodeId>,
-    mut leadership: watch::Receiver<Leadership>,
     deadline: Instant,
 ) -> Result<(), TransferError> {
+    let mut leadership = inner.leadership.subscribe();
     let before = leadership.borrow().clone();
     if !before.me {
         return Err(TransferError::NotLeader { leader: before.leader });
     }
-    let chosen = loop {
-        match choose(raft, endpoint, target) {
-            Ok(chosen) => break chosen,
-            Err(TransferError::NoTarget(why)) if Instant::now() + LOOK_AGAIN > deadline => {
-                return Err(TransferError::NoTarget(why));
-            }
-            Err(TransferError::NoTarget(_)) => tokio::time::sleep(LOOK_AGAIN).await,
-            Err(error) => return Err(error),
-        }
-    };
+    chosen_by(deadline, || choose(raft, inner, target, inner.config.limits.apply_lag)).await?;
+    let _closed = Closed::close(&inner.closed);
+    let chosen =
+        chosen_by(deadline.min(Instant::now() + CLOSED_MAX), || choose(raft, inner, target, 0)).await?;
     raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
     let moved = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
     match tokio::time::timeout_at(deadline, moved).await {
@@ -67,27 +62,44 @@ pub(crate) async fn hand_over(
     }
 }
 
-/// A voter whose last matched entry is the last one here and that is fit to lead; data members before witnesses.
-fn choose(raft: &Raft, endpoint: &Endpoint, target: Option<NodeId>) -> Result<NodeId, TransferError> {
+/// Looks until there is a target.
+async fn chosen_by(
+    deadline: Instant,
+    choose: impl Fn() -> Result<NodeId, TransferError>,
+) -> Result<NodeId, TransferError> {
+    loop {
+        match choose() {
+            Err(TransferError::NoTarget(_)) if Instant::now() + LOOK_AGAIN <= deadline => {
+                tokio::time::sleep(LOOK_AGAIN).await
+            }
+            chosen => return chosen,
+        }
+    }
+}
+
+/// A voter that answers, lacks at most `lag` entries and is fit to lead; data members before witnesses, then who answered last.
+fn choose(raft: &Raft, inner: &Inner, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
     let metrics = raft.metrics().borrow_watched().clone();
     let Some(replication) = &metrics.replication else {
         return Err(TransferError::NotLeader { leader: None });
     };
     let membership = metrics.membership_config.membership();
-    let mut current: Vec<_> = membership
+    let (endpoint, last) = (&inner.endpoint, metrics.last_log_index.unwrap_or(0));
+    let silence = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
+    let current = membership
         .voter_ids()
         .filter(|id| *id != endpoint.local.me() && !endpoint.unfit.is(*id))
         .filter(|id| target.is_none_or(|target| target == *id))
         .filter(|id| {
             let matched = replication.get(id).and_then(|matched| matched.as_ref());
-            matched.is_some_and(|matched| Some(matched.index) == metrics.last_log_index)
+            matched.is_some_and(|matched| last.saturating_sub(matched.index) <= lag)
         })
-        .collect();
+        .filter(|id| silence(id).is_some_and(|silence| silence < inner.config.timers.election_max));
     let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
-    current.sort_by_key(|id| (role(id) != Role::Data, *id));
-    current.first().copied().ok_or_else(|| {
+    current.min_by_key(|id| (role(id) != Role::Data, silence(id))).ok_or_else(|| {
         let whom = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
-        let last = metrics.last_log_index.unwrap_or(0);
-        TransferError::NoTarget(format!("{whom} has not matched entry {last}, or is not fit to lead"))
+        TransferError::NoTarget(format!(
+            "{whom} has not matched entry {last}, does not answer, or is not fit to lead"
+        ))
     })
 }

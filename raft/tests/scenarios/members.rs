@@ -169,6 +169,45 @@ async fn leadership_goes_to_a_current_member_or_stays_with_a_reason() {
     cluster.stop().await;
 }
 
+/// RB-17: neither a member that has just fallen silent nor one that is long gone holds proposals up until the deadline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proposals_go_on_while_a_transfer_waits_for_its_target() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let mut cluster = started(3, &dir, Options::default()).await;
+    let (leader, term) = cluster.leader().await;
+    let behind = others(3, leader)[0];
+    cluster.cut(leader, behind);
+    cluster.propose(leader, term, b"not on all").await.expect("confirmed by two");
+    for _ in 0..2 {
+        let began = Instant::now();
+        let transfer =
+            cluster.group(leader).transfer_leadership(Some(behind), began + Duration::from_secs(3));
+        let (refused, gap) = tokio::join!(biased; transfer, async {
+            cluster.propose_anywhere(b"meanwhile").await;
+            began.elapsed()
+        });
+        assert!(matches!(refused, Err(TransferError::NoTarget(_))), "{refused:?}");
+        assert!(gap < Duration::from_secs(2), "interrupted for {gap:?}");
+    }
+    cluster.stop().await;
+}
+
+/// In an idle group a dead member has the whole log, too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_not_handed_to_a_dead_member() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let mut cluster = started(3, &dir, Options::default()).await;
+    let (leader, term) = cluster.leader().await;
+    let [dead, living] = others(3, leader)[..] else { panic!("three members") };
+    cluster.kill(dead).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let refused = cluster.group(leader).transfer_leadership(Some(dead), Instant::now()).await;
+    assert!(matches!(refused, Err(TransferError::NoTarget(_))), "{refused:?}");
+    cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other one is current");
+    assert_eq!(cluster.leader_after(term).await.0, living);
+    cluster.stop().await;
+}
+
 /// RB-26: the gap that proposals see when the leader stops in order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_stop_interrupts_for_less_than_300_ms() {
