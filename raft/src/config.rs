@@ -73,6 +73,8 @@ pub struct Timers {
     /// A transfer of a snapshot without a byte, or a sign of life, for this long has failed. Where there was no room for one,
     /// none is taken for twice as long.
     pub transfer_silence: Duration,
+    /// A snapshot that its receiver has not asked for in this time is given up: what it pins holds back retention.
+    pub offer_unused: Duration,
 }
 
 impl Timers {
@@ -86,6 +88,7 @@ impl Timers {
             quorum_loss_probe: Duration::from_millis(600),
             backoff: "20ms 40ms 60ms 80ms 100ms 150ms ...200ms",
             transfer_silence: Duration::from_secs(30),
+            offer_unused: Duration::from_secs(300),
         }
     }
 

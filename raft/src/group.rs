@@ -203,7 +203,11 @@ impl RaftGroup {
             append_stall: config.timers.append_stall(),
             append_window: config.limits.append_window,
             follower_bytes: config.limits.follower_bytes,
-            offers: Offers::new(deps.random.u64(), config.limits.snapshot_bytes_per_second),
+            offers: Offers::new(
+                deps.random.u64(),
+                config.limits.snapshot_bytes_per_second,
+                config.timers.offer_unused,
+            ),
         }));
         endpoint.local.set_members(known);
         let uncommitted = Uncommitted::new(config.limits.uncommitted_bytes as u64);

@@ -227,8 +227,15 @@ fn raft_error(error: impl std::fmt::Display) -> StartError {
 }
 
 fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
-    let Timers { heartbeat, election_min, election_max, quorum_loss_probe, backoff, transfer_silence: _ } =
-        &config.timers;
+    let Timers {
+        heartbeat,
+        election_min,
+        election_max,
+        quorum_loss_probe,
+        backoff,
+        transfer_silence: _,
+        offer_unused: _,
+    } = &config.timers;
     let ms = |time: &std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),

@@ -71,7 +71,11 @@ pub(crate) async fn fetch(
     let (snapshot, bytes) = (manifest.snapshot, manifest.bytes());
     let cancel = Cancel::default();
     let (files, own, cancelled) = (inner.files.clone(), own.clone(), cancel.0.clone());
-    let prepared = blocking(move || Staging::prepare(&files, manifest, &own, &cancelled)).await;
+    // It reads all that is here already, which takes as long as the log is.
+    let prepared = tokio::select! {
+        prepared = blocking(move || Staging::prepare(&files, manifest, &own, &cancelled)) => prepared,
+        never = keep_offered(inner, sender, offer) => match never {},
+    };
     let staging = clean_if_failed(inner, prepared)?;
     let missing = staging.missing().to_vec();
     let lacking = missing.iter().map(|part| bytes_of(staging.manifest(), *part)).sum();
@@ -140,17 +144,24 @@ async fn open(inner: &Arc<Inner>, sender: &Sender) -> Result<(u64, Manifest), Fe
     incoming.finish(meta.segment_size, meta.frame_limit).map_err(peer_error)
 }
 
-async fn chunk(
+/// Tells the sender again and again that its offer is still needed. One that is gone is noticed by the first chunk.
+async fn keep_offered(inner: &Inner, sender: &Sender, offer: u64) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(inner.config.timers.offer_unused / 10).await;
+        ask(inner, sender, offer, None, 0).await.ok();
+    }
+}
+
+async fn ask(
     inner: &Inner,
     sender: &Sender,
     offer: u64,
-    part: WirePart,
+    part: Option<WirePart>,
     offset: u64,
 ) -> Result<Bytes, FetchError> {
     let endpoint = &inner.endpoint;
-    endpoint.check_room().map_err(|status| FetchError::Room(status.message().to_owned()))?;
     let header = Some(endpoint.local.header(sender.id));
-    let request = wire::FetchSnapshotRequest { header, offer, part: Some(part), offset };
+    let request = wire::FetchSnapshotRequest { header, offer, part, offset };
     let mut bulk = sender.peer.bulk();
     let call = async {
         endpoint.faults.pass(sender.id).await;
@@ -161,12 +172,24 @@ async fn chunk(
     let answer = answer.map_err(|_| peer_error(format!("no byte for {silence:?}")))?;
     let wire::FetchSnapshotResponse { header, data, crc } = answer.map_err(peer_error)?.into_inner();
     endpoint.local.check_answer(header.as_ref(), sender.id, Uuid::Equal).map_err(peer_error)?;
-    if data.is_empty() || data.len() > CHUNK_MAX {
-        return Err(peer_error(format!("a chunk of {} bytes, the limit is {CHUNK_MAX}", data.len())));
-    }
     let found = crc32c::crc32c(&data);
     if found != crc {
         return Err(peer_error(format!("a chunk with crc32c {found:08x}, expected {crc:08x}")));
+    }
+    Ok(data)
+}
+
+async fn chunk(
+    inner: &Inner,
+    sender: &Sender,
+    offer: u64,
+    part: WirePart,
+    offset: u64,
+) -> Result<Bytes, FetchError> {
+    inner.endpoint.check_room().map_err(|status| FetchError::Room(status.message().to_owned()))?;
+    let data = ask(inner, sender, offer, Some(part), offset).await?;
+    if data.is_empty() || data.len() > CHUNK_MAX {
+        return Err(peer_error(format!("a chunk of {} bytes, the limit is {CHUNK_MAX}", data.len())));
     }
     Ok(data)
 }

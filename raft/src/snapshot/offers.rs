@@ -18,8 +18,6 @@ use crate::config::NodeId;
 
 /// Snapshots that are shipped at the same time, each to another member.
 const OFFERS_MAX: usize = 4;
-/// One that nobody asks for is given up after this time: what it pins holds back retention.
-const UNUSED: Duration = Duration::from_secs(300);
 /// The receiver goes on with the log behind S: until the leader knows that, it is still needed.
 const AFTERWARDS: Duration = Duration::from_secs(10);
 /// Bytes of one chunk; a longer frame is a chunk of its own.
@@ -43,6 +41,8 @@ pub(crate) struct Offer {
 pub(crate) struct Offers {
     open: Mutex<(u64, BTreeMap<u64, Arc<Offer>>)>,
     bytes_per_second: u64,
+    /// One that nobody asks for is given up after this time.
+    unused: Duration,
     next_chunk: Mutex<Instant>,
 }
 
@@ -55,9 +55,14 @@ pub(crate) struct Source {
 
 impl Offers {
     /// `first`: numbers begin there, so that they differ from those before a restart.
-    pub(crate) fn new(first: u64, bytes_per_second: u64) -> Self {
+    pub(crate) fn new(first: u64, bytes_per_second: u64, unused: Duration) -> Self {
         let open = Mutex::new((first.max(1), BTreeMap::new()));
-        Self { open, bytes_per_second: bytes_per_second.max(1), next_chunk: Mutex::new(Instant::now()) }
+        Self {
+            open,
+            bytes_per_second: bytes_per_second.max(1),
+            unused,
+            next_chunk: Mutex::new(Instant::now()),
+        }
     }
 
     /// Offers a pinned checkpoint to a member; what was offered to that one before is over. Reads headers of the log: not
@@ -80,7 +85,7 @@ impl Offers {
         }
         let number = *next;
         *next = next.wrapping_add(1).max(1);
-        let expires = Mutex::new(Instant::now() + UNUSED);
+        let expires = Mutex::new(Instant::now() + self.unused);
         let offer = Arc::new(Offer { number, receiver, pin, manifest, log, fs, dir, expires });
         offers.insert(number, offer.clone());
         Ok(offer)
@@ -91,7 +96,7 @@ impl Offers {
         let mut open = self.open.lock();
         retain(&mut open.1);
         let offer = open.1.get(&number).cloned()?;
-        offer.keep(UNUSED);
+        offer.keep(self.unused);
         Some(offer)
     }
 
@@ -142,7 +147,7 @@ impl Offer {
         *self.expires.lock() = Instant::now();
     }
 
-    /// The files in the manifest's order, their checksums made where there are none. Blocks.
+    /// The files in the manifest's order, their checksums checked or made. Blocks.
     pub(crate) fn files(&self) -> impl Iterator<Item = Result<ShippedFile, StoreError>> + '_ {
         mq_store::snapshot::shipped_files(&*self.fs, &self.dir, &self.pin)
     }
@@ -221,7 +226,7 @@ mod tests {
     #[tokio::test]
     async fn a_member_that_asks_again_and_again_keeps_nobody_else_from_a_snapshot() {
         let (fs, log, store) = group();
-        let offers = Offers::new(1, 1 << 30);
+        let offers = Offers::new(1, 1 << 30, Duration::from_secs(300));
         let offer = |receiver| {
             let source = Source { log: log.clone(), fs: fs.clone(), dir: PathBuf::from("/g") };
             offers.offer(receiver, Arc::new(store.pin().expect("a checkpoint")), source)
@@ -246,7 +251,7 @@ mod tests {
         let (fs, log, store) = group();
         let source = Source { log: log.clone(), fs, dir: PathBuf::from("/g") };
         let pin = Arc::new(store.pin().expect("a checkpoint"));
-        let offer = Offers::new(1, 1 << 30).offer(2, pin, source).expect("offered");
+        let offer = Offers::new(1, 1 << 30, Duration::from_secs(300)).offer(2, pin, source).expect("offered");
         let files: Vec<_> = offer.files().collect::<Result<_, _>>().expect("readable");
         assert_eq!(files.len() + 1, offer.pin.files.len());
         for (at, file) in files.iter().enumerate() {

@@ -19,6 +19,19 @@ use crate::start::open_log;
 const ROUNDS: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// Damage of a checkpoint that is found while the group runs: another member leads, and the group starts again here, which
+/// passes that checkpoint over or fetches the state. Later checkpoints would link the same file.
+pub(crate) fn while_running(inner: &Arc<Inner>, damage: &StoreError) {
+    tracing::error!(group = %inner.config.group, "the group starts again on this node: {damage}");
+    let inner = inner.clone();
+    // Not a task of the group: its end waits for a restart.
+    inner.transport.handle().clone().spawn(async move {
+        // Without a successor the others elect. A restart that fails has stopped the group and said why.
+        inner.transfer(None, tokio::time::Instant::now() + PAUSE).await.ok();
+        crate::restart::restart(inner, |_| Ok(())).await.ok();
+    });
+}
+
 /// Replaces the damaged state; the damage itself if no member has one that fits. A group of one has nobody to ask.
 pub(crate) async fn recover(inner: &Arc<Inner>, damage: &StoreError) -> Result<(), StartError> {
     let others = inner.peers();

@@ -1,6 +1,7 @@
 //! The sender's side of a transfer: what a receiver asks for.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::Stream;
 use mq_protocol::cluster as wire;
@@ -18,6 +19,8 @@ use crate::types::log_id;
 
 /// Parts of a manifest that wait to be sent.
 const PARTS_QUEUED: usize = 2;
+/// A part leaves after this time with the files that it has: silence would end the transfer.
+const PART_EVERY: Duration = Duration::from_millis(500);
 
 fn refused(error: &StoreError) -> Status {
     match error {
@@ -68,7 +71,7 @@ fn head(inner: &Inner, offer: &Offer) -> wire::SnapshotHead {
     }
 }
 
-/// The manifest in parts; queue files are read for their checksums, so parts come as that goes on.
+/// The manifest in parts; files are read for their checksums, so parts come as that goes on.
 pub(crate) fn manifest(
     inner: &Arc<Inner>,
     offer: Arc<Offer>,
@@ -80,16 +83,17 @@ pub(crate) fn manifest(
         head: Some(head(inner, &offer)),
         ..wire::SnapshotPart::default()
     };
+    let inner = inner.clone();
     tokio::task::spawn_blocking(move || {
         // An error here means that the receiver is gone.
         if parts.blocking_send(Ok(first)).is_ok() {
-            send_parts(&offer, &parts);
+            send_parts(&inner, &offer, &parts);
         }
     });
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
-fn send_parts(offer: &Offer, parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>) {
+fn send_parts(inner: &Arc<Inner>, offer: &Offer, parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>) {
     for some in offer.manifest.segments.chunks(PART) {
         let segments = some.iter().map(segment_to_wire).collect();
         let part = wire::SnapshotPart { segments, ..wire::SnapshotPart::default() };
@@ -97,8 +101,11 @@ fn send_parts(offer: &Offer, parts: &mpsc::Sender<Result<wire::SnapshotPart, Sta
             return;
         }
     }
-    let mut part = wire::SnapshotPart::default();
+    let (mut part, mut sent) = (wire::SnapshotPart::default(), Instant::now());
     for file in offer.files() {
+        if let Err(damage @ StoreError::StateDamaged { .. }) = &file {
+            super::recover::while_running(inner, damage);
+        }
         let file = file.map_err(|error| refused(&error)).and_then(|file| {
             file_to_wire(&file).ok_or_else(|| Status::internal(format!("path {}", file.path.display())))
         });
@@ -106,15 +113,19 @@ fn send_parts(offer: &Offer, parts: &mpsc::Sender<Result<wire::SnapshotPart, Sta
             Ok(file) => part.files.push(file),
             Err(status) => return drop(parts.blocking_send(Err(status))),
         }
-        if part.files.len() >= PART && parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
-            return;
+        if part.files.len() >= PART || sent.elapsed() >= PART_EVERY {
+            let offered = inner.endpoint.offers.get(offer.number).is_some();
+            if !offered || parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
+                return;
+            }
+            sent = Instant::now();
         }
     }
     part.complete = true;
     drop(parts.blocking_send(Ok(part)));
 }
 
-/// One chunk of an offer.
+/// One chunk of an offer; without a part nothing, but the offer stays.
 pub(crate) async fn chunk(
     inner: &Arc<Inner>,
     number: u64,
@@ -124,7 +135,7 @@ pub(crate) async fn chunk(
     use wire::fetch_snapshot_request::Part;
     let gone = || Status::failed_precondition(format!("snapshot offer {number} is over"));
     let offer = inner.endpoint.offers.get(number).ok_or_else(gone)?;
-    let part = part.ok_or_else(|| Status::invalid_argument("no part of a snapshot is named"))?;
+    let Some(part) = part else { return Ok(bytes::Bytes::new()) };
     let read = tokio::task::spawn_blocking(move || match part {
         Part::Segment(at) => offer.segment(at as usize, offset),
         Part::File(at) => offer.file(at as usize, offset),

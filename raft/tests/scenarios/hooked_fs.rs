@@ -14,6 +14,9 @@ pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
     /// Before each sync of a file, with the bytes written since the one before.
     fn before_sync(&self, _bytes: u64) {}
 
+    /// Before a folder is made.
+    fn before_folder(&self, _path: &Path) {}
+
     /// Before bytes are written to a file.
     fn before_write(&self, _path: &Path) -> Result<()> {
         Ok(())
@@ -79,6 +82,7 @@ impl FileSystem for HookedFs {
         Ok(Arc::new(HookedFile { file, hook, unsynced: AtomicU64::new(0) }))
     }
     fn create_dir_all(&self, path: &Path) -> Result<()> {
+        self.hook.before_folder(path);
         OsFileSystem.create_dir_all(path)
     }
     fn read_dir(&self, path: &Path) -> Result<Vec<String>> {

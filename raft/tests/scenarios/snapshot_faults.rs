@@ -1,5 +1,6 @@
 //! What ends a transfer of a snapshot for a while: a link that goes black, a disk without room.
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +11,8 @@ use mq_raft::{Timers, TransferView};
 use mq_store::{OsFileSystem, StoreError};
 
 use super::hooked_fs::{Hook, HookedFs};
-use super::purge::begins_at;
-use super::snapshots::{SEGMENT, caught_up, equal, half_way, kept, left_behind, slow, until};
+use super::purge::{begins_at, options};
+use super::snapshots::{SEGMENT, caught_up, equal, files_below, half_way, kept, left_behind, slow, until};
 
 /// In place of 30 s.
 const SILENCE: Duration = Duration::from_secs(2);
@@ -121,6 +122,58 @@ async fn a_snapshot_without_room_leaves_nothing_behind_and_comes_when_there_is_r
     disk.full.store(false, Ordering::Relaxed);
     caught_up(&cluster, follower, last).await;
     cluster.set_file_system(follower, Arc::new(OsFileSystem));
+    equal(&cluster).await;
+    cluster.stop().await;
+}
+
+/// A disk on which the first look at what a transfer has here already takes twice [`SILENCE`].
+#[derive(Debug, Default)]
+struct LongLook(AtomicBool);
+
+impl Hook for LongLook {
+    fn before_folder(&self, path: &Path) {
+        if path.iter().any(|part| part == "staging") && !self.0.swap(true, Ordering::Relaxed) {
+            std::thread::sleep(2 * SILENCE);
+        }
+    }
+}
+
+/// RB-6: a receiver reads all of its log before it asks for the first byte.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offer_stays_while_its_receiver_compares_what_it_has() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let options = Options { timers: Timers { offer_unused: SILENCE, ..Timers::test() }, ..slow() };
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
+    let (follower, last) = left_behind(&mut cluster).await;
+    let disk = Arc::new(LongLook::default());
+    cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
+    cluster.start(follower).await.expect("starts on its old folder");
+    until("it compares", 15, || disk.0.load(Ordering::Relaxed)).await;
+    until("bytes come", 15, || transfer(&cluster, follower, true).expect("the same transfer").done > 0).await;
+    caught_up(&cluster, follower, last).await;
+    cluster.stop().await;
+}
+
+/// P11: files of the state are checked before they leave, and their damage keeps nobody from a snapshot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_checkpoints_are_damaged_gets_a_new_state_and_so_does_who_is_behind() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
+    let (follower, last) = left_behind(&mut cluster).await;
+    let (leader, term) = cluster.leader().await;
+    let state = cluster.member(leader).config.dir.join("state");
+    let rows = files_below(&state)
+        .into_iter()
+        .filter(|(path, bytes)| bytes.len() > 4_000 && !path.starts_with(state.join("live")));
+    for (path, bytes) in rows {
+        let file = std::fs::OpenOptions::new().write(true).open(path).expect("a checkpoint's file");
+        file.write_all_at(&[bytes[2_000] ^ 1], 2_000).expect("written");
+    }
+    cluster.start(follower).await.expect("starts on its old folder");
+    cluster.leader_after(term).await;
+    for id in [follower, leader] {
+        caught_up(&cluster, id, last).await;
+    }
     equal(&cluster).await;
     cluster.stop().await;
 }

@@ -50,7 +50,7 @@ pub async fn caught_up(cluster: &Cluster, id: u64, last: u64) {
     until(&format!("member {id} has entry {last}"), 20, applied).await;
 }
 
-fn files_below(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn files_below(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten() {
         let path = entry.expect("readable").path();

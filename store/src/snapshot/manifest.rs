@@ -114,16 +114,29 @@ impl Manifest {
     }
 }
 
-/// The files of a pinned checkpoint below the folder `dir`, one after the other; those that have no checksum yet are read.
+/// The files of a pinned checkpoint below the folder `dir`, one after the other. Each is read: one that is not
+/// what the checkpoint lists is [`StoreError::StateDamaged`].
 pub fn shipped_files<'a>(
     fs: &'a dyn FileSystem,
     dir: &'a Path,
     pin: &'a CheckpointPin,
 ) -> impl Iterator<Item = Result<ShippedFile>> + 'a {
     pin.shipped().iter().map(move |PinnedFile { path, len, crc }| {
-        let crc = match crc {
-            Some(crc) => *crc,
-            None => checksum(fs, &dir.join(path), *len)?,
+        let file = dir.join(path);
+        let damaged = |listed: u32, found: String| StoreError::StateDamaged {
+            checkpoint: dir.join("state").join(checkpoint_folder(pin.applied)),
+            file: file.clone(),
+            expected: format!("crc32c {listed:08x}"),
+            found,
+        };
+        let crc = match (checksum(fs, &file, *len), *crc) {
+            (Ok(found), Some(listed)) if found != listed => {
+                return Err(damaged(listed, format!("{found:08x}")));
+            }
+            (Err(why), Some(listed)) if why.is_unreadable() || matches!(why, StoreError::Corrupt { .. }) => {
+                return Err(damaged(listed, why.to_string()));
+            }
+            (found, _) => found?,
         };
         Ok(ShippedFile { path: path.clone(), len: *len, crc })
     })
