@@ -24,7 +24,11 @@ pub enum StoreError {
         source: Arc<io::Error>,
     },
     /// Bytes on disk are not what was written there. Never repaired silently.
-    #[error("damage in {} at byte {offset}: expected {expected}, found {found}", path.display())]
+    #[error(
+        "damage in {} at byte {offset}: expected {expected}, found {found}; if it keeps the group from running here, \
+         replace this member (mqadmin replaceMember)",
+        path.display()
+    )]
     Corrupt {
         /// The damaged file.
         path: PathBuf,

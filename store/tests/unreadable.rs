@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use mq_store::commit_log::repair;
-use mq_store::fs::{CrashingFs, Failure};
+use mq_store::fs::{CrashingFs, Failure, OpenMode};
 use mq_store::{
     CommitLog, CommitLogConfig, DamagedRange, FileSystem, LogIndex, LogOffset, PlacedEntry, StoreError,
 };
@@ -153,4 +153,25 @@ fn an_unreadable_block_under_a_running_log_is_noted_once_and_repaired() {
         log.stop();
     }
     assert!(noted > 20, "{noted} ranges noted");
+}
+
+#[test]
+fn a_newest_segment_that_is_unreadable_or_rubbish_is_refused_and_stays() {
+    let disk = CrashingFs::new();
+    let Open { log, .. } = support::open(Arc::new(disk.clone())).expect("opens empty");
+    // Two fill a segment.
+    for index in 0..4 {
+        append(&log, vec![entry(1, index, 1_900)]).expect("appends");
+    }
+    log.stop();
+    let (disk, newest) = (disk.kill(), support::segment(4096));
+    let (unreadable, rubbish) = (disk.fork(), disk.fork());
+    unreadable.break_block(&newest, 0);
+    let file = rubbish.open(&newest, OpenMode::Create).expect("it is there");
+    file.write_at(&[std::io::IoSlice::new(&[0xA5; 4096])], 0).expect("written");
+    for fs in [unreadable, rubbish] {
+        let refused = support::open(Arc::new(fs.clone())).err().expect("two confirmed entries are gone");
+        assert!(refused.to_string().contains("00000000000000004096"), "{refused}");
+        assert!(fs.exists(&newest).expect("asked"));
+    }
 }

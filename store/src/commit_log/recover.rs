@@ -92,7 +92,11 @@ pub(super) fn recover(
             // Nothing behind it says what it was: refused, and left as it is.
             return Err(why);
         }
+        for unused in all[last..].iter().filter(|segment| segment.base >= stop.at) {
+            stop::check_unused(unused)?;
+        }
         if let Some(next) = later.first() {
+            tracing::warn!(from = %next.base, "segments without a whole first frame are removed");
             segments.remove_from(next.base)?;
         }
         if torn.leftover.is_some() {

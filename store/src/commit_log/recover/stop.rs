@@ -1,7 +1,7 @@
 //! Where the frames end that recovery accepts: a torn tail, or damage.
 
 use super::Recovery;
-use crate::commit_log::frame::{BatchNumber, FrameHeader, NotAFrame};
+use crate::commit_log::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader, NotAFrame};
 use crate::commit_log::scan::{Behind, Scanner};
 use crate::error::Result;
 use crate::segment::{Segment, Segments};
@@ -124,5 +124,18 @@ impl Recovery<'_> {
             )),
             None => Ok(()),
         }
+    }
+}
+
+/// A segment of which no frame is accepted must begin as a crash leaves one. Its first header lies in one sector: that is
+/// there, or zeros. Anything else may stand in the place of any number of confirmed batches.
+pub(super) fn check_unused(segment: &Segment) -> Result<()> {
+    let mut scanner = Scanner::new(segment)?;
+    let has_header = scanner.file_end.0 >= segment.base.0 + FRAME_HEADER_LEN as u64;
+    match scanner.certain_header(segment.base)? {
+        Err(NotAFrame::Unreadable { expected, found }) if has_header => {
+            Err(StoreError::corrupt(segment.file.path(), 0, expected, found))
+        }
+        _ => Ok(()),
     }
 }
