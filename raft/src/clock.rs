@@ -1,6 +1,7 @@
 //! The three times of a group (D17): two that a leader writes into frames, and the due time.
 //!
-//! *Store time*: the proposer's wall clock, never below that of a frame already in the log.
+//! *Store time*: the proposer's wall clock, never below that of a frame already in the log, nor below the due time:
+//! ages are differences of the two, and a leader whose clock is behind must not store messages that are old already.
 //! *Lease time*: 0 at the group's birth; advances by the leader's monotonic clock. A node keeps the greatest value
 //! that it received together with its own monotonic time of the receipt; what it says is that value plus the time
 //! since. So a new leader goes on where the old one was, and only time that no running member saw is a gap.
@@ -135,9 +136,10 @@ impl GroupClock {
 
     /// (store time, lease time) of the next frame of this leader: neither ever falls along the log.
     pub(crate) fn next_frame(&self) -> (u64, u64) {
+        let due = self.due_now();
         let (wall, now) = (self.clock.wall_ms(), self.clock.monotonic_ms());
         let mut times = self.state.lock();
-        times.frame_store = times.frame_store.max(wall);
+        times.frame_store = times.frame_store.max(wall).max(due);
         times.frame_lease = times.frame_lease.max(times.lease_now(now));
         (times.frame_store, times.frame_lease)
     }
@@ -352,5 +354,16 @@ mod tests {
         assert_eq!(new.due_now(), 100_000_000);
         manual.advance(2_000_000);
         assert_eq!(new.due_now(), 101_000_000, "of two clocks the later one waits for the earlier one");
+    }
+
+    #[test]
+    fn a_leader_whose_clock_is_behind_stores_nothing_that_is_old_already() {
+        let leader = GroupClock::new(Arc::new(ManualClock::new(1_000_000)));
+        leader.set_voters([1, 2, 3].into(), 1);
+        leader.set_leading(true);
+        for other in [2, 3] {
+            leader.observe_wall(other, 4_600_000);
+        }
+        assert_eq!((leader.next_frame().0, leader.due_now()), (4_600_000, 4_600_000));
     }
 }
