@@ -6,7 +6,7 @@ pub mod members;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -151,11 +151,11 @@ impl DiskRoom {
     }
 }
 
-/// Whether the disks of so many members of a group are nearly full that the rest is no majority.
+/// By how many members a group's majority is short of disks that are not nearly full, and that are not full.
 #[derive(Debug, Default)]
 pub struct MajorityRoom {
-    full: AtomicBool,
-    closed: AtomicBool,
+    full: AtomicU64,
+    closed: AtomicU64,
 }
 
 /// What a group asks before it takes anything in.
@@ -171,10 +171,12 @@ impl Room for GroupRoom {
     fn propose(&self) -> Result<(), NoRoom> {
         self.disk.bytes_left(self.disk.close_bytes())?;
         match self.majority.closed.load(Ordering::Relaxed) {
-            false => Ok(()),
-            true => {
-                Err(NoRoom { what: "members whose disks are full are a majority, which", value: 1, limit: 0 })
-            }
+            0 => Ok(()),
+            value => Err(NoRoom {
+                what: "the number of full disks beyond what a majority can spare",
+                value,
+                limit: 0,
+            }),
         }
     }
 
@@ -187,18 +189,18 @@ impl MajorityRoom {
     /// Busy while there is no majority with room.
     pub fn admit(&self) -> Result<(), BrokerError> {
         match self.full.load(Ordering::Relaxed) {
-            false => Ok(()),
-            true => Err(BrokerError::Busy {
-                what: "members whose disks are nearly full are a majority, which",
-                value: 1,
+            0 => Ok(()),
+            value => Err(BrokerError::Busy {
+                what: "the number of nearly full disks beyond what a majority can spare",
+                value,
                 limit: 0,
             }),
         }
     }
 
-    pub(crate) fn told(&self, (full, closed): (bool, bool), group: &str) {
+    pub(crate) fn told(&self, full: u64, closed: u64, group: &str) {
         self.closed.store(closed, Ordering::Relaxed);
-        match (self.full.swap(full, Ordering::Relaxed), full) {
+        match (self.full.swap(full, Ordering::Relaxed) > 0, full > 0) {
             (false, true) => {
                 tracing::error!(group, "the disks of a majority are nearly full: sends are refused");
             }
@@ -259,7 +261,7 @@ mod tests {
         let short = of_group.append().expect_err("one byte short");
         assert_eq!((short.value, short.limit), (1, 0));
         assert_eq!(answers(1 << 30), [false, true, true], "by itself");
-        of_group.majority.told((true, true), "g");
+        of_group.majority.told(1, 1, "g");
         assert!(
             of_group.majority.admit().is_err() && of_group.propose().is_err() && of_group.append().is_ok()
         );

@@ -261,6 +261,12 @@ impl RaftGroup {
         self.inner.endpoint.room.set(room).ok();
     }
 
+    /// How far the log may be shortened here. Only what is committed may raise it.
+    #[must_use]
+    pub fn retention_floor(&self) -> &RetentionFloor {
+        &self.inner.retention
+    }
+
     /// Who leads; changes are seen in order, some may be skipped.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {

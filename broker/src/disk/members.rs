@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::GetStatusRequest;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_raft::{GroupState, GroupStatusView};
+use mq_store::LogOffset;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio_util::sync::CancellationToken;
@@ -51,7 +52,8 @@ impl Default for MembersRoom {
 
 impl MembersRoom {
     /// Whether the node took part in the broker group within that time: one whose group has stopped, with damage mostly,
-    /// may go on answering for others. What was before this process began is not known: assumed.
+    /// may go on answering for others, and one whose disk is full takes no entries.
+    /// What was before this process began is not known: assumed.
     pub fn seen_within(&self, group: &str, api_address: &str, within: Duration) -> bool {
         let key = (group.to_owned(), api_address.to_owned());
         self.took_part.lock().get(&key).unwrap_or(&self.began).elapsed() < within
@@ -71,15 +73,15 @@ impl MembersRoom {
             .unwrap_or(0)
     }
 
-    /// Whether so many voters are without room (as `is_short` judges what they told) that the others are no majority. Who does not answer counts as
+    /// How many voters with room (as `is_short` judges what they told) are missing for a majority. Who does not answer counts as
     /// having room: whether it can be reached is Raft's matter.
-    fn no_majority(&self, status: &GroupStatusView, me_short: bool, is_short: fn(Told) -> bool) -> bool {
+    fn missing(&self, status: &GroupStatusView, me_short: bool, is_short: fn(Told) -> bool) -> u64 {
         let voters = || status.members.iter().filter(|member| member.voter);
         let full = voters().filter(|member| match member.id == status.node_id {
             true => me_short,
             false => self.fresh(&member.api_address).is_some_and(is_short),
         });
-        (voters().count() - full.count()) * 2 <= voters().count() && voters().count() > 0
+        full.count().saturating_sub(voters().count().saturating_sub(1) / 2) as u64
     }
 
     /// The member with the most room that has all of the log.
@@ -112,9 +114,8 @@ impl MembersRoom {
             }
             for (group, status) in statuses {
                 let full = group.disk.is_full();
-                let closed = self.no_majority(&status, group.disk.is_closed(), |told| told.closed);
-                let no_majority = (self.no_majority(&status, full, Told::is_full), closed);
-                group.disk_of_majority.told(no_majority, &group.name);
+                let closed = self.missing(&status, group.disk.is_closed(), |told| told.closed);
+                group.disk_of_majority.told(self.missing(&status, full, Told::is_full), closed, &group.name);
                 let waits = moved.get(&group.name).is_some_and(|at| at.elapsed() < TRANSFER_PAUSE);
                 if full && status.leader_ready && !waits && self.hand_over(group, &status).await {
                     moved.insert(group.name.clone(), Instant::now());
@@ -138,9 +139,14 @@ impl MembersRoom {
             refuse_percent: answer.disk_refuse_percent,
             closed: answer.disk_closed,
         };
-        let here = answer.groups.into_iter().filter(|group| groups.named(&group.group).is_some());
-        for group in here.filter(|group| group.state != GroupState::Stopped.as_str()) {
-            self.took_part.lock().insert((group.group, address.clone()), told.at);
+        for there in answer.groups {
+            let Some(group) = groups.named(&there.group) else { continue };
+            if group.disk.is_closed() && there.group_uuid == group.raft.uuid() {
+                follow_bound(group, LogOffset(there.log_start));
+            }
+            if there.state != GroupState::Stopped.as_str() && !told.closed {
+                self.took_part.lock().insert((there.group, address.clone()), told.at);
+            }
         }
         self.told.lock().insert(address, told);
     }
@@ -155,6 +161,15 @@ impl MembersRoom {
             tracing::warn!(group = name, target, %error, "leadership stays on the node with the full disk");
         }
         true
+    }
+}
+
+/// A member without room takes no entries, so not the bound either that would make room. But a bound is committed before
+/// any member's log begins there: what another one has given up may go here, as far as it is applied.
+fn follow_bound(group: &BrokerGroup, log_start: LogOffset) {
+    let Ok(open) = group.open() else { return };
+    if let Some(last) = open.view.sealed_segments().iter().rfind(|segment| segment.end <= log_start) {
+        group.raft.retention_floor().raise(last.last, last.end);
     }
 }
 
@@ -199,14 +214,14 @@ mod tests {
 
     #[test]
     fn sends_need_room_on_a_majority() {
-        let full = |told: &[(&str, u64)], me| room(told).no_majority(&status(), me, Told::is_full);
+        let full = |told: &[(&str, u64)], me| room(told).missing(&status(), me, Told::is_full) > 0;
         assert!(!full(&[], true), "who does not answer is not known to be full");
         assert!(!full(&[("n2", 95)], false));
         assert!(full(&[("n2", 95)], true));
         assert!(full(&[("n2", 90), ("n3", 99)], false));
         assert!(!full(&[("n2", 89), ("n3", 99)], false));
         assert!(
-            !MembersRoom::default().no_majority(&GroupStatusView::default(), true, Told::is_full),
+            MembersRoom::default().missing(&GroupStatusView::default(), true, Told::is_full) == 0,
             "no members yet"
         );
     }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, DeleteTopicRequest};
 
+use crate::processes::Killed;
 use crate::support::{Client, OK, channel, code, free_ports, message, receive, turn, until};
 
 /// Names that come and go.
@@ -17,15 +18,6 @@ const NAMES: usize = 20;
 const ROUNDS: usize = 60;
 /// What is filled once: the log's ring, memtables and caches of the state.
 const MEMORY_MIB: u64 = 32;
-
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Figures of the process without labels.
 fn figures(metrics: &str) -> BTreeMap<String, u64> {

@@ -3,20 +3,13 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::PutTopicRequest;
-use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::v2;
 
-use crate::support::{Client, OK, channel, code, free_ports, message, resource, turn, until};
-
-fn mqbroker() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mqbroker"));
-    command.env_remove("MQ_LOG").stdin(Stdio::null());
-    command
-}
+use crate::processes::{Killed, formed, mqbroker, run};
+use crate::support::{Client, OK, cluster, code, free_ports, message, put_topic, resource, turn};
 
 const SETTINGS: &str = r#"
 cluster = "c"
@@ -57,32 +50,6 @@ fn settings_that_cannot_be_used_are_named_with_their_place() {
     assert!(text.contains("cluster"), "{text}");
 }
 
-struct Killed(Child);
-
-impl Killed {
-    /// Sends SIGTERM; the code that the process ends with within that time.
-    async fn terminated(&mut self, limit: Duration) -> Option<i32> {
-        let pid = i32::try_from(self.0.id()).expect("a pid");
-        let pid = rustix::process::Pid::from_raw(pid).expect("not 0");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("still there");
-        let began = Instant::now();
-        loop {
-            if let Some(status) = self.0.try_wait().expect("our child") {
-                return status.code();
-            }
-            assert!(began.elapsed() < limit, "SIGTERM does not end it within {limit:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-}
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_mode_says_where_it_is_serves_and_leaves_nothing_behind() {
     let _turn = turn().await;
@@ -114,37 +81,6 @@ async fn dev_mode_says_where_it_is_serves_and_leaves_nothing_behind() {
     assert!(left.is_empty(), "{left:?}");
 }
 
-struct Member {
-    process: Killed,
-    client: String,
-    api: String,
-}
-
-/// Three members of a group.
-fn members(folder: &Path) -> Vec<Member> {
-    let ports: Vec<[String; 3]> =
-        (0..3).map(|_| free_ports::<3>().map(|port| format!("127.0.0.1:{port}"))).collect();
-    let member = |(number, [raft, api, client]): (usize, &[String; 3])| {
-        format!("{{ node = \"b{number}\", raft = \"{raft}\", api = \"{api}\", client = \"{client}\" }}")
-    };
-    let list = ports.iter().enumerate().map(member).collect::<Vec<_>>().join(", ");
-    let start = |(number, [raft, api, client]): (usize, &[String; 3])| {
-        let data = folder.join(format!("b{number}"));
-        let text = format!(
-            "cluster = \"c\"\nnode = \"b{number}\"\ndata = \"{}\"\nclient_listen = \"{client}\"\napi_listen = \"{api}\"\n\
-             raft_listen = \"{raft}\"\nmetrics_listen = \"127.0.0.1:0\"\nadmin_listen = \"127.0.0.1:0\"\n\
-             [timers]\nprofile = \"test\"\n[[broker.group]]\nname = \"broker-a\"\nmembers = [{list}]\n",
-            data.display(),
-        );
-        let file = folder.join(format!("b{number}.toml"));
-        let mut out = std::fs::File::options().create_new(true).write(true).open(&file).expect("a file");
-        out.write_all(text.as_bytes()).expect("written");
-        let process = mqbroker().arg("--config").arg(&file).stdout(Stdio::null()).spawn().expect("runs");
-        Member { process: Killed(process), client: client.clone(), api: api.clone() }
-    };
-    ports.iter().enumerate().map(start).collect()
-}
-
 /// Address of the leader for clients, as `asked` says.
 async fn leader(asked: &Client) -> Option<String> {
     let request = v2::QueryRouteRequest { topic: resource("t"), endpoints: None };
@@ -158,17 +94,13 @@ async fn leader(asked: &Client) -> Option<String> {
 async fn a_leader_that_is_told_to_stop_hands_over_and_ends_with_0() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().expect("a folder");
-    let mut members = members(folder.path());
-    let clients: Vec<Client> = members.iter().map(|member| Client::new(&member.client)).collect();
-    until("a topic can be made", async || {
-        let mut request = PutTopicRequest { name: "t".into(), queues: Some(4), ..PutTopicRequest::default() };
-        request.message_type = Some(v2::MessageType::Normal as u32);
-        let made = BrokerAdminClient::new(channel(&members[0].api)).put_topic(request).await;
-        made.is_ok_and(|made| made.into_inner().code == OK)
-    })
-    .await;
+    let configs = cluster(folder.path(), 3);
+    let mut members: Vec<_> = configs.iter().map(run).collect();
+    let clients: Vec<Client> = configs.iter().map(Client::of).collect();
+    formed(&configs).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     let led = leader(&clients[0]).await.expect("a topic has a leader");
-    let stopped = members.iter().position(|member| member.client == led).expect("one of them");
+    let stopped = configs.iter().position(|config| config.client_listen == led).expect("one of them");
     let survivor = clients[(stopped + 1) % 3].clone();
     let load = async {
         let (mut last, mut longest, mut sent) = (Instant::now(), Duration::ZERO, 0);
@@ -184,7 +116,7 @@ async fn a_leader_that_is_told_to_stop_hands_over_and_ends_with_0() {
     };
     let stop = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        members[stopped].process.terminated(Duration::from_secs(30)).await
+        members[stopped].terminated(Duration::from_secs(30)).await
     };
     let ((longest, sent), ended) = tokio::join!(load, stop);
     assert_eq!(ended, Some(0));

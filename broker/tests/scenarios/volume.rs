@@ -1,58 +1,16 @@
-//! A broker on a small volume of its own that fills up: a tmpfs in a mount namespace made for the test.
+//! Brokers on small volumes of their own that fill up.
 
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, OK, code, free_ports, message, receive, turn, until};
+use mq_protocol::cluster::{GetStatusRequest, TransferLeadershipRequest};
+use mq_protocol::v2;
 
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// A broker group of one whose data folder is a volume of 64 MiB, and where that volume is seen from here.
-fn on_a_volume(folder: &Path, ports: [u16; 5]) -> (Killed, PathBuf) {
-    let (data, settings) = (folder.join("volume"), folder.join("mq.toml"));
-    std::fs::create_dir(&data).expect("a folder");
-    let [client, api, raft, metrics, admin] = ports.map(|port| format!("127.0.0.1:{port}"));
-    let text = format!(
-        r#"
-cluster = "c"
-node = "b1"
-data = "{}"
-client_listen = "{client}"
-api_listen = "{api}"
-raft_listen = "{raft}"
-metrics_listen = "{metrics}"
-admin_listen = "{admin}"
-auto_create_topics = true
-auto_create_groups = true
-[log]
-segment_size = 16777216
-[disk]
-headroom_bytes = 8388608
-[[broker.group]]
-name = "broker-a"
-members = [{{ node = "b1", raft = "{raft}", api = "{api}", client = "{client}" }}]
-"#,
-        data.display()
-    );
-    let mut out = std::fs::File::options().create(true).append(true).open(&settings).expect("a file");
-    out.write_all(text.as_bytes()).expect("written");
-    let script = r#"mount -t tmpfs -o size=64m volume "$1" && shift && exec "$@""#;
-    let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, "sh"]).arg(&data);
-    command.arg(env!("CARGO_BIN_EXE_mqbroker")).arg("--config").arg(&settings).stdin(Stdio::null());
-    let child = Killed(command.spawn().expect("unshare is there"));
-    let root = PathBuf::from(format!("/proc/{}/root", child.0.id()));
-    (child, root.join(data.strip_prefix("/").expect("an absolute folder")))
-}
+use crate::processes::{formed, run_on_a_volume, status};
+use crate::support::{
+    Client, OK, admin, cluster, code, dev, digests, message, put_group, put_topic, receive, turn, until,
+};
 
 /// Takes all that is left of the volume.
 fn fill(volume: &Path) {
@@ -68,11 +26,11 @@ fn fill(volume: &Path) {
 async fn a_full_volume_is_drained_and_heals_itself() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().expect("a folder");
-    let ports = free_ports::<5>();
-    let (mut broker, volume) = on_a_volume(folder.path(), ports);
-    let client = Client::new(&format!("127.0.0.1:{}", ports[0]));
-    let address = format!("127.0.0.1:{}", ports[0]);
-    until("it listens", async || tokio::net::TcpStream::connect(&address).await.is_ok()).await;
+    let mut config = dev(folder.path());
+    (config.log.segment_size, config.disk.headroom_bytes) = (16 << 20, 8 << 20);
+    let (mut broker, volume) = run_on_a_volume(&config, 64);
+    let client = Client::of(&config);
+    formed(&[config]).await;
     until("it serves", async || code(&client.send(message("t", "0")).await.status) == OK).await;
     until("headroom is kept", async || {
         std::fs::metadata(volume.join("headroom")).is_ok_and(|found| found.len() == 8 << 20)
@@ -121,4 +79,54 @@ async fn a_full_volume_is_drained_and_heals_itself() {
     .await;
     let (_, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!(messages.iter().map(|message| message.body.clone()).collect::<Vec<_>>(), ["again"]);
+}
+
+/// RB-34, RB-37: the smallest volume fills with the log itself. Leadership leaves it and sends go on; when the messages are
+/// consumed it gives their files up like the others, although it takes no entries, and catches up.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_full_of_its_own_log_hands_over_follows_retention_and_catches_up() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut configs = cluster(folder.path(), 3);
+    for config in &mut configs {
+        (config.log.segment_size, config.log.frame_limit) = (4 << 20, 1 << 20);
+        config.limits.body_bytes_max = 256 << 10;
+        config.disk.headroom_bytes = 16 << 20;
+        config.retention.clean_interval_ms = 200;
+    }
+    let _running: Vec<_> =
+        configs.iter().zip([56, 256, 256]).map(|(one, mib)| run_on_a_volume(one, mib)).collect();
+    let (small, large) = (&configs[0], &configs[1]);
+    formed(&configs).await;
+    put_topic(large, "t", v2::MessageType::Normal).await;
+    put_group(large, "g").await;
+    until("the small one leads", async || {
+        let request = TransferLeadershipRequest { group: String::new(), target: 1 };
+        status(small).await.leader_id == 1 || admin(large).transfer_leadership(request).await.is_err()
+    })
+    .await;
+    let (client, mut confirmed) = (Client::of(large), 0);
+    let disk =
+        async || admin(small).get_status(GetStatusRequest::default()).await.expect("it runs").into_inner();
+    let began = Instant::now();
+    while status(large).await.log_end < status(small).await.log_end + (1 << 20) || !disk().await.disk_closed {
+        assert!(began.elapsed() < Duration::from_secs(60), "{confirmed} sends, {:?}", disk().await);
+        let answer = code(&client.send(message("t", vec![1; 256 << 10])).await.status);
+        assert!([OK, 42_900].contains(&answer), "{answer}");
+        confirmed += u32::from(answer == OK);
+        tokio::time::sleep(Duration::from_millis(15)).await;
+    }
+    assert_ne!(status(large).await.leader_id, 1);
+
+    while confirmed > 0 {
+        let (answer, messages) = client.receive(receive("g", "t", 2_000)).await;
+        assert_eq!(answer, OK, "{confirmed} are missing");
+        for message in messages {
+            assert_eq!(code(&client.ack("g", &message).await.status), OK);
+            confirmed -= 1;
+        }
+    }
+    until("it has caught up", async || status(small).await.log_end == status(large).await.log_end).await;
+    let all = digests(&configs).await;
+    assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
 }
