@@ -103,6 +103,16 @@ done
 kill $watcher
 expect 3 "subscription group nobody" admin consumerConnection -g nobody
 ok "a group's client is shown once, whichever broker is asked"
+expect 0 "" admin send --topic watched --key order-7 --body "found again"
+id=$(admin --json queryMsgByKey -t watched -k order-7 | grep -oE '"01[0-9A-F]{32}"' | sed -n '1s/"//gp')
+expect 0 "order-7" admin queryMsgById -t watched -i "$id"
+expect 3 "" admin queryMsgByKey -t watched -k order-8
+ok "a message is found by its key and by its id"
+expect 0 "log/00000000000000000000" admin verify --no-name-servers --parts --log-to 1
+parts=$(admin verify --no-name-servers --parts --log-from $((1 << 40)))
+case $parts in *log/*) refuse "segments below the range: $parts" ;; esac
+expect 2 "is not above" admin verify --log-from 2 --log-to 1
+ok "verify: a range of the log"
 before=$(pid_of b1)
 expect 0 "" cluster up
 [ "$before" = "$(pid_of b1)" ] || refuse "a second up started b1 again"

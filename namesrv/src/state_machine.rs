@@ -177,6 +177,7 @@ impl Apply for NameApply {
                     state: self.store.state(),
                     families: FAMILIES,
                     log: self.log.clone(),
+                    log_range: LogOffset::ALL,
                     queues: None,
                 };
                 state.digests().take(&marks, source);

@@ -11,6 +11,7 @@
 //! * `state/<family>`: keys and values.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
@@ -22,7 +23,7 @@ use sha2::{Digest, Sha256};
 use crate::commit_log::{CommitLog, SegmentSummary};
 use crate::consume_queue::{QueueId, QueueTable};
 use crate::state::{Rows, State};
-use crate::{LogIndex, QueueOffset, StoreError};
+use crate::{LogIndex, LogOffset, QueueOffset, StoreError};
 
 /// Marks whose digests are kept, and digests computed at the same time at most.
 const KEPT: usize = 4;
@@ -68,6 +69,8 @@ pub struct DigestSource {
     pub families: &'static [&'static str],
     /// The log.
     pub log: CommitLog,
+    /// Its segments that hold a byte of this range are read.
+    pub log_range: Range<LogOffset>,
     /// The queues, and the ranges of the living ones now.
     pub queues: Option<(QueueTable, QueueRanges)>,
 }
@@ -87,6 +90,12 @@ impl Digests {
         reports.iter().find(|(found, _)| *found == mark).and_then(|(_, report)| report.clone())
     }
 
+    /// Whether the digests of a mark are being computed.
+    #[must_use]
+    pub fn is_computing(&self, mark: u64) -> bool {
+        self.reports.lock().contains(&(mark, None))
+    }
+
     /// Takes the digests of `source` as it is now. Only the apply thread calls it; it goes on at once.
     pub fn take(self: &Arc<Self>, marks: &[u64], source: DigestSource) {
         if self.computing.fetch_add(1, Ordering::AcqRel) >= KEPT {
@@ -95,10 +104,10 @@ impl Digests {
             return;
         }
         self.await_reports(marks);
-        let (digests, marks) = (Arc::clone(self), marks.to_vec());
+        let (digests, awaited, marks) = (Arc::clone(self), marks, marks.to_vec());
         let (opened, is_open) = sync_channel(1);
         let compute = move || {
-            let DigestSource { index, state, families, log, queues } = source;
+            let DigestSource { index, state, families, log, log_range, queues } = source;
             let mut of_state = Err(StoreError::Stopped);
             state.snapshot(&mut |rows| {
                 // From here on the apply thread may change the state. It may also be gone.
@@ -107,9 +116,14 @@ impl Digests {
             });
             // The log may take long: nothing holds back what RocksDB could free, nor a restart of the group in place.
             drop(state);
-            match of_state.and_then(|of_state| parts((&log, index), queues.as_ref(), of_state)) {
+            match of_state
+                .and_then(|of_state| parts(log_parts(&log, index, &log_range)?, queues.as_ref(), of_state))
+            {
                 Ok(parts) => digests.store(&marks, &DigestReport { index: index.0, parts }),
-                Err(error) => tracing::warn!(?marks, %index, %error, "digests not computed"),
+                Err(error) => {
+                    tracing::warn!(?marks, %index, %error, "digests not computed");
+                    digests.forget(&marks);
+                }
             }
             digests.computing.fetch_sub(1, Ordering::AcqRel);
         };
@@ -118,6 +132,7 @@ impl Digests {
             Ok(_) => drop(is_open.recv()),
             Err(error) => {
                 self.computing.fetch_sub(1, Ordering::AcqRel);
+                self.forget(awaited);
                 tracing::warn!(%error, "no thread for digests");
             }
         }
@@ -134,6 +149,10 @@ impl Digests {
         }
     }
 
+    fn forget(&self, marks: &[u64]) {
+        self.reports.lock().retain(|(found, _)| !marks.contains(found));
+    }
+
     fn store(&self, marks: &[u64], report: &DigestReport) {
         for (_, slot) in self.reports.lock().iter_mut().filter(|(found, _)| marks.contains(found)) {
             *slot = Some(report.clone());
@@ -142,11 +161,10 @@ impl Digests {
 }
 
 fn parts(
-    (log, index): (&CommitLog, LogIndex),
+    mut parts: Vec<DigestPart>,
     queues: Option<&(QueueTable, QueueRanges)>,
     of_state: Vec<DigestPart>,
 ) -> Result<Vec<DigestPart>, StoreError> {
-    let mut parts = log_parts(log, index)?;
     if let Some((queues, ranges)) = queues {
         for (queue, range) in ranges {
             parts.push(queue_part(queues, *queue, *range)?);
@@ -196,7 +214,11 @@ fn queue_part(
     Ok(part(format!("queue/{queue}"), count, hash))
 }
 
-fn log_parts(log: &CommitLog, last: LogIndex) -> Result<Vec<DigestPart>, StoreError> {
+fn log_parts(
+    log: &CommitLog,
+    last: LogIndex,
+    range: &Range<LogOffset>,
+) -> Result<Vec<DigestPart>, StoreError> {
     let part = |SegmentSummary { outline, digest }| DigestPart {
         name: format!("log/{:020}", outline.base.0),
         count: outline.last.index.0 - outline.first.index.0 + 1,
@@ -204,7 +226,7 @@ fn log_parts(log: &CommitLog, last: LogIndex) -> Result<Vec<DigestPart>, StoreEr
     };
     let began = Instant::now();
     loop {
-        match log.segment_summaries(last) {
+        match log.summaries_within(last, range) {
             // The writer says that an entry is flushed a moment before it lets readers look it up in the files.
             Err(StoreError::Missing { .. }) if began.elapsed() < FLUSH_SHOWN => {
                 std::thread::sleep(Duration::from_millis(1));

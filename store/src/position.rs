@@ -55,3 +55,8 @@ impl fmt::Display for EntryId {
         write!(f, "{}-{}", self.term, self.index)
     }
 }
+
+impl LogOffset {
+    /// Every place of a log.
+    pub const ALL: std::ops::Range<Self> = Self(0)..Self(u64::MAX);
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_store::fs::CrashingFs;
-use mq_store::{DigestSource, Digests, LogIndex, MemoryState, State, WriteBatch};
+use mq_store::{DigestSource, Digests, LogIndex, LogOffset, MemoryState, State, WriteBatch};
 use support::{append, entry, open};
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
@@ -29,14 +29,42 @@ fn the_state_is_free_while_the_log_is_still_being_read() {
     let digests = Arc::new(Digests::default());
     // The entry of the mark is not in the files yet: it is waited for.
     let (index, log) = (LogIndex(1), opened.log.clone());
-    let source = DigestSource { index, state: state.clone(), families: &["rows"], log, queues: None };
+    let source = DigestSource {
+        index,
+        state: state.clone(),
+        families: &["rows"],
+        log,
+        log_range: LogOffset::ALL,
+        queues: None,
+    };
     digests.take(&[7], source);
     until("the state is held", || Arc::strong_count(&state) == 1);
     assert_eq!(digests.report(7), None, "the log is still being read");
+    assert!(digests.is_computing(7) && !digests.is_computing(8));
     append(&opened.log, vec![entry(1, 1, 10)]).expect("appends");
     until("no report", || digests.report(7).is_some());
     let report = digests.report(7).expect("there it is");
     let names: Vec<_> = report.parts.iter().map(|part| (part.name.as_str(), part.count)).collect();
     assert_eq!(names, [("log/00000000000000000000", 2), ("state/rows", 1)]);
     opened.log.stop();
+}
+
+#[test]
+fn a_range_of_the_log_is_the_segments_that_hold_a_byte_of_it() {
+    let fs = Arc::new(CrashingFs::new());
+    let log = open(fs.clone()).expect("opens").log;
+    for index in 0..8 {
+        append(&log, vec![entry(1, index, 1_900)]).expect("two fill a segment");
+    }
+    let (state, digests) = (Arc::new(MemoryState::new(fs, &[])), Arc::new(Digests::default()));
+    let log_range = LogOffset(8_191)..LogOffset(12_288);
+    digests.take(
+        &[7],
+        DigestSource { index: LogIndex(7), state, families: &[], log: log.clone(), log_range, queues: None },
+    );
+    until("no report", || !digests.is_computing(7));
+    let names: Vec<_> =
+        digests.report(7).expect("there it is").parts.into_iter().map(|part| part.name).collect();
+    assert_eq!(names, ["log/00000000000000004096", "log/00000000000000008192"]);
+    log.stop();
 }

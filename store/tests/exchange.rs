@@ -215,7 +215,14 @@ fn digests_that_meet_damage_are_there_when_it_is_repaired() {
     let Rotten { donor, all: _, fs, open: Open { log, files, .. } } = Rotten::new();
     let digests = Arc::new(Digests::default());
     let state = Arc::new(MemoryState::new(Arc::new(fs.clone()), &[]));
-    let source = DigestSource { index: LogIndex(5), state, families: &[], log: log.clone(), queues: None };
+    let source = DigestSource {
+        index: LogIndex(5),
+        state,
+        families: &[],
+        log: log.clone(),
+        log_range: LogOffset::ALL,
+        queues: None,
+    };
     digests.take(&[7], source);
     let end = Instant::now() + Duration::from_secs(10);
     while log.damage().is_empty() && Instant::now() < end {

@@ -492,7 +492,7 @@ fn topic(name: &str, action: topic_command::Action) -> EncodedItem {
 }
 
 fn mark(mark: u64) -> EncodedItem {
-    let command = mq_protocol::cluster::DigestMarkCommand { mark };
+    let command = mq_protocol::cluster::DigestMarkCommand { mark, ..Default::default() };
     EncodedItem::new(command::DIGEST_MARK, 0, 1, &[&command.encode_to_vec()])
 }
 

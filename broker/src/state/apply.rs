@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use mq_protocol::cluster::DigestMarkCommand;
 use mq_raft::{
     Apply, ApplyDeps, ApplyError, CommittedFrame, FrameResults, RetentionFloor, encode_membership,
 };
@@ -250,7 +251,7 @@ impl BrokerApply {
             self.shared.topics_removed.store(removed, Ordering::Release);
             self.shared.topics_changed.send_replace(id.index.0);
         }
-        if !marks.is_empty() {
+        for DigestMarkCommand { mark, log_from, log_to } in marks {
             let ends = self.machine.topics().all_next();
             let range = |(queue, next)| (queue, (self.shared.queues.range(queue).0, next));
             let source = DigestSource {
@@ -258,9 +259,10 @@ impl BrokerApply {
                 state: self.store.state(),
                 families: FAMILIES,
                 log: self.shared.log.clone(),
+                log_range: LogOffset(log_from)..log_to.map_or(LogOffset::ALL.end, LogOffset),
                 queues: Some((self.shared.queues.clone(), ends.into_iter().map(range).collect())),
             };
-            self.shared.digests.take(&marks, source);
+            self.shared.digests.take(&[mark], source);
         }
         self.dispatch.wake(&wake);
         Ok(())

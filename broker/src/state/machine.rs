@@ -278,7 +278,7 @@ impl Machine {
             command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head.offset, batch)),
             command::PRODUCER => decoded(item, |command| self.producer(command, batch)),
             command::DIGEST_MARK => decoded(item, |command: DigestMarkCommand| {
-                effects.marks.push(command.mark);
+                effects.marks.push(command);
                 ItemResult::default()
             }),
             command::RETENTION => try_decoded(item, |command| self.retention(&command, batch, effects))?,

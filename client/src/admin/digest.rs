@@ -12,6 +12,8 @@ use super::{Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
 use crate::core::CallError;
 
 const PAUSE: Duration = Duration::from_millis(20);
+/// Longest wait for a member that reads its log: some terabytes.
+const COMPUTING_MAX: Duration = Duration::from_secs(12 * 3_600);
 
 /// What one member computed.
 #[derive(Debug, Clone)]
@@ -130,9 +132,15 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 impl Admin {
-    /// Compares the members of a broker group.
-    pub async fn digest(&self, group: &str) -> Result<DigestReport, AdminError> {
-        let request = cluster::MarkDigestRequest { group: group.to_owned() };
+    /// Compares the members of a broker group: state, queues, and the segments of the log that hold a byte of these physical
+    /// offsets. Waits beyond the timeout for members that say that they are still reading.
+    pub async fn digest(
+        &self,
+        group: &str,
+        log_from: u64,
+        log_to: Option<u64>,
+    ) -> Result<DigestReport, AdminError> {
+        let request = cluster::MarkDigestRequest { group: group.to_owned(), log_from, log_to };
         let mark = self
             .ask_group(group, |mut broker, core| {
                 let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
@@ -197,9 +205,15 @@ impl Admin {
     where
         R: Future<Output = Result<cluster::ReadDigestResponse, CallError>>,
     {
-        let deadline = self.deadline().map_err(|error| error.to_string())?;
+        let from_now = || self.deadline().map_err(|error| error.to_string());
+        let (began, mut deadline) = (Instant::now(), from_now()?);
         loop {
             let error = match ask().await {
+                Ok(answer) if answer.computing && began.elapsed() < COMPUTING_MAX => {
+                    tokio::time::sleep((began.elapsed() / 10).clamp(PAUSE, 50 * PAUSE)).await;
+                    deadline = from_now()?;
+                    continue;
+                }
                 Ok(answer) => match check(answer.result.as_ref()) {
                     Ok(()) => return Ok(answer.parts),
                     Err(error) => error,

@@ -183,7 +183,10 @@ impl Observer {
         loop {
             for (node, address) in &self.brokers {
                 let mut client = BrokerAdminClient::new(self.channel(address)?);
-                match client.mark_digest(MarkDigestRequest { group: group.into() }).await {
+                match client
+                    .mark_digest(MarkDigestRequest { group: group.into(), ..Default::default() })
+                    .await
+                {
                     Ok(answer) => {
                         let answer = answer.into_inner();
                         let result = answer.result.unwrap_or_default();

@@ -181,6 +181,7 @@ impl Registry for RegistryApi {
             node_id,
             index: digest.index,
             parts: digest.parts.into_iter().map(digest_part).collect(),
+            computing: false,
         }))
     }
 }

@@ -1,5 +1,7 @@
 //! What other members get of this log's files: runs of frames and summaries of segments, everything checked.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::entry::CommitLogConfig;
@@ -93,9 +95,21 @@ impl CommitLog {
     /// The segments from the oldest on, as far as they hold entries up to `upto` (which must be flushed); the last one only
     /// up to there. Blocks: every frame is read and checked.
     pub fn segment_summaries(&self, upto: LogIndex) -> Result<Vec<SegmentSummary>> {
-        self.of_segments(upto, |base, _, last| {
-            summarise(&self.shared().config, &self.segment_of(base)?, Some(last))
-        })
+        self.summaries_within(upto, &LogOffset::ALL)
+    }
+
+    /// The same of the segments that hold a byte of `range`; the others are not read.
+    pub(crate) fn summaries_within(
+        &self,
+        upto: LogIndex,
+        range: &Range<LogOffset>,
+    ) -> Result<Vec<SegmentSummary>> {
+        let config = &self.shared().config;
+        let summaries = self.of_segments(upto, |base, _, last| {
+            let within = base < range.end && range.start.0 < base.0 + config.segment_size;
+            within.then(|| summarise(config, &self.segment_of(base)?, Some(last))).transpose()
+        })?;
+        Ok(summaries.into_iter().flatten().collect())
     }
 }
 

@@ -164,8 +164,9 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<MarkDigestResponse>, Status> {
         let group = request.get_ref().group.clone();
         let mark = self.random.u64();
-        let local = |group: Arc<BrokerGroup>, _: MarkDigestRequest, term, deadline| async move {
-            let item = encode_command(command::DIGEST_MARK, &DigestMarkCommand { mark });
+        let local = |group: Arc<BrokerGroup>, request: MarkDigestRequest, term, deadline| async move {
+            let MarkDigestRequest { group: _, log_from, log_to } = request;
+            let item = encode_command(command::DIGEST_MARK, &DigestMarkCommand { mark, log_from, log_to });
             let result = group.propose_one(item, "digest mark", term, deadline).await?;
             Ok(MarkDigestResponse { result: Some(done(false)), mark, index: result.index })
         };
@@ -182,17 +183,21 @@ impl BrokerAdmin for AdminApi {
             Ok(group) => group,
             Err(refusal) => return Ok(own_view(Err(refusal.into()))),
         };
+        // Asked first: one that is ready in between is found below.
+        let computing = group.open().is_ok_and(|open| open.view.shared().digests.is_computing(request.mark));
         let report = group.open().ok().and_then(|open| open.view.digest(request.mark));
         let Some(report) = report else {
             let code = v2::Code::NotFound as i32;
             let message = format!("mark {} is not computed here (yet)", request.mark);
-            return Ok(Response::new(ReadDigestResponse::refused(v2::Status { code, message })));
+            let refused = ReadDigestResponse::refused(v2::Status { code, message });
+            return Ok(Response::new(ReadDigestResponse { computing, ..refused }));
         };
         Ok(Response::new(ReadDigestResponse {
             result: Some(done(false)),
             node_id: group.raft.node_id(),
             index: report.index,
             parts: report.parts.into_iter().map(digest_part).collect(),
+            computing: false,
         }))
     }
 

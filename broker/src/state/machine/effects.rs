@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mq_protocol::cluster::DigestMarkCommand;
 use mq_store::{QueueId, QueueOffset, Unit};
 
 use crate::state::keys::GroupRef;
@@ -19,7 +20,7 @@ pub(crate) struct Effects {
     /// A topic was made, changed or deleted.
     pub topics_changed: bool,
     /// Digests are wanted of the state after this frame.
-    pub marks: Vec<u64>,
+    pub marks: Vec<DigestMarkCommand>,
     /// Delayed messages came, the earliest due at this time.
     pub timer: Option<u64>,
     /// Half messages are to be checked, the earliest at this lease time.

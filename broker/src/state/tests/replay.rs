@@ -299,7 +299,7 @@ impl Random {
                 };
                 item(command::COMMIT_OFFSET, &command)
             }
-            Self::Mark(mark) => item(command::DIGEST_MARK, &DigestMarkCommand { mark }),
+            Self::Mark(mark) => item(command::DIGEST_MARK, &DigestMarkCommand { mark, ..Default::default() }),
             Self::Level(level) => item(command::FEATURE_LEVEL, &FeatureLevelCommand { level }),
             other => unreachable!("{other:?} is made elsewhere"),
         }

@@ -198,9 +198,9 @@ fn feature_level_beyond_this_program_is_refused() {
 #[test]
 fn digest_mark_is_handed_on() {
     let mut bench = Bench::new();
-    let mark = item(command::DIGEST_MARK, &DigestMarkCommand { mark: 9 });
+    let mark = item(command::DIGEST_MARK, &DigestMarkCommand { mark: 9, ..Default::default() });
     assert_eq!(bench.one(mark).code(), Code::Ok);
-    assert_eq!(bench.effects.marks, [9]);
+    assert_eq!(bench.effects.marks, [DigestMarkCommand { mark: 9, ..Default::default() }]);
 }
 
 #[test]

@@ -17,12 +17,21 @@ pub(crate) struct DigestArguments {
     /// Leaves the name servers out
     #[arg(long)]
     no_name_servers: bool,
+    /// Of a broker group's log, only the segments from this physical offset on
+    #[arg(long, value_name = "OFFSET", default_value_t = 0)]
+    log_from: u64,
+    /// Of a broker group's log, only the segments below this physical offset
+    #[arg(long, value_name = "OFFSET")]
+    log_to: Option<u64>,
     /// Shows every part
     #[arg(long)]
     parts: bool,
 }
 
 pub(crate) async fn run(connection: &Connection, arguments: DigestArguments) -> Outcome {
+    if let Some(to) = arguments.log_to.filter(|to| *to <= arguments.log_from) {
+        return Err(Failure::usage(format!("--log-to {to} is not above --log-from {}", arguments.log_from)));
+    }
     let admin = connection.admin()?;
     let mut reports = Vec::new();
     if !arguments.no_name_servers && arguments.broker_groups.is_empty() {
@@ -34,7 +43,7 @@ pub(crate) async fn run(connection: &Connection, arguments: DigestArguments) -> 
         }
     }
     for group in broker_groups(&admin, &arguments.broker_groups).await? {
-        reports.push(admin.digest(&group).await?);
+        reports.push(admin.digest(&group, arguments.log_from, arguments.log_to).await?);
     }
     if connection.json {
         output::json(&json!(reports.iter().map(as_json).collect::<Vec<_>>()))?;

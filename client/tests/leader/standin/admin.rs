@@ -152,6 +152,7 @@ impl BrokerAdmin for Node {
             digest: vec![byte; 32].into(),
         };
         Ok(Response::new(cluster::ReadDigestResponse {
+            computing: false,
             result: Some(result(if known { 20_000 } else { 40_400 }, false)),
             node_id: self.id as u64 + 1,
             index: 5,
