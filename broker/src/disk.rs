@@ -63,11 +63,7 @@ impl DiskRoom {
     }
 
     fn bytes_left(&self, needed: u64) -> Result<(), NoRoom> {
-        let missing = needed.saturating_sub(self.available());
-        match missing {
-            0 => Ok(()),
-            value => Err(NoRoom { what: "bytes that are missing on the disk", value, limit: 0 }),
-        }
+        NoRoom::unless_free(needed, self.available())
     }
 
     /// From which share on sends are refused.

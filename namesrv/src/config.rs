@@ -73,11 +73,20 @@ pub struct Limits {
     pub connections_max: u32,
     /// Longest wait for a leader within one call in ms; then a retryable error. Default 400; 0 – 10,000.
     pub leader_wait_ms: u64,
+    /// With fewer bytes free on the data folder's file system changes are refused; with less than half of them no entries of a
+    /// leader are taken either. Default 16 MiB; 0 = never.
+    pub free_bytes_min: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { lost_after_ms: 10_000, route_age_ms_max: 30_000, connections_max: 10_000, leader_wait_ms: 400 }
+        Self {
+            lost_after_ms: 10_000,
+            route_age_ms_max: 30_000,
+            connections_max: 10_000,
+            leader_wait_ms: 400,
+            free_bytes_min: 16 << 20,
+        }
     }
 }
 
@@ -230,7 +239,8 @@ impl NameSection {
 
 impl Limits {
     fn validate(&self) -> Result<(), Unusable> {
-        let Self { lost_after_ms, route_age_ms_max, connections_max, leader_wait_ms } = *self;
+        let Self { lost_after_ms, route_age_ms_max, connections_max, leader_wait_ms, free_bytes_min: _ } =
+            *self;
         let check = |key: &str, checked: Result<(), String>| {
             checked.map_err(|problem| Unusable { key: format!("limits.{key}"), problem })
         };

@@ -10,6 +10,7 @@ mod api;
 pub mod command;
 mod config;
 mod contact;
+mod disk;
 pub mod dump;
 mod error;
 pub mod kv;

@@ -23,6 +23,7 @@ use prometheus_client::registry::Registry;
 use crate::api::{self, Api};
 use crate::config::Config;
 use crate::contact::Contact;
+use crate::disk::DiskRoom;
 use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
@@ -143,6 +144,9 @@ impl NameServer {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("contact", OnError::Log, watch::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, watch::expiry(node.clone(), tasks.token()));
+        let room = Arc::new(DiskRoom::new(config.limits.free_bytes_min));
+        node.raft.watch_room(room.clone());
+        tasks.spawn("disk", OnError::Log, room.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let routes = api::routes(&node);
         let api = Api::serve(listener, routes, connections, Tasks::new(Shutdown::new()))?;
         Ok(Self { node, transport, api, tasks, _lock: lock })

@@ -14,6 +14,20 @@ pub struct NoRoom {
     pub limit: u64,
 }
 
+impl NoRoom {
+    /// Whether so many bytes are free on a disk.
+    ///
+    /// # Errors
+    /// How many are missing.
+    pub fn unless_free(needed: u64, available: u64) -> Result<(), Self> {
+        let missing = needed.saturating_sub(available);
+        match missing {
+            0 => Ok(()),
+            value => Err(Self { what: "bytes that are missing on the disk", value, limit: 0 }),
+        }
+    }
+}
+
 impl From<NoRoom> for ProposeError {
     fn from(NoRoom { what, value, limit }: NoRoom) -> Self {
         Self::Busy { what, value, limit }

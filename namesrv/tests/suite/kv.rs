@@ -220,3 +220,27 @@ async fn a_name_server_that_was_away_for_longer_than_the_log_lasts_catches_up() 
         assert_eq!((code, &found[..]), (20_000, value(number).as_bytes()));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_room_changes_are_refused_reads_go_on_and_leadership_moves() {
+    let disk = rustix::fs::statvfs(std::env::temp_dir()).expect("a file system");
+    let free_bytes_min = disk.f_bavail * disk.f_frsize / 2 * 3;
+    let mut cluster = Cluster::start(Limits { free_bytes_min, ..Limits::default() }).await;
+    assert_eq!(change(&cluster, 0, put("k", "v", None)).await.0, 42_900);
+    assert_eq!(get(&cluster, 1, "k").await.0, 40_400);
+    let full = cluster.leader().await;
+    cluster.limits = Limits::default();
+    for other in [(full + 1) % 3, (full + 2) % 3] {
+        cluster.stop(other).await;
+        cluster.run(other).await;
+        get(&cluster, other, "k").await;
+    }
+    let started = Instant::now();
+    while change(&cluster, full, put("k", "v", None)).await.0 != 20_000 {
+        assert!(started.elapsed() < Duration::from_secs(20), "two members have room");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for n in 0..3 {
+        cluster.stop(n).await;
+    }
+}

@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Cluster {
     dir: tempfile::TempDir,
     members: Vec<MemberSection>,
-    limits: Limits,
+    pub limits: Limits,
     log: LogSection,
     pub nodes: Vec<Option<NameServer>>,
 }
