@@ -193,6 +193,7 @@ impl Forward {
             (headers::CLIENT_VERSION, &call.version),
             (headers::FORWARDED, &self.node),
             (headers::PRODUCER, producer.as_deref().unwrap_or("")),
+            (headers::BROKER_GROUP, call.broker_group.as_deref().unwrap_or("")),
             (headers::CALL_KEY, key.as_deref().unwrap_or("")),
             ("grpc-timeout", &format!("{}m", left.as_millis().clamp(1, 99_999_999))),
         ] {

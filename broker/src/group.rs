@@ -332,6 +332,11 @@ impl Groups {
         self.iter().find(|group| group.name == name)
     }
 
+    /// Whether the settings name it, running or not.
+    pub fn expects(&self, name: &str) -> bool {
+        self.places.iter().any(|place| place.name == name)
+    }
+
     /// The only one, when the process has exactly one.
     pub fn only(&self) -> Option<&Arc<BrokerGroup>> {
         match self.places.as_slice() {
@@ -340,7 +345,7 @@ impl Groups {
         }
     }
 
-    /// Where a send or receive for a topic goes: a group with the topic that this node leads (clients come here
+    /// Where a call goes that names a topic only: a group with the topic that this node leads (clients come here
     /// because the route named this node), else any with the topic.
     pub fn with_topic(&self, namespace: &str, name: &str) -> Option<&Arc<BrokerGroup>> {
         let mut found = None;

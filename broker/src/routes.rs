@@ -191,6 +191,17 @@ impl Routes {
         self.leaders.lock().get(group).map(watch::Sender::subscribe)
     }
 
+    /// The other broker groups that have a leader, each with its API address.
+    pub fn leaders(&self) -> Vec<(String, String)> {
+        let address =
+            |leadership: &watch::Sender<Leadership>| Some(leadership.borrow().leader.clone()?.api_address);
+        self.leaders
+            .lock()
+            .iter()
+            .filter_map(|(name, leadership)| Some((name.clone(), address(leadership)?)))
+            .collect()
+    }
+
     /// Asks for a refresh soon: a call to another group failed.
     pub fn refresh_soon(&self) {
         self.wanted.notify_one();

@@ -359,6 +359,8 @@ impl Parts {
             routes: Arc::clone(&self.messaging.routes),
             clients: Arc::clone(&self.messaging.clients),
         })
+        // The check of a transaction holds its whole message.
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let groups = Arc::clone(&self.messaging.groups);
         let members = mq_raft::member_admin(Arc::new(move |name: &str| {

@@ -31,6 +31,9 @@ pub const NO_FORWARD: &str = "x-mq-no-forward";
 pub const LEADER: &str = "x-mq-leader";
 /// Numbers of a native producer's send: [`ProducerNumbers`].
 pub const PRODUCER: &str = "x-mq-producer";
+/// The broker group that a send is for, which its request cannot say. Set by a native producer, whose sequences count per broker
+/// group, and by a node that passes a send on.
+pub const BROKER_GROUP: &str = "x-mq-broker-group";
 /// A random number other than 0, the same in all tries of one ChangeInvisibleDuration: a try that finds the change made
 /// answers its handle. Set by a native client, else by the node that the call came to.
 pub const CALL_KEY: &str = "x-mq-call-key";

@@ -10,6 +10,7 @@ mod error;
 pub mod headers;
 pub mod message;
 pub mod names;
+pub mod placement;
 mod reader;
 pub mod shape;
 pub mod sql;

@@ -17,6 +17,7 @@ use std::time::Instant;
 
 use mq_protocol::cluster::MessageResult;
 use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::placement::queue_of_message_group;
 use mq_protocol::v2;
 use mq_store::Term;
 use tokio::sync::SemaphorePermit;
@@ -140,11 +141,6 @@ impl BrokerGroup {
     }
 }
 
-/// The queue of a message group: one fixed hash, whatever client sends (P7).
-fn queue_of_message_group(message_group: &str, queues: u32) -> u32 {
-    crc32c::crc32c(message_group.as_bytes()) % queues
-}
-
 /// Refuses what apply would refuse for certain, before anything is proposed.
 fn check_window(numbers: ProducerNumbers, messages: usize) -> Result<(), BrokerError> {
     let next = numbers.first_sequence.checked_add(messages as u64);
@@ -157,14 +153,6 @@ fn check_window(numbers: ProducerNumbers, messages: usize) -> Result<(), BrokerE
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Check 31
-    #[test]
-    fn queue_of_a_message_group_never_changes() {
-        let queues = ["a", "b", "order-1", "\u{e4}"].map(|group| queue_of_message_group(group, 8));
-        assert_eq!(queues, ["a", "b", "order-1", "\u{e4}"].map(|group| crc32c::crc32c(group.as_bytes()) % 8));
-        assert_eq!(queue_of_message_group("123456789", 1 << 31), 0xE306_9283 % (1 << 31), "CRC-32C");
-    }
 
     #[test]
     fn a_sequence_too_far_above_the_floor_is_refused_before_it_is_proposed() {

@@ -2,6 +2,7 @@
 
 mod any_node;
 mod bad_input;
+mod broker_groups;
 mod clocks;
 mod connected;
 mod cycles;
@@ -33,6 +34,7 @@ mod purged_follower;
 mod queues;
 mod rebuild;
 mod receiving;
+mod registry;
 mod renewal;
 mod rescue;
 mod reset;

@@ -55,6 +55,42 @@ async fn others_get(config: &Config, within: Duration) -> BTreeSet<(Vec<u8>, i32
     got
 }
 
+fn short_grants() -> ConsumeSection {
+    ConsumeSection {
+        renewed_invisible_ms: 2_000,
+        renew_step_ms: 2_000,
+        renew_ahead_ms: 1_000,
+        client_silence_ms: 2_000,
+        renew_ms_max: 60_000,
+        ..ConsumeSection::default()
+    }
+}
+
+/// P12, RB-56: the consumer talks to a broker only that is no member of the topic's broker group.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_outside_of_the_broker_group_is_told_its_order_and_keeps_its_deliveries() {
+    let _turn = crate::support::turn().await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut configs = crate::registry::two_nodes_apart(folder.path()).await;
+    configs.iter_mut().for_each(|config| config.consume = short_grants());
+    let brokers = start(&configs).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
+    crate::support::put_ordered_group(&configs[0], "g").await;
+    let (outside, living) = (push(&configs[1]), live(&configs[1..]));
+    until("it knows the other broker group", async || {
+        code(&outside.send(message("t", "held")).await.status) == OK
+    })
+    .await;
+    let asked = v2::QueryAssignmentRequest { topic: resource("t"), group: resource("g"), endpoints: None };
+    let assigned = outside.stub.clone().query_assignment(outside.request(asked)).await.expect("answered");
+    assert_eq!(assigned.get_ref().assignments.len(), 4, "an ordered group gets each queue");
+    let (_, got) = outside.receive(renewing()).await;
+    assert_eq!(others_get(&configs[0], Duration::from_secs(6)).await, BTreeSet::new(), "three grants");
+    assert_eq!(code(&outside.ack("g", &got[0]).await.status), OK);
+    living.cancel();
+    crate::support::stop(brokers).await;
+}
+
 /// RB-56, RB-62
 #[tokio::test(flavor = "multi_thread")]
 async fn deliveries_stay_with_who_has_them_and_lost_ones_come_soon_also_after_a_leader_kill() {
@@ -62,14 +98,7 @@ async fn deliveries_stay_with_who_has_them_and_lost_ones_come_soon_also_after_a_
     let folder = tempfile::tempdir().expect("a folder");
     let mut configs = cluster(folder.path(), 3);
     for config in &mut configs {
-        config.consume = ConsumeSection {
-            renewed_invisible_ms: 2_000,
-            renew_step_ms: 2_000,
-            renew_ahead_ms: 1_000,
-            client_silence_ms: 2_000,
-            renew_ms_max: 60_000,
-            ..ConsumeSection::default()
-        };
+        config.consume = short_grants();
     }
     let mut brokers = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;

@@ -3,20 +3,13 @@
 use std::time::{Duration, Instant};
 
 use mq_broker::{Broker, Config};
-use mq_protocol::cluster::registry_server::{Registry, RegistryServer};
-use mq_protocol::cluster::{
-    AdminResult, BrokerGroupInfo, GetClusterRequest, GetClusterResponse, GetNameStatusRequest,
-    GetNameStatusResponse, GetTopicRouteRequest, GetTopicRouteResponse, ListGivenUpRequest,
-    ListTopicRoutesRequest, ListTopicRoutesResponse, MarkDigestRequest, MarkDigestResponse, MemberStatus,
-    QueueOffsetsRequest, ReadDigestRequest, ReadDigestResponse, ReportRequest, ReportResponse,
-};
+use mq_protocol::cluster::{ListGivenUpRequest, QueueOffsetsRequest};
 use mq_protocol::v2;
 use mq_protocol::v2::TransactionResolution::{Commit, Rollback};
 use mq_protocol::v2::settings::PubSub;
 use mq_protocol::v2::telemetry_command::Command;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
 
 use crate::support::{
     Client, OK, admin, cluster, code, leader, message, put_group, put_topic, receive, resource, start, until,
@@ -89,7 +82,7 @@ async fn producer(
             let Some(Command::RecoverOrphanedTransactionCommand(recover)) = command.command else { continue };
             let message = recover.message.expect("the whole message");
             let system = message.system_properties.expect("its properties");
-            assert!(message.body == "half" && system.body_digest.is_some());
+            assert!(message.body.starts_with(b"half") && system.body_digest.is_some());
             assert_eq!(system.message_type, v2::MessageType::Transaction as i32);
             if asked.send((Instant::now(), recover.transaction_id)).await.is_err() {
                 return;
@@ -315,101 +308,12 @@ async fn half_messages_without_a_producer_write_nothing() {
     crate::support::stop(brokers).await;
 }
 
-/// A name server that knows two broker groups, and nothing else.
-#[derive(Clone)]
-struct Names(Vec<Config>);
-
-impl Names {
-    fn groups(&self) -> Vec<BrokerGroupInfo> {
-        let group = |config: &Config| {
-            let section = &config.broker.group[0];
-            let member = |member: &mq_broker::config::MemberSection| MemberStatus {
-                node: member.node.clone(),
-                api_address: member.api.clone(),
-                client_address: member.client.clone(),
-                ..MemberStatus::default()
-            };
-            BrokerGroupInfo {
-                broker_group: section.name.clone(),
-                members: section.members.iter().map(member).collect(),
-                ..BrokerGroupInfo::default()
-            }
-        };
-        self.0.iter().map(group).collect()
-    }
-}
-
-fn unserved<T>() -> Result<Response<T>, Status> {
-    Err(Status::unimplemented("a stand-in"))
-}
-
-#[tonic::async_trait]
-impl Registry for Names {
-    async fn report(&self, _: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        unserved()
-    }
-
-    async fn get_cluster(
-        &self,
-        _: Request<GetClusterRequest>,
-    ) -> Result<Response<GetClusterResponse>, Status> {
-        let result = Some(AdminResult { code: OK, ..AdminResult::default() });
-        Ok(Response::new(GetClusterResponse { result, groups: self.groups(), ..Default::default() }))
-    }
-
-    async fn get_topic_route(
-        &self,
-        _: Request<GetTopicRouteRequest>,
-    ) -> Result<Response<GetTopicRouteResponse>, Status> {
-        unserved()
-    }
-
-    async fn list_topic_routes(
-        &self,
-        _: Request<ListTopicRoutesRequest>,
-    ) -> Result<Response<ListTopicRoutesResponse>, Status> {
-        unserved()
-    }
-
-    async fn get_name_status(
-        &self,
-        _: Request<GetNameStatusRequest>,
-    ) -> Result<Response<GetNameStatusResponse>, Status> {
-        unserved()
-    }
-
-    async fn mark_name_digest(
-        &self,
-        _: Request<MarkDigestRequest>,
-    ) -> Result<Response<MarkDigestResponse>, Status> {
-        unserved()
-    }
-
-    async fn read_name_digest(
-        &self,
-        _: Request<ReadDigestRequest>,
-    ) -> Result<Response<ReadDigestResponse>, Status> {
-        unserved()
-    }
-}
-
 /// RB-94, checks 67, 68: the only producer is connected to a broker that is no member of the topic's broker group.
 #[tokio::test(flavor = "multi_thread")]
 async fn producer_that_is_connected_outside_of_the_group_is_asked() {
     let _turn = crate::support::turn().await;
     let folder = tempfile::tempdir().expect("a folder");
-    let mut configs = [cluster(&folder.path().join("a"), 1), cluster(&folder.path().join("b"), 1)].concat();
-    configs[1].node = "other".into();
-    configs[1].broker.group[0].name = "broker-b".into();
-    configs[1].broker.group[0].members[0].node = "other".into();
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let names = listener.local_addr().expect("bound").to_string();
-    configs.iter_mut().for_each(|config| config.name.members = vec![names.clone()]);
-    let configs = with_checks(configs, 300, 15);
-    let registry = RegistryServer::new(Names(configs.clone()));
-    let serving = tonic::transport::Server::builder().add_service(registry);
-    let serving = serving.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
-    mq_runtime::tasks::spawn("a name server", async move { drop(serving.await) });
+    let configs = with_checks(crate::registry::two_nodes_apart(folder.path()).await, 300, 15);
     let mut brokers = Vec::new();
     for config in &configs {
         brokers.extend(start(std::slice::from_ref(config)).await);
@@ -417,7 +321,8 @@ async fn producer_that_is_connected_outside_of_the_group_is_asked() {
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
     let client = Client::of(&configs[0]);
     let (_stream, mut asks) = producer(&configs[1]).await;
-    let id = prepare(&client).await;
+    let largest = v2::Message { body: "half".repeat(1 << 20).into(), ..half("t") };
+    let id = client.send(largest).await.entries.remove(0).transaction_id;
     assert_eq!(next(&mut asks).await.1, id);
     assert_eq!(end(&client, &id, Commit).await, OK);
     assert_eq!(shown(&configs[0]).await, 1);

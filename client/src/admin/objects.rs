@@ -81,7 +81,8 @@ impl Admin {
         &self,
         group: &str,
     ) -> Result<Vec<cluster::SubscriptionGroupInfo>, AdminError> {
-        let request = cluster::ListSubscriptionGroupsRequest { group: group.to_owned() };
+        let request =
+            cluster::ListSubscriptionGroupsRequest { group: group.to_owned(), ..Default::default() };
         let answer = self
             .ask_group(group, |mut broker, core| {
                 let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);

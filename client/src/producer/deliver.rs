@@ -86,6 +86,7 @@ impl Delivery<'_> {
                 let mut request = core.identity.request(body, time);
                 crate::identity::put(request.metadata_mut(), headers::NO_FORWARD, "1");
                 crate::identity::put(request.metadata_mut(), headers::PRODUCER, &numbers.to_string());
+                crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.lane.group.name);
                 async move { client.send_message(request).await }
             };
             match pursuit.attempt(deadline, PATIENCE, call).await {

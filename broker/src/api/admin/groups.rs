@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use mq_protocol::cluster::{
-    ClientFilter, ContradictingFilters, ExponentialPolicy, ListSubscriptionGroupsResponse,
-    ResetOffsetRequest, ResetOffsetResponse, SubscriptionGroupInfo, reset_offset_request::To,
+    ClientFilter, ContradictingFilters, ExponentialPolicy, ListSubscriptionGroupsRequest,
+    ListSubscriptionGroupsResponse, ResetOffsetRequest, ResetOffsetResponse, SubscriptionGroupInfo,
+    reset_offset_request::To,
 };
 use mq_protocol::{names, v2};
 
@@ -16,9 +17,19 @@ use crate::produce::admit;
 use crate::refusal::{CallError, Refusal};
 use crate::state::{StateView, SubscriptionGroup};
 
-/// All subscription groups, with what somebody should know of them.
-pub(super) fn list(group: &BrokerGroup) -> Result<ListSubscriptionGroupsResponse, CallError> {
+/// All subscription groups, with what somebody should know of them; or the attributes of the named one.
+pub(super) fn list(
+    group: &BrokerGroup,
+    request: &ListSubscriptionGroupsRequest,
+) -> Result<ListSubscriptionGroupsResponse, CallError> {
     let view = &group.open()?.view;
+    if !request.name.is_empty() {
+        let named = view.group(&request.namespace, &request.name).map(|group| info(&group, Vec::new()));
+        return Ok(ListSubscriptionGroupsResponse {
+            result: Some(done(false)),
+            groups: Vec::from_iter(named),
+        });
+    }
     let mut received = received(view);
     let contradictions = group.open()?.consumer.contradictions();
     let groups = view.groups().into_iter().map(|group| {

@@ -150,8 +150,8 @@ impl BrokerAdmin for AdminApi {
         request: Request<ListSubscriptionGroupsRequest>,
     ) -> Result<Response<ListSubscriptionGroupsResponse>, Status> {
         let group = request.get_ref().group.clone();
-        let local = |group: Arc<BrokerGroup>, _: ListSubscriptionGroupsRequest, _, _| async move {
-            groups::list(&group)
+        let local = |group: Arc<BrokerGroup>, request: ListSubscriptionGroupsRequest, _, _| async move {
+            groups::list(&group, &request)
         };
         let remote =
             |mut leader: Leader, request| async move { leader.list_subscription_groups(request).await };

@@ -92,6 +92,8 @@ pub struct CallContext {
     pub no_forward: bool,
     /// Numbers of a native producer (P14).
     pub producer: Option<ProducerNumbers>,
+    /// The broker group that a send is for.
+    pub broker_group: Option<String>,
     /// What all tries of this call have in common ([`headers::CALL_KEY`]).
     pub key: Option<NonZeroU64>,
     /// The other side of the connection.
@@ -157,6 +159,7 @@ impl CallContext {
             forwarded,
             no_forward,
             producer,
+            broker_group: Some(text(headers::BROKER_GROUP)).filter(|name| !name.is_empty()),
             key: call_key(text(headers::CALL_KEY))?,
             peer,
             link: Link::default(),

@@ -1,21 +1,21 @@
 //! Heartbeat and NotifyClientTermination. Both are soft state: the node that is asked notes it and copies it to the
-//! leaders of its broker groups, which know by it who is connected where. A client that was never heard of, or
+//! leaders of its broker groups, a consumer's to those of all others, too, which renew its deliveries by it.
+//! A client that was never heard of, or
 //! never opened a stream, is answered like any other.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::v2;
-use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::tasks::OnError;
 use tonic::{Request, Response};
 
-use super::MessagingApi;
 use super::context::{CallContext, own_group, served_type};
+use super::{Leader, MessagingApi};
 use crate::api::status;
 use crate::clients::Client;
 use crate::forward::respond;
-use crate::group::BrokerGroup;
 use crate::refusal::CallError;
 
 /// A copy to a leader is worth waiting for this long.
@@ -40,14 +40,16 @@ impl MessagingApi {
     /// Sends the heartbeat on in the background, unless many copies are on their way already.
     fn copy_heartbeat(&self, call: &CallContext, heartbeat: &v2::HeartbeatRequest) {
         let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() else { return };
-        let copies: Vec<_> =
-            self.led_elsewhere().map(|group| self.copy(call, &group, heartbeat.clone())).collect();
-        self.tasks.spawn("heartbeat copies", OnError::Log, async move {
-            for copy in copies.into_iter().flatten() {
-                let (mut client, request) = copy;
+        let consumer = heartbeat.group.as_ref().is_some_and(|group| !group.name.is_empty());
+        let copies = self.copies_for_leaders(call, heartbeat, consumer).into_iter().map(
+            |(mut leader, request)| async move {
                 // Soft state: the next heartbeat makes up for a lost one.
-                let _ = tokio::time::timeout(COPY_MAX, client.heartbeat(request)).await;
-            }
+                let _ = tokio::time::timeout(COPY_MAX, leader.heartbeat(request)).await;
+            },
+        );
+        let copies = futures::future::join_all(copies);
+        self.tasks.spawn("heartbeat copies", OnError::Log, async move {
+            copies.await;
             drop(permit);
         });
     }
@@ -72,7 +74,7 @@ impl MessagingApi {
             }
         }
         if call.forwarded.is_none() && consumer {
-            let copies = self.led_elsewhere().filter_map(|group| self.copy(&call, &group, goodbye.clone()));
+            let copies = self.copies_for_leaders(&call, &goodbye, true).into_iter();
             let copies = copies.map(|(mut client, request)| async move {
                 let _ = tokio::time::timeout(COPY_MAX, client.notify_client_termination(request)).await;
             });
@@ -82,19 +84,22 @@ impl MessagingApi {
         Ok(respond(&call, None, Ok(answer)))
     }
 
-    fn led_elsewhere(&self) -> impl Iterator<Item = Arc<BrokerGroup>> {
-        self.groups.iter().filter(|group| !group.leads()).cloned()
-    }
-
-    fn copy<T>(
+    /// One for each other node that leads a broker group of this process, or with `everywhere` any.
+    fn copies_for_leaders<T: Clone>(
         &self,
         call: &CallContext,
-        group: &BrokerGroup,
-        message: T,
-    ) -> Option<(MessagingServiceClient<tonic::transport::Channel>, Request<T>)> {
-        let leader = group.leadership().borrow().leader.clone()?;
-        let channel = self.forward.channel(&leader.api_address).ok()?;
-        let request = Request::from_parts(self.forward.headers(call), tonic::Extensions::new(), message);
-        Some((MessagingServiceClient::new(channel), request))
+        message: &T,
+        everywhere: bool,
+    ) -> Vec<(Leader, Request<T>)> {
+        let led_elsewhere = self.groups.iter().filter(|group| !group.leads());
+        let leaders = led_elsewhere.filter_map(|group| group.leadership().borrow().leader.clone());
+        let mut addresses: BTreeSet<_> = leaders.map(|leader| leader.api_address).collect();
+        if everywhere {
+            addresses.extend(self.routes.leaders().into_iter().map(|(_, address)| address));
+        }
+        let request =
+            || Request::from_parts(self.forward.headers(call), tonic::Extensions::new(), message.clone());
+        let channels = addresses.iter().filter_map(|address| self.forward.channel(address).ok());
+        channels.map(|channel| (Leader::new(channel), request())).collect()
     }
 }

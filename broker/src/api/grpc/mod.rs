@@ -14,12 +14,14 @@ mod receive;
 mod route;
 mod send;
 mod settle;
+mod subscription_group;
 mod telemetry;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::messaging_service_server::MessagingService;
@@ -167,6 +169,10 @@ impl MessagingApi {
         if let Some(target) = broker.and_then(|name| self.target_of_broker(name).ok()) {
             return Ok(target);
         }
+        if broker.is_some_and(|name| self.groups.expects(name)) {
+            // It starts or has stopped here: positions of its queues mean nothing in another one.
+            return Err(BrokerError::NotLeader { leader: None }.into());
+        }
         if let Some(group) = self.groups.with_topic(&topic.resource_namespace, &topic.name) {
             return Ok(Target::Here(Arc::clone(group)));
         }
@@ -208,17 +214,19 @@ impl MessagingApi {
     {
         let passed_on = |channel, headers| {
             let leader = Leader::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            remote(leader, Request::from_parts(headers, tonic::Extensions::new(), request.clone()))
+            let request = Request::from_parts(headers, tonic::Extensions::new(), request.clone());
+            remote(leader, request).inspect(|tried| self.after(target, tried.as_ref().ok()))
         };
         let response = self.forward.at_leader(call, target.leadership(), local, passed_on).await;
-        self.after(target, &response);
+        self.after(target, Some(&response));
         response
     }
 
-    /// A failed call to another group makes its route be asked for again.
-    fn after<A: Answer>(&self, target: &Target, response: &Response<A>) {
-        let code = response.get_ref().code();
-        if matches!(target, Target::Elsewhere(_)) && (status::not_proposed(code) || status::unknown(code)) {
+    /// A try at another broker group that failed, or got no answer, makes its leader be asked for again.
+    fn after<A: Answer>(&self, target: &Target, response: Option<&Response<A>>) {
+        let code = response.map(|response| response.get_ref().code());
+        let failed = code.is_none_or(|code| status::not_proposed(code) || status::unknown(code));
+        if failed && matches!(target, Target::Elsewhere(_)) {
             self.routes.refresh_soon();
         }
     }

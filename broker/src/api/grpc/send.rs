@@ -1,11 +1,14 @@
 //! SendMessage. The request is checked here, stored by the leader of a broker group that has the topic.
+//!
+//! What always holds: all tries of a send go to the same broker group, for only that one knows a repeat (`docs/adr/0064`).
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use mq_protocol::cluster::MessageResult;
 use mq_protocol::convert::content_type;
 use mq_protocol::token::{RecallHandle, TransactionId};
-use mq_protocol::{headers, v2};
+use mq_protocol::{headers, placement, v2};
 use mq_store::Term;
 use tonic::Response;
 use tonic::metadata::MetadataValue;
@@ -14,9 +17,11 @@ use super::context::CallContext;
 use super::{Leader, MessagingApi};
 use crate::api::status;
 use crate::error::BrokerError;
+use crate::forward::{Answer, respond};
 use crate::group::{BrokerGroup, Lookup};
 use crate::produce::{Produce, admit};
-use crate::refusal::CallError;
+use crate::refusal::{CallError, Refusal};
+use crate::state::WRITE;
 
 impl MessagingApi {
     pub(super) async fn send_message_call(
@@ -25,9 +30,19 @@ impl MessagingApi {
         request: v2::SendMessageRequest,
     ) -> Result<Response<v2::SendMessageResponse>, CallError> {
         // What is stored already is found by its numbers (P14) or its send key (P15), which the body is part of.
-        let call = CallContext { idempotent: true, ..call };
+        let mut call = CallContext { idempotent: true, ..call };
         let topic = admit::request(&request, &self.limits)?;
-        let target = self.target_of_topic(topic, None, call.answer_by()).await?;
+        if call.broker_group.is_none() {
+            match self.broker_groups_of(&call, topic).await {
+                Ok(groups) => call.broker_group = choose(groups, &call, &request)?,
+                Err(status) => return Ok(respond(&call, None, Ok(Answer::refused(status)))),
+            }
+        }
+        let target = match &call.broker_group {
+            // It may be starting here, or not be told of yet.
+            Some(name) => self.target_of_broker(name).map_err(|_| BrokerError::NotLeader { leader: None })?,
+            None => self.target_of_topic(topic, None, call.answer_by()).await?,
+        };
         let (request, call_ref) = (&request, &call);
         // Set once: what sets it is the last answer.
         let reason = &OnceLock::new();
@@ -38,6 +53,32 @@ impl MessagingApi {
             response.metadata_mut().insert(headers::REASON, MetadataValue::from_static(reason));
         }
         Ok(response)
+    }
+
+    /// The broker groups that have a topic, each with whether it takes messages; asked for if none is known here.
+    async fn broker_groups_of(
+        &self,
+        call: &CallContext,
+        topic: &v2::Resource,
+    ) -> Result<BTreeMap<String, bool>, v2::Status> {
+        let elsewhere =
+            self.routes.cached(topic).into_iter().filter(|group| !group.leader_client_address.is_empty());
+        let mut groups: BTreeMap<_, _> =
+            elsewhere.map(|group| (group.broker_group, group.permission & WRITE != 0)).collect();
+        for group in self.groups.serving() {
+            let known = group.topic(&topic.resource_namespace, &topic.name);
+            groups.extend(known.map(|known| (group.name.clone(), known.writable())));
+        }
+        if !groups.is_empty() || call.stays_here() {
+            return Ok(groups);
+        }
+        let asked = v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: None };
+        let route = self.route_of(call, &asked, topic).await.into_inner();
+        for queue in route.message_queues {
+            let writable = matches!(queue.permission(), v2::Permission::Write | v2::Permission::ReadWrite);
+            groups.extend(queue.broker.map(|broker| (broker.name, writable)));
+        }
+        if groups.is_empty() { Err(route.status.unwrap_or_default()) } else { Ok(groups) }
     }
 
     async fn store(
@@ -106,6 +147,29 @@ impl MessagingApi {
             }
         }
     }
+}
+
+/// The broker group of a send that names none, by its first message: the same on every node, whoever leads.
+fn choose(
+    groups: BTreeMap<String, bool>,
+    call: &CallContext,
+    request: &v2::SendMessageRequest,
+) -> Result<Option<String>, Refusal> {
+    if groups.len() <= 1 {
+        return Ok(groups.into_keys().next());
+    }
+    if call.producer.is_some() {
+        let (count, header) = (groups.len(), headers::BROKER_GROUP);
+        let text = format!("the topic is in {count} broker groups: a numbered send names one by {header}");
+        return Err(Refusal::BadRequest(text));
+    }
+    let first = request.messages.first().and_then(|message| message.system_properties.as_ref());
+    let key = first.map_or("", |system| match system.message_group() {
+        "" => &system.message_id,
+        message_group => message_group,
+    });
+    let chosen = groups.into_iter().max_by_key(|(name, writable)| (*writable, placement::rank(name, key)));
+    Ok(chosen.map(|(name, _)| name))
 }
 
 /// The names by which the sender takes a delayed message back, or ends a transaction. They are those of the first one's

@@ -144,7 +144,7 @@ impl Session {
                 self.end(tonic::Status::invalid_argument("the first command must be settings")).await;
                 false
             }
-            // Answers to commands; none are sent by this version.
+            // Answers to commands: none is waited for.
             _ => true,
         }
     }
@@ -166,7 +166,7 @@ impl Session {
 
     async fn answer_settings(&self) -> bool {
         let Some(settings) = &self.last else { return true };
-        let command = Some(Command::Settings(self.api.complete(&self.call, settings.clone())));
+        let command = Some(Command::Settings(self.api.complete(&self.call, settings.clone()).await));
         self.write(Ok(v2::TelemetryCommand { status: Some(status::ok()), command })).await
     }
 
@@ -181,14 +181,17 @@ impl Session {
 
 impl MessagingApi {
     /// The client's settings with everything filled that any official client reads; the rest as sent.
-    fn complete(&self, call: &CallContext, mut settings: v2::Settings) -> v2::Settings {
+    async fn complete(&self, call: &CallContext, mut settings: v2::Settings) -> v2::Settings {
         settings.request_timeout.get_or_insert(seconds(3));
         let endpoints = settings.access_point.clone().filter(|point| !point.addresses.is_empty());
         settings.metric =
             Some(v2::Metric { on: false, endpoints: endpoints.or_else(|| self.own_endpoints()) });
         match &mut settings.pub_sub {
             Some(PubSub::Subscription(subscription)) => {
-                let group = subscription.group.as_ref().and_then(|name| self.subscription_group(name));
+                let group = match &subscription.group {
+                    Some(name) => self.subscription_group(name).await,
+                    None => None,
+                };
                 subscription.fifo = Some(group.as_ref().is_some_and(|group| group.ordered));
                 subscription.receive_batch_size =
                     Some(i32::try_from(self.limits.receive_batch_max).unwrap_or(32));
@@ -209,10 +212,6 @@ impl MessagingApi {
             None => {}
         }
         settings
-    }
-
-    pub(super) fn subscription_group(&self, name: &v2::Resource) -> Option<Arc<SubscriptionGroup>> {
-        self.groups.iter().find_map(|group| group.subscription_group(&name.resource_namespace, &name.name))
     }
 
     fn own_endpoints(&self) -> Option<v2::Endpoints> {

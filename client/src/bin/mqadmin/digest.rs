@@ -30,7 +30,10 @@ pub(crate) struct DigestArguments {
 
 pub(crate) async fn run(connection: &Connection, arguments: DigestArguments) -> Outcome {
     if let Some(to) = arguments.log_to.filter(|to| *to <= arguments.log_from) {
-        return Err(Failure::wrong_use(format!("--log-to {to} is not above --log-from {}", arguments.log_from)));
+        return Err(Failure::wrong_use(format!(
+            "--log-to {to} is not above --log-from {}",
+            arguments.log_from
+        )));
     }
     let admin = connection.admin()?;
     let mut reports = Vec::new();

@@ -1,0 +1,64 @@
+//! Attributes of a subscription group for its clients' settings and assignments, also of one that no broker group of this
+//! process has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_protocol::cluster::{ExponentialPolicy, ListSubscriptionGroupsRequest, SubscriptionGroupInfo};
+use mq_protocol::v2;
+use mq_store::LogOffset;
+
+use super::MessagingApi;
+use crate::state::{Exponential, SubscriptionGroup};
+
+/// Another broker group has this long to answer; a client waits for its settings meanwhile.
+const ASK_MAX: Duration = Duration::from_millis(800);
+
+impl MessagingApi {
+    /// From a broker group here, else from the first other one that says that it has it.
+    pub(super) async fn subscription_group(&self, name: &v2::Resource) -> Option<Arc<SubscriptionGroup>> {
+        let v2::Resource { resource_namespace: namespace, name } = name;
+        let here = self.groups.iter().find_map(|group| group.subscription_group(namespace, name));
+        if here.is_some() || name.is_empty() {
+            return here;
+        }
+        let ask = |(group, address): (String, String)| async move {
+            let mut leader = BrokerAdminClient::new(self.forward.channel(&address).ok()?);
+            let request =
+                ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
+            let answer = tokio::time::timeout(ASK_MAX, leader.list_subscription_groups(request)).await;
+            let Ok(Ok(answer)) = answer else {
+                self.routes.refresh_soon();
+                return None;
+            };
+            answer.into_inner().groups.pop()
+        };
+        let asked: FuturesUnordered<_> = self.routes.leaders().into_iter().map(ask).collect();
+        asked.filter_map(std::future::ready).next().await.map(|info| Arc::new(attributes(info)))
+    }
+}
+
+/// Which life of the group it is means nothing outside of its broker group.
+fn attributes(info: SubscriptionGroupInfo) -> SubscriptionGroup {
+    let pauses = |ExponentialPolicy { initial_ms, max_ms, multiplier_percent }| Exponential {
+        initial_ms,
+        max_ms,
+        multiplier_percent,
+    };
+    SubscriptionGroup {
+        namespace: info.namespace,
+        name: info.name,
+        id: info.id,
+        incarnation: 0,
+        ordered: info.ordered,
+        max_attempts: info.max_attempts,
+        retry_pauses_ms: info.retry_pauses_ms,
+        exponential: info.exponential.map(pauses),
+        consume_enabled: info.consume_enabled,
+        broadcast_enabled: info.broadcast_enabled,
+        from_latest: info.from_latest,
+        created_at: LogOffset(0),
+    }
+}
