@@ -240,7 +240,9 @@ async fn changes_under_way_when_their_leader_dies_get_their_handles_from_the_nex
     };
     let first = with_key(1, "7").await;
     assert_eq!((first.0, &with_key(2, "7").await), (OK, &first));
-    assert_eq!([with_key(1, "8").await.0, with_key(1, "0").await.0], [40_013, 40_000]);
+    for (key, refusal) in [("8", 40_013), ("0", 40_000)] {
+        assert_eq!(with_key(1, key).await, (refusal, crate::support::handle(message)), "its own handle back");
+    }
     crate::support::stop(brokers).await;
 }
 

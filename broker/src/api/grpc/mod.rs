@@ -380,7 +380,13 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, Status> {
-        Ok(self.unary("ChangeInvisibleDuration", request, Self::change_invisible_call).await)
+        let handle = request.get_ref().receipt_handle.clone();
+        let mut response = self.unary("ChangeInvisibleDuration", request, Self::change_invisible_call).await;
+        if response.get_ref().receipt_handle.is_empty() {
+            // Official clients take the answer's handle for theirs before they look at its status.
+            response.get_mut().receipt_handle = handle;
+        }
+        Ok(response)
     }
 
     async fn recall_message(
