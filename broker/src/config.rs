@@ -232,6 +232,9 @@ pub struct Limits {
     pub open_files_max: u64,
     /// Receives that wait for a message, per process. Default 20,000.
     pub waiting_receives_max: u32,
+    /// Bytes of answers to receives and pulls that clients have not read yet, per process; beyond them further ones are refused.
+    /// Default 256 MiB; 32 MiB – 64 GiB.
+    pub unread_bytes_max: u64,
     /// Connections to the client listener; the API listener takes a quarter as many (16 at least). Default 10,000.
     pub connections_max: u32,
     /// Clients that are remembered (soft state). Default 20,000.
@@ -273,6 +276,7 @@ impl Default for Limits {
             segment_files_max: 256,
             open_files_max: 0,
             waiting_receives_max: 20_000,
+            unread_bytes_max: 256 << 20,
             connections_max: 10_000,
             clients_max: 20_000,
             leader_wait_ms_max: 1_800,

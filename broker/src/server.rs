@@ -26,6 +26,7 @@ use tonic::service::Routes as GrpcRoutes;
 use crate::api::admin::AdminApi;
 use crate::api::grpc::context::Port;
 use crate::api::grpc::handed_over::HandedOver;
+use crate::api::grpc::unread::Unread;
 use crate::api::grpc::{AutoCreate, MessagingApi};
 use crate::api::listener::{Bound, Listener};
 use crate::clients::Clients;
@@ -279,6 +280,7 @@ impl Parts {
             clock: Arc::clone(&deps.clock),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             waiting: Arc::new(Semaphore::new(limits.waiting_receives_max as usize)),
+            unread: Arc::new(Unread::new(limits.unread_bytes_max)),
             handed_over: Arc::new(HandedOver::new(config.consume.renewed_invisible_ms)),
             streams: Arc::new(Semaphore::new(limits.clients_max as usize)),
             producers: Arc::default(),

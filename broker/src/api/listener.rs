@@ -40,6 +40,8 @@ impl KeepAlive {
 
 /// Calls at the same time on one connection.
 const STREAMS_MAX: u32 = 4_096;
+/// The same from another node: more than the receives that it may let wait, which must not hold its other calls up.
+const NODE_STREAMS_MAX: u32 = 1 << 20;
 /// Calls that a client may give up before they were looked at, as all of them do when a node was frozen for a while.
 const RESETS_MAX: usize = 4_096;
 /// Bytes of request headers.
@@ -228,7 +230,7 @@ async fn connection(
         .keep_alive_timeout(keep_alive.timeout)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(if peer.port == Port::Api { NODE_STREAMS_MAX } else { STREAMS_MAX })
         .max_pending_accept_reset_streams(RESETS_MAX)
         .max_header_list_size(HEADERS_MAX);
     let serving = builder.serve_connection(TokioIo::new(stream), service);

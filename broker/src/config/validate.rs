@@ -186,6 +186,7 @@ impl Limits {
         if self.open_files_max != 0 {
             in_range("limits.open_files_max", self.open_files_max, 512, 1 << 30)?;
         }
+        in_range("limits.unread_bytes_max", self.unread_bytes_max, 32 << 20, 64 << 30)?;
         in_range("limits.waiting_receives_max", self.waiting_receives_max.into(), 1, 1_000_000)?;
         in_range("limits.connections_max", self.connections_max.into(), 1, 1_000_000)?;
         in_range("limits.clients_max", self.clients_max.into(), 1, 1_000_000)?;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mq_protocol::message::properties::{self, name};
+use mq_protocol::message::properties::{self, Properties, name};
 use mq_protocol::message::tag::tag_hash;
 use mq_protocol::sql::Expression;
 
@@ -11,6 +11,8 @@ use crate::error::BrokerError;
 
 /// Most tags of one expression.
 const MAX_TAGS: usize = 1_024;
+/// Most bytes of an expression of tags.
+const MAX_BYTES: usize = 16 << 10;
 
 /// The messages that a receive takes; others are passed over for its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,8 +52,12 @@ impl Filter {
     /// From a tag expression: `*` or nothing = all, `a || b` = any of them.
     ///
     /// # Errors
-    /// An expression without a tag, or with more than 1,024.
+    /// An expression without a tag, with more than 1,024, or longer than 16 KiB.
     pub fn tags(expression: &str) -> Result<Self, BrokerError> {
+        if expression.len() > MAX_BYTES {
+            let detail = format!("{} bytes of tags, the limit is {MAX_BYTES}", expression.len());
+            return Err(BrokerError::InvalidFilter { detail });
+        }
         let expression = expression.trim();
         if expression.is_empty() || expression == "*" {
             return Ok(Self::all());
@@ -114,7 +120,9 @@ impl Filter {
                 let tag = properties::find(encoded_properties, name::TAGS);
                 tag.is_some_and(|tag| tags.iter().any(|(_, wanted)| wanted == tag))
             }
-            Wanted::Sql(expression) => expression.matches(&|name| properties::find(encoded_properties, name)),
+            // Decoded once: a condition may name hundreds.
+            Wanted::Sql(expression) => Properties::parse(encoded_properties)
+                .is_ok_and(|all| expression.matches(&|name| all.get(name))),
         }
     }
 }
@@ -125,6 +133,13 @@ mod tests {
 
     fn tagged(tag: &str) -> Vec<u8> {
         format!("KEYS\u{1}k\u{2}TAGS\u{1}{tag}\u{2}").into_bytes()
+    }
+
+    #[test]
+    fn tags_are_bounded_in_bytes() {
+        assert!(Filter::tags(&"x".repeat(MAX_BYTES)).is_ok());
+        let refused = Filter::tags(&"x".repeat(MAX_BYTES + 1)).expect_err("too long").to_string();
+        assert!(refused.contains("16385") && refused.contains("16384"), "{refused}");
     }
 
     /// RB-98

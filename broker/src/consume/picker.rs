@@ -27,7 +27,7 @@ pub(super) const SKIP_AT_ONCE: u64 = 1_024;
 /// Units that one pick looks at in one queue.
 const SCAN_UNITS: u64 = 4_096;
 /// Bytes of records in one answer, after which no further message is picked.
-const ANSWER_BYTES: u64 = 16 << 20;
+pub(super) const ANSWER_BYTES: u64 = 16 << 20;
 /// Entries without reservations that are kept, at most.
 const IDLE_ENTRIES: usize = 4_096;
 

@@ -8,6 +8,7 @@ use mq_protocol::v2;
 use mq_store::{QueueId, QueueOffset, StoreError, Unit};
 
 use super::offset::queue_id;
+use super::picker::ANSWER_BYTES;
 use super::read;
 use super::{Consumer, Filter, MAX_BATCH, MAX_RECEIVES, Subscription, slow_files};
 use crate::error::BrokerError;
@@ -128,14 +129,15 @@ impl Consumer {
         let scan = if call.filter.is_all() { batch } else { SCAN_UNITS };
         let units = self.units(id, from, scan).await?;
         let mut next = from;
-        let mut places = Vec::new();
+        let (mut places, mut bytes) = (Vec::new(), 0);
         for (position, unit) in (from..).zip(&units) {
-            if places.len() == batch {
+            if places.len() == batch || bytes >= ANSWER_BYTES {
                 break;
             }
             next = position + 1;
             if call.filter.may_match(unit.tag_hash) {
                 places.push((position, unit.offset));
+                bytes += u64::from(unit.size);
             }
         }
         let offsets = places.iter().map(|(_, offset)| *offset).collect();

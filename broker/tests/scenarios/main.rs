@@ -43,6 +43,7 @@ mod restart_waiting;
 mod retention;
 mod routes;
 mod sending;
+mod slow_clients;
 mod stale_leader;
 mod support;
 mod telemetry;

@@ -16,6 +16,7 @@ mod send;
 mod settle;
 mod subscription_group;
 mod telemetry;
+pub mod unread;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use self::context::CallContext;
 use self::handed_over::HandedOver;
 use self::pull::PullStream;
 use self::receive::ReceiveStream;
+use self::unread::Unread;
 use super::status;
 use crate::clients::Clients;
 use crate::config::Limits;
@@ -87,6 +89,8 @@ pub struct MessagingApi {
     pub copies: Arc<Semaphore>,
     /// Receives that wait.
     pub waiting: Arc<Semaphore>,
+    /// Answers with messages that are not read yet.
+    pub unread: Arc<Unread>,
     /// Answers to push consumers that were written.
     pub handed_over: Arc<HandedOver>,
     /// Open Telemetry streams.
@@ -140,14 +144,18 @@ async fn known_topic<'a>(
     Ok((group, known))
 }
 
-/// The first item of a leader's stream, which holds the status, and the stream behind it.
-async fn with_first<T>(
-    stream: Response<Streaming<T>>,
-) -> Result<Response<(Box<T>, Box<Streaming<T>>)>, Status> {
+/// The items of a leader's stream, at least the first, and why it broke, if it did. They are taken at once: what waited for a slow
+/// client would use up the window of the connection that all calls to that leader share.
+async fn drained<T>(stream: Response<Streaming<T>>) -> Result<(Response<Vec<T>>, Option<Status>), Status> {
     let (metadata, mut stream, extensions) = stream.into_parts();
     let first = stream.message().await?;
-    let first = first.ok_or_else(|| Status::internal("the leader's answer is empty"))?;
-    Ok(Response::from_parts(metadata, (Box::new(first), Box::new(stream)), extensions))
+    let mut items = vec![first.ok_or_else(|| Status::internal("the leader's answer is empty"))?];
+    loop {
+        match stream.message().await {
+            Ok(Some(item)) => items.push(item),
+            end => return Ok((Response::from_parts(metadata, items, extensions), end.err())),
+        }
+    }
 }
 
 impl MessagingApi {
@@ -233,6 +241,7 @@ impl MessagingApi {
 
     /// Room for one more call that waits for messages, until it is dropped.
     fn may_wait(&self) -> Result<OwnedSemaphorePermit, BrokerError> {
+        self.unread.admit()?;
         let limit = self.limits.waiting_receives_max.into();
         let busy = |_| BrokerError::Busy { what: "waiting receives", value: limit, limit };
         Arc::clone(&self.waiting).try_acquire_owned().map_err(busy)

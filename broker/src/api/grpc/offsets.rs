@@ -1,5 +1,7 @@
 //! UpdateOffset, GetOffset and QueryOffset: positions for clients that pull.
 
+use std::sync::Arc;
+
 use mq_protocol::convert::timestamp_ms;
 use mq_protocol::names::Field;
 use mq_protocol::v2;
@@ -10,8 +12,10 @@ use super::{Leader, MessagingApi, Target};
 use crate::api::status;
 use crate::consume::{QueueName, SearchBy, Subscription};
 use crate::error::BrokerError;
+use crate::group::{BrokerGroup, Lookup};
 use crate::produce::admit;
 use crate::refusal::{CallError, Refusal};
+use crate::state::Topic;
 
 /// A queue that a request names.
 #[derive(Clone, Copy)]
@@ -125,29 +129,28 @@ impl MessagingApi {
     }
 
     /// Topic and group are there, made now where that is allowed.
-    pub(super) async fn require(
+    pub(super) async fn require<'a>(
         &self,
         target: &Target,
         call: &CallContext,
-        (topic, group): (&v2::Resource, &v2::Resource),
+        (topic, group): (&'a v2::Resource, &'a v2::Resource),
         term: mq_store::Term,
-    ) -> Result<(), CallError> {
-        let deadline = self.commit_by(call);
-        let broker = here(target)?;
-        let of = |resource: &v2::Resource, create| super::receive::OwnedLookup {
-            namespace: resource.resource_namespace.clone(),
-            name: resource.name.clone(),
+    ) -> Result<Arc<Topic>, CallError> {
+        let (broker, deadline) = (here(target)?, self.commit_by(call));
+        let of = |named: &'a v2::Resource, create| Lookup {
+            namespace: &named.resource_namespace,
+            name: &named.name,
             create,
             term,
             deadline,
         };
-        broker.require_topic(of(topic, self.auto.topics).borrow()).await?;
-        broker.require_subscription_group(of(group, self.auto.groups).borrow()).await?;
-        Ok(())
+        let topic = broker.require_topic(of(topic, self.auto.topics)).await?;
+        broker.require_subscription_group(of(group, self.auto.groups)).await?;
+        Ok(topic)
     }
 }
 
-pub(super) fn here(target: &Target) -> Result<&std::sync::Arc<crate::group::BrokerGroup>, BrokerError> {
+pub(super) fn here(target: &Target) -> Result<&Arc<BrokerGroup>, BrokerError> {
     target.group().ok_or(BrokerError::NotLeader { leader: None })
 }
 

@@ -3,16 +3,16 @@
 use std::pin::Pin;
 use std::time::Instant;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::Stream;
 use mq_protocol::names::Field;
 use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
-use tonic::{Request, Response, Streaming};
+use tonic::{Request, Response};
 
 use super::context::CallContext;
 use super::offsets::{NamedQueue, here, named_queue};
 use super::receive::{BEYOND_POLL, filter, nothing_new};
-use super::{Leader, MessagingApi, Target, with_first};
+use super::{Leader, MessagingApi, Target, drained};
 use crate::api::status;
 use crate::clients::Use;
 use crate::consume::{Filter, Pull, Pulled};
@@ -26,50 +26,26 @@ pub type PullStream = Pin<Box<dyn Stream<Item = Result<v2::PullMessageResponse, 
 
 /// An answer to a pull, made here or passed on from the leader.
 #[derive(Debug)]
-enum Answered {
-    Here(Vec<v2::PullMessageResponse>),
-    /// The first item, which holds the status, and the stream behind it.
-    There(Box<v2::PullMessageResponse>, Box<Streaming<v2::PullMessageResponse>>),
-}
+struct Answered(Vec<v2::PullMessageResponse>);
 
 fn item(content: Content) -> v2::PullMessageResponse {
     v2::PullMessageResponse { content: Some(content) }
 }
 
-impl Answered {
-    fn into_stream(self) -> PullStream {
-        match self {
-            Self::Here(items) => Box::pin(stream::iter(items.into_iter().map(Ok))),
-            Self::There(first, rest) => Box::pin(stream::once(std::future::ready(Ok(*first))).chain(rest)),
-        }
-    }
-
-    fn first(&self) -> Option<&v2::PullMessageResponse> {
-        match self {
-            Self::Here(items) => items.first(),
-            Self::There(first, _) => Some(first),
-        }
-    }
-}
-
 impl Answer for Answered {
     fn refused(status: v2::Status) -> Self {
-        Self::Here(vec![item(Content::Status(status))])
+        Self(vec![item(Content::Status(status))])
     }
 
     fn code(&self) -> i32 {
-        match self.first().and_then(|first| first.content.as_ref()) {
+        match self.0.first().and_then(|first| first.content.as_ref()) {
             Some(Content::Status(status)) => status.code,
             _ => 0,
         }
     }
 
     fn map_codes(&mut self, map: fn(i32) -> i32) {
-        let first = match self {
-            Self::Here(items) => items.first_mut(),
-            Self::There(first, _) => Some(&mut **first),
-        };
-        if let Some(Content::Status(status)) = first.and_then(|first| first.content.as_mut()) {
+        if let Some(Content::Status(status)) = self.0.first_mut().and_then(|first| first.content.as_mut()) {
             status.code = map(status.code);
         }
     }
@@ -90,47 +66,43 @@ impl MessagingApi {
         &self,
         request: Request<v2::PullMessageRequest>,
     ) -> Result<Response<PullStream>, tonic::Status> {
-        let call = match self.admitted::<_, Answered>(&request) {
+        let mut call = match self.admitted::<_, Answered>(&request) {
             Ok(call) => call,
-            Err(refused) => return Ok(refused.map(Answered::into_stream)),
+            Err(refused) => return Ok(refused.map(|answer| self.unread.stream(answer.0, Instant::now()))),
         };
         let request = request.into_inner();
         let began = Instant::now();
-        let response = self.pull(call, &request).await;
+        let served = self.pull(&mut call, &request).await;
+        let response = served.unwrap_or_else(|error| respond(&call, None, Err(error)));
         self.metrics.rpc("PullMessage", response.get_ref().code(), true, began.elapsed());
-        Ok(response.map(Answered::into_stream))
+        Ok(response.map(|answer| self.unread.stream(answer.0, call.deadline)))
     }
 
-    async fn pull(&self, mut call: CallContext, request: &v2::PullMessageRequest) -> Response<Answered> {
-        let checked = match self.check_pull(&call, request) {
-            Ok(checked) => checked,
-            Err(error) => return respond(&call, None, Err(error)),
-        };
+    async fn pull(
+        &self,
+        call: &mut CallContext,
+        request: &v2::PullMessageRequest,
+    ) -> Result<Response<Answered>, CallError> {
+        let checked = self.check_pull(call, request)?;
         let topic = Use::of(Some(checked.queue.topic), request.filter_expression.as_ref());
-        self.note_consumer(&call, v2::ClientType::PullConsumer, checked.group, topic);
+        self.note_consumer(call, v2::ClientType::PullConsumer, checked.group, topic);
         if !call.has_deadline {
             call.deadline = checked.poll_until + BEYOND_POLL;
         }
-        let _permit = match self.may_wait() {
-            Ok(permit) => permit,
-            Err(busy) => return respond(&call, None, Err(busy.into())),
-        };
+        let _permit = self.may_wait()?;
         let NamedQueue { topic, broker, .. } = checked.queue;
-        let target = match self.target_of_topic(topic, broker, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return respond(&call, None, Err(error)),
-        };
-        let (call_ref, checked, target_ref) = (&call, &checked, &target);
+        let target = self.target_of_topic(topic, broker, call.answer_by()).await?;
+        let (call_ref, checked, target_ref) = (&*call, &checked, &target);
         let local = |term| self.pull_here(target_ref, call_ref, checked, term);
         let remote = |mut leader: Leader, request| async move {
-            let stream = with_first(leader.pull_message(request).await?).await?;
-            Ok(stream.map(|(first, rest)| Answered::There(first, rest)))
+            let (items, broke) = drained(leader.pull_message(request).await?).await?;
+            broke.map_or_else(|| Ok(items.map(Answered)), Err)
         };
-        let serving = self.at_leader(&call, (&target, request), local, remote);
-        tokio::select! {
+        let serving = self.at_leader(call_ref, (&target, request), local, remote);
+        Ok(tokio::select! {
             response = serving => response,
             () = self.stopping.cancelled() => Response::new(Answered::refused(nothing_new())),
-        }
+        })
     }
 
     fn check_pull<'a>(
@@ -174,7 +146,7 @@ impl MessagingApi {
             deadline: call.answer_by(),
         };
         let pulled = here(target)?.open()?.consumer.pull(pull).await?;
-        Ok(Answered::Here(items(pulled, *offset)))
+        Ok(Answered(items(pulled, *offset)))
     }
 }
 

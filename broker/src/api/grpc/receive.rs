@@ -2,25 +2,23 @@
 //! poll that is cut short (leader change, shutdown) are answered alike: "nothing new".
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::Stream;
 use mq_protocol::convert::timestamp;
 use mq_protocol::names::Field;
 use mq_protocol::v2::receive_message_response::Content;
 use mq_protocol::{token, v2};
 use mq_store::Term;
-use tonic::{Request, Response, Streaming};
+use tonic::{Request, Response};
 
 use super::context::{CallContext, resource_text};
-use super::{Leader, MessagingApi, with_first};
+use super::offsets::here;
+use super::{Leader, MessagingApi, Target, drained};
 use crate::api::status;
 use crate::clients::{Client, Use};
 use crate::consume::{Filter, Receive};
-use crate::error::BrokerError;
 use crate::forward::{Answer, respond};
-use crate::group::{BrokerGroup, Lookup};
 use crate::produce::admit;
 use crate::refusal::{CallError, Refusal};
 
@@ -40,37 +38,19 @@ pub type ReceiveStream =
 enum Received {
     /// Status and messages; the time of the delivery goes behind them.
     Here(Vec<v2::ReceiveMessageResponse>),
-    /// The first item, which holds the status, and the stream behind it.
-    There(Box<v2::ReceiveMessageResponse>, Box<Streaming<v2::ReceiveMessageResponse>>),
-    /// A status alone, without a time of delivery: messages may have been taken that nobody saw.
-    Open(Box<v2::ReceiveMessageResponse>),
+    /// Goes out as it is. Without a time of delivery at its end, messages may have been taken that nobody saw.
+    AsItIs(Vec<v2::ReceiveMessageResponse>),
 }
 
 impl Received {
-    fn status_mut(&mut self) -> Option<&mut v2::Status> {
-        let first = match self {
-            Self::Here(items) => items.first_mut()?,
-            Self::There(first, _) | Self::Open(first) => first,
-        };
-        match &mut first.content {
-            Some(Content::Status(status)) => Some(status),
-            _ => None,
-        }
-    }
-
-    fn into_stream(self, now_ms: u64) -> ReceiveStream {
+    fn into_items(self, now_ms: u64) -> Vec<v2::ReceiveMessageResponse> {
         match self {
             Self::Here(mut items) => {
                 let now = timestamp(i64::try_from(now_ms).unwrap_or(i64::MAX));
                 items.push(item(Content::DeliveryTimestamp(now)));
-                Box::pin(stream::iter(items.into_iter().map(Ok)))
+                items
             }
-            Self::Open(status) => Box::pin(stream::once(std::future::ready(Ok(*status)))),
-            // A stream that breaks behind its status just ends: what was not seen comes again.
-            Self::There(first, rest) => {
-                let rest = rest.take_while(|item| std::future::ready(item.is_ok()));
-                Box::pin(stream::once(std::future::ready(Ok(*first))).chain(rest))
-            }
+            Self::AsItIs(items) => items,
         }
     }
 }
@@ -79,24 +59,22 @@ impl Answer for Received {
     fn refused(status: v2::Status) -> Self {
         // An unknown outcome of a receive takes nothing from the client: what was picked comes again.
         if status.code == v2::Code::ProxyTimeout as i32 {
-            return Self::Open(Box::new(item(Content::Status(nothing_new()))));
+            return Self::AsItIs(vec![item(Content::Status(nothing_new()))]);
         }
         Self::Here(vec![item(Content::Status(status))])
     }
 
     fn code(&self) -> i32 {
-        let content = match self {
-            Self::Here(items) => items.first().and_then(|first| first.content.as_ref()),
-            Self::There(first, _) | Self::Open(first) => first.content.as_ref(),
-        };
-        match content {
+        let (Self::Here(items) | Self::AsItIs(items)) = self;
+        match items.first().and_then(|first| first.content.as_ref()) {
             Some(Content::Status(status)) => status.code,
             _ => 0,
         }
     }
 
     fn map_codes(&mut self, map: fn(i32) -> i32) {
-        if let Some(status) = self.status_mut() {
+        let (Self::Here(items) | Self::AsItIs(items)) = self;
+        if let Some(Content::Status(status)) = items.first_mut().and_then(|first| first.content.as_mut()) {
             status.code = map(status.code);
         }
     }
@@ -130,17 +108,21 @@ impl MessagingApi {
         &self,
         request: Request<v2::ReceiveMessageRequest>,
     ) -> Result<Response<ReceiveStream>, tonic::Status> {
-        let call = match self.admitted::<_, Received>(&request) {
+        let stream = |answer: Received, deadline| {
+            self.unread.stream(answer.into_items(self.clock.wall_ms()), deadline)
+        };
+        let mut call = match self.admitted::<_, Received>(&request) {
             Ok(call) => call,
-            Err(refused) => return Ok(refused.map(|refused| refused.into_stream(self.clock.wall_ms()))),
+            Err(refused) => return Ok(refused.map(|refused| stream(refused, Instant::now()))),
         };
         let request = request.into_inner();
         let began = Instant::now();
         // The node that talks with the client sees how far an answer comes.
         let watched = (request.auto_renew && call.forwarded.is_none()).then(|| call.link.clone());
-        let response = self.receive(call, &request).await;
+        let served = self.receive(&mut call, &request).await;
+        let response = served.unwrap_or_else(|error| respond(&call, None, Err(error)));
         self.metrics.rpc("ReceiveMessage", response.get_ref().code(), true, began.elapsed());
-        let response = response.map(|received| received.into_stream(self.clock.wall_ms()));
+        let response = response.map(|received| stream(received, call.deadline));
         Ok(match watched {
             Some(link) => response.map(|stream| self.handed_over.watch(stream, link)),
             None => response,
@@ -149,19 +131,16 @@ impl MessagingApi {
 
     async fn receive(
         &self,
-        mut call: CallContext,
+        call: &mut CallContext,
         request: &v2::ReceiveMessageRequest,
-    ) -> Response<Received> {
-        let checked = match self.check_receive(&call, request) {
-            Ok(checked) => checked,
-            Err(error) => return respond(&call, None, Err(error)),
-        };
+    ) -> Result<Response<Received>, CallError> {
+        let checked = self.check_receive(call, request)?;
         let client_type = match request.auto_renew {
             true => v2::ClientType::PushConsumer,
             false => v2::ClientType::SimpleConsumer,
         };
         self.note_consumer(
-            &call,
+            call,
             client_type,
             checked.group,
             Use::of(Some(checked.topic), request.filter_expression.as_ref()),
@@ -169,27 +148,22 @@ impl MessagingApi {
         if !call.has_deadline {
             call.deadline = checked.poll_until + BEYOND_POLL;
         }
-        let _permit = match self.may_wait() {
-            Ok(permit) => permit,
-            Err(busy) => return respond(&call, None, Err(busy.into())),
-        };
+        let _permit = self.may_wait()?;
         let broker = request.message_queue.as_ref().and_then(|queue| queue.broker.as_ref());
         let broker = broker.map(|broker| broker.name.as_str()).filter(|name| !name.is_empty());
-        let target = match self.target_of_topic(checked.topic, broker, call.answer_by()).await {
-            Ok(target) => target,
-            Err(error) => return respond(&call, None, Err(error)),
-        };
-        let (call_ref, checked) = (&call, &checked);
-        let local = |term| self.deliver(target.group(), call_ref, checked, term);
+        let target = self.target_of_topic(checked.topic, broker, call.answer_by()).await?;
+        let (call_ref, checked) = (&*call, &checked);
+        let local = |term| self.deliver(&target, call_ref, checked, term);
         let remote = |mut leader: Leader, request| async move {
-            let stream = with_first(leader.receive_message(request).await?).await?;
-            Ok(stream.map(|(first, rest)| Received::There(first, rest)))
+            // A stream that breaks behind its status just ends: what was not seen comes again.
+            let (items, _broke) = drained(leader.receive_message(request).await?).await?;
+            Ok(items.map(Received::AsItIs))
         };
-        let serving = self.at_leader(&call, (&target, request), local, remote);
-        tokio::select! {
+        let serving = self.at_leader(call_ref, (&target, request), local, remote);
+        Ok(tokio::select! {
             response = serving => response,
             () = self.stopping.cancelled() => Response::new(Received::refused(nothing_new())),
-        }
+        })
     }
 
     /// A group's consumers are known from their first receive on, whatever else they say of themselves.
@@ -208,25 +182,14 @@ impl MessagingApi {
 
     async fn deliver(
         &self,
-        group: Option<&Arc<BrokerGroup>>,
+        target: &Target,
         call: &CallContext,
         checked: &Checked<'_>,
         term: Term,
     ) -> Result<Received, CallError> {
-        let group = group.ok_or(BrokerError::NotLeader { leader: None })?;
+        let group = here(target)?;
         self.clients.called(&call.client_id);
-        let deadline = self.commit_by(call);
-        let lookup = |name: &'_ v2::Resource, create| OwnedLookup {
-            namespace: name.resource_namespace.clone(),
-            name: name.name.clone(),
-            create,
-            term,
-            deadline,
-        };
-        let topic = lookup(checked.topic, self.auto.topics);
-        let subscription = lookup(checked.group, self.auto.groups);
-        let topic = group.require_topic(topic.borrow()).await?;
-        group.require_subscription_group(subscription.borrow()).await?;
+        let topic = self.require(target, call, (checked.topic, checked.group), term).await?;
         let receive = Receive {
             namespace: checked.topic.resource_namespace.clone(),
             group_namespace: checked.group.resource_namespace.clone(),
@@ -325,22 +288,6 @@ impl MessagingApi {
     }
 }
 
-/// A name that outlives the closure which made it.
-pub(super) struct OwnedLookup {
-    pub namespace: String,
-    pub name: String,
-    pub create: bool,
-    pub term: Term,
-    pub deadline: Instant,
-}
-
-impl OwnedLookup {
-    pub(super) fn borrow(&self) -> Lookup<'_> {
-        let Self { namespace, name, create, term, deadline } = self;
-        Lookup { namespace, name, create: *create, term: *term, deadline: *deadline }
-    }
-}
-
 pub(super) fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, CallError> {
     let Some(expression) = expression else { return Ok(Filter::all()) };
     match v2::FilterType::try_from(expression.r#type) {
@@ -372,23 +319,20 @@ pub(super) fn group_of_handle(handle: &str) -> Result<String, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::StreamExt;
 
-    async fn contents(code: v2::Code) -> Vec<Content> {
+    fn contents(code: v2::Code) -> Vec<Content> {
         let refused = Received::refused(v2::Status { code: code.into(), message: String::new() });
-        let items: Vec<_> = refused.into_stream(1).collect().await;
-        items.into_iter().map(|item| item.expect("a reply").content.expect("a content")).collect()
+        refused.into_items(1).into_iter().map(|item| item.content.expect("a content")).collect()
     }
 
-    #[tokio::test]
-    async fn an_empty_answer_has_a_time_of_delivery_only_when_nothing_was_taken() {
-        let [Content::Status(status), Content::DeliveryTimestamp(_)] =
-            &contents(v2::Code::Forbidden).await[..]
+    #[test]
+    fn an_empty_answer_has_a_time_of_delivery_only_when_nothing_was_taken() {
+        let [Content::Status(status), Content::DeliveryTimestamp(_)] = &contents(v2::Code::Forbidden)[..]
         else {
             panic!("a refusal is a status and a time");
         };
         assert_eq!(status.code, v2::Code::Forbidden as i32);
-        let [Content::Status(status)] = &contents(v2::Code::ProxyTimeout).await[..] else {
+        let [Content::Status(status)] = &contents(v2::Code::ProxyTimeout)[..] else {
             panic!("an unknown outcome is a status alone");
         };
         assert_eq!(status.code, v2::Code::MessageNotFound as i32);

@@ -1,0 +1,35 @@
+//! Clients that do not read their answers.
+
+use futures::StreamExt as _;
+use mq_protocol::v2;
+
+use crate::support::{Client, leader, message, put_group, put_topic, resource, started, stop};
+
+/// P12, P13: what a follower passes on shares one connection to the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_that_are_not_read_hold_up_no_other_call_of_a_follower() {
+    let (_kept, configs, brokers) = started(3).await;
+    let follower = &configs[(leader(&brokers).expect("there is one") + 1) % 3];
+    crate::sending::one_queue(follower, "large", v2::MessageType::Normal).await;
+    put_topic(follower, "t", v2::MessageType::Normal).await;
+    put_group(follower, "g").await;
+    let client = Client::of(follower);
+    for _ in 0..18 {
+        client.store(message("large", vec![7; 1 << 20])).await;
+    }
+    let mut unread = Vec::new();
+    for _ in 0..10 {
+        let pull = v2::PullMessageRequest {
+            group: resource("g"),
+            message_queue: Some(v2::MessageQueue { topic: resource("large"), ..Default::default() }),
+            ..Default::default()
+        };
+        let mut slow = Client { timeout: std::time::Duration::from_secs(20), ..Client::of(follower) };
+        let request = slow.request(pull);
+        unread.push(slow.stub.pull_message(request).await.expect("answered").into_inner());
+    }
+    client.store(message("t", "beside them")).await;
+    assert_eq!(unread.remove(0).count().await, 1 + 16 + 1, "status, 16 MiB at most, where to go on");
+    drop(unread);
+    stop(brokers).await;
+}
