@@ -23,6 +23,7 @@ pub struct Message {
     pub(crate) topic: String,
     pub(crate) body: Bytes,
     pub(crate) tag: Option<String>,
+    pub(crate) message_group: Option<String>,
     pub(crate) keys: Vec<String>,
     pub(crate) properties: BTreeMap<String, String>,
 }
@@ -35,6 +36,7 @@ impl Message {
             topic: topic.into(),
             body: body.into(),
             tag: None,
+            message_group: None,
             keys: Vec::new(),
             properties: BTreeMap::new(),
         }
@@ -51,6 +53,14 @@ impl Message {
     #[must_use]
     pub fn tag(mut self, tag: impl Into<String>) -> Self {
         self.tag = Some(tag.into());
+        self
+    }
+
+    /// Sets the message group, which makes it a message for a FIFO topic: those of one group are stored in the order in which
+    /// their sends began, also over a failover.
+    #[must_use]
+    pub fn message_group(mut self, message_group: impl Into<String>) -> Self {
+        self.message_group = Some(message_group.into());
         self
     }
 
@@ -87,6 +97,7 @@ impl Message {
             return Err(problem(Problem::TooLong { value: size, limit: PROPERTY_BYTES_MAX }).into());
         }
         self.tag.iter().try_for_each(|tag| names::tag(tag))?;
+        self.message_group.iter().try_for_each(|group| names::message_group(group))?;
         self.keys.iter().try_for_each(|key| names::key(key))?;
         self.properties.iter().try_for_each(|(name, value)| names::property(name, value))?;
         Ok(())
@@ -110,6 +121,8 @@ impl Message {
         born_host: &str,
         born_ms: u64,
     ) -> v2::Message {
+        let message_type =
+            if self.message_group.is_some() { v2::MessageType::Fifo } else { v2::MessageType::Normal };
         v2::Message {
             topic: Some(v2::Resource { resource_namespace: self.namespace, name: self.topic }),
             user_properties: self.properties.into_iter().collect(),
@@ -119,7 +132,8 @@ impl Message {
                 message_id,
                 queue_id,
                 body_encoding: v2::Encoding::Identity.into(),
-                message_type: v2::MessageType::Normal.into(),
+                message_type: message_type.into(),
+                message_group: self.message_group,
                 born_timestamp: Some(timestamp(born_ms)),
                 born_host: born_host.to_owned(),
                 ..Default::default()
@@ -209,6 +223,12 @@ impl MessageView {
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.system().and_then(|system| system.tag.as_deref())
+    }
+
+    /// Its message group, in a FIFO topic.
+    #[must_use]
+    pub fn message_group(&self) -> Option<&str> {
+        self.system().and_then(|system| system.message_group.as_deref())
     }
 
     /// Its keys.

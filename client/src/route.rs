@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mq_protocol::v2;
+use mq_protocol::{placement, v2};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -54,6 +54,14 @@ impl Route {
         let group = writable.get(turn.checked_rem(writable.len())?)?;
         let queue = group.writable.get((turn / writable.len()) % group.writable.len())?;
         Some((&group.group, *queue))
+    }
+
+    /// The queue of a message group, as brokers choose it.
+    pub(crate) fn of_message_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
+        let writable = self.groups.iter().filter(|group| !group.writable.is_empty());
+        let group = writable.max_by_key(|group| placement::rank(&group.group.name, message_group))?;
+        let queue = placement::queue_of_message_group(message_group, group.writable.len().try_into().ok()?);
+        Some((&group.group, queue.try_into().ok()?))
     }
 
     pub(crate) fn readable(&self) -> impl Iterator<Item = &Arc<BrokerGroup>> {

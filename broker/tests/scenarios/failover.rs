@@ -300,6 +300,24 @@ async fn sends_under_way_when_their_leader_dies_are_stored_once_by_the_next() {
     crate::support::stop(brokers).await;
 }
 
+/// P7, P14: the Rust client's sends of a message group, all under way at once, lie in its queue in their order, each once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_native_producer_keeps_the_order_of_a_message_group_when_its_leader_dies() {
+    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    put_topic(&configs[0], "t", v2::MessageType::Fifo).await;
+    let client = mq_client::Client::builder().brokers(configs.iter().map(|one| one.client_listen.clone()));
+    let producer = client.build().expect("addresses").producer().build().expect("the defaults");
+    let (leads, begun) = (leader(&brokers).expect("there is one"), std::cell::Cell::new(0));
+    let sends = (0..300).map(|_| async {
+        let number = begun.replace(begun.get() + 1);
+        let sent = producer.send(mq_client::Message::new("t", format!("{number}")).message_group("order-1"));
+        assert_eq!(sent.await.expect("confirmed").offset, number);
+    });
+    through_the_death_of(brokers.remove(leads), sends).await;
+    assert_eq!(stored(&configs[(leads + 1) % 3], "t").await, 300);
+    crate::support::stop(brokers).await;
+}
+
 /// RB-88, RB-93: who ends a transaction or takes a message back through a node that survives gets OK, also when the leader dies
 /// with the call.
 #[tokio::test(flavor = "multi_thread")]

@@ -37,6 +37,7 @@ pub(crate) async fn deliver(producer: &Arc<Shared>, lane: &Lane, request: Vec<Pe
         producer,
         lane,
         outstanding: VecDeque::with_capacity(granted),
+        given_up: Vec::new(),
         request_max: usize::MAX,
         last: Cause::Closed,
     };
@@ -49,6 +50,8 @@ struct Delivery<'a> {
     lane: &'a Lane,
     /// By rising sequence.
     outstanding: VecDeque<(u64, Pending)>,
+    /// Sequences of an ordered lane that ended with an unknown outcome.
+    given_up: Vec<u64>,
     /// Messages per request; 1 after a refusal that may concern one of several only.
     request_max: usize,
     last: Cause,
@@ -76,6 +79,9 @@ impl Delivery<'_> {
         let mut pursuit = Pursuit::new(core, &self.lane.group, &self.lane.topic);
         loop {
             self.expire();
+            while self.fence_given_up().await {
+                self.expire();
+            }
             let mut request = self.next_request();
             let Some(deadline) = request.iter().map(|(_, pending)| pending.deadline).min() else { return };
             let body = v2::SendMessageRequest {
@@ -153,7 +159,21 @@ impl Delivery<'_> {
         }
     }
 
-    fn fail(&self, sequence: u64, pending: Pending, why: NotStored) {
+    /// What was given up may still be on its way. Later messages of an ordered lane leave with a floor above it, so that it is
+    /// stored before them or never. Whether there was one to wait for.
+    async fn fence_given_up(&mut self) -> bool {
+        let next = self.outstanding.front().map_or(u64::MAX, |(sequence, _)| *sequence);
+        let Some(last) = self.given_up.extract_if(.., |sequence| *sequence < next).max() else {
+            return false;
+        };
+        self.lane.window.passed(last).await;
+        true
+    }
+
+    fn fail(&mut self, sequence: u64, pending: Pending, why: NotStored) {
+        if self.lane.ordered && pending.maybe_stored {
+            self.given_up.push(sequence);
+        }
         self.lane.window.settle(sequence);
         pending.fail(why);
     }

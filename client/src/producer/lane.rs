@@ -106,6 +106,8 @@ pub(crate) struct Lane {
     pub(crate) topic: v2::Resource,
     pub(crate) group: Arc<BrokerGroup>,
     pub(crate) window: Arc<Window>,
+    /// Its messages have message groups.
+    pub(crate) ordered: bool,
     requests_max: usize,
     queue: Mutex<Queue>,
 }
@@ -123,13 +125,15 @@ impl Lane {
         topic: v2::Resource,
         group: Arc<BrokerGroup>,
         window: Arc<Window>,
+        ordered: bool,
     ) -> Self {
-        let requests_max = producer.requests_in_flight;
+        let requests_max = if ordered { 1 } else { producer.requests_in_flight };
         Self {
             producer: Arc::downgrade(producer),
             topic,
             group,
             window,
+            ordered,
             requests_max,
             queue: Mutex::default(),
         }

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! There is no timer: an idle producer sends a message at once, a busy one fills its next request meanwhile.
+//! Messages with a message group have a lane with one request slot: nothing later leaves before they have their outcomes.
 
 mod deliver;
 mod lane;
@@ -19,6 +20,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use mq_protocol::v2;
 use mq_runtime::random;
 use parking_lot::Mutex;
@@ -81,12 +83,14 @@ pub(crate) struct Shared {
     timeout: Duration,
     requests_in_flight: usize,
     waiting: Arc<Semaphore>,
+    /// Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
+    turn: tokio::sync::Mutex<()>,
     lanes: Mutex<HashMap<LaneKey, Arc<Lane>>>,
     windows: Mutex<HashMap<String, Arc<Window>>>,
 }
 
-/// Namespace, topic, broker group.
-type LaneKey = (String, String, String);
+/// Namespace, topic, broker group, and whether it keeps the order.
+type LaneKey = (String, String, String, bool);
 
 impl ProducerBuilder {
     pub(crate) fn new(client: Client) -> Self {
@@ -114,7 +118,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how many requests of one topic may be on their way to a broker group; 4 by default.
+    /// Sets how many requests of one topic may be on their way to a broker group; 4 by default. Of a FIFO topic it is one.
     #[must_use]
     pub fn requests_in_flight(mut self, count: usize) -> Self {
         self.requests_in_flight = count;
@@ -135,6 +139,7 @@ impl ProducerBuilder {
                 timeout: self.timeout,
                 requests_in_flight: self.requests_in_flight,
                 waiting: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+                turn: tokio::sync::Mutex::default(),
                 lanes: Mutex::default(),
                 windows: Mutex::default(),
             }),
@@ -167,6 +172,14 @@ impl Producer {
         let message_id = shared.core.identity.message_id();
         let not_stored = |why| SendError::NotStored { why, message_id: message_id.clone() };
 
+        let message_group = message.message_group.as_deref();
+        // Unconstrained: it stands in line from the first poll on, whatever the task has done before.
+        let turn = message_group
+            .map(|_| tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.turn.lock())));
+        let turn = OptionFuture::from(turn).await.transpose();
+        let turn =
+            turn.map_err(|_| not_stored(NotStored::Unavailable(Cause::Deadline { after: timeout })))?;
+
         let bytes = message.wire_bytes();
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
         let room = Arc::clone(&shared.waiting).acquire_many_owned(permits);
@@ -181,8 +194,8 @@ impl Producer {
 
         let topic =
             v2::Resource { resource_namespace: message.namespace.clone(), name: message.topic.clone() };
-        let (group, queue) = shared.queue_for(&topic, deadline).await.map_err(&not_stored)?;
-        let lane = shared.lane(&topic, &group);
+        let (group, queue) = shared.queue_for(&topic, message_group, deadline).await.map_err(&not_stored)?;
+        let lane = shared.lane(&topic, &group, message_group.is_some());
         let wire = message.into_wire(
             queue,
             message_id.clone(),
@@ -192,6 +205,7 @@ impl Producer {
         let (answer, outcome) = oneshot::channel();
         let taken = Taken::default();
         lane.push(Pending::new(wire, bytes, deadline, taken.clone(), answer, room));
+        drop(turn);
         wait(outcome, taken, deadline, timeout, message_id).await
     }
 }
@@ -223,13 +237,15 @@ impl Shared {
     async fn queue_for(
         &self,
         topic: &v2::Resource,
+        message_group: Option<&str>,
         deadline: Instant,
     ) -> Result<(Arc<BrokerGroup>, i32), NotStored> {
         let route = self.core.route(topic, deadline).await.map_err(|cause| match cause {
             Cause::Status { .. } => NotStored::Refused(cause),
             cause => NotStored::Unavailable(cause),
         })?;
-        if let Some((group, queue)) = route.next_writable() {
+        let chosen = message_group.map_or_else(|| route.next_writable(), |name| route.of_message_group(name));
+        if let Some((group, queue)) = chosen {
             return Ok((Arc::clone(group), queue));
         }
         self.core.routes.forget(topic);
@@ -237,8 +253,8 @@ impl Shared {
         Err(NotStored::Refused(Cause::NoRoute { topic: topic.name.clone(), reason }))
     }
 
-    fn lane(self: &Arc<Self>, topic: &v2::Resource, group: &Arc<BrokerGroup>) -> Arc<Lane> {
-        let key = (topic.resource_namespace.clone(), topic.name.clone(), group.name.clone());
+    fn lane(self: &Arc<Self>, topic: &v2::Resource, group: &Arc<BrokerGroup>, ordered: bool) -> Arc<Lane> {
+        let key = (topic.resource_namespace.clone(), topic.name.clone(), group.name.clone(), ordered);
         let mut lanes = self.lanes.lock();
         if let Some(lane) = lanes.get(&key) {
             return Arc::clone(lane);
@@ -246,7 +262,8 @@ impl Shared {
         if lanes.len() >= LANES_MAX {
             lanes.retain(|_, lane| !lane.is_idle());
         }
-        let lane = Arc::new(Lane::new(self, topic.clone(), Arc::clone(group), self.window(&group.name)));
+        let lane =
+            Arc::new(Lane::new(self, topic.clone(), Arc::clone(group), self.window(&group.name), ordered));
         lanes.insert(key, Arc::clone(&lane));
         lane
     }

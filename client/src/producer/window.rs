@@ -81,6 +81,17 @@ impl Window {
         }
     }
 
+    /// Waits until the floor is above a sequence.
+    pub(crate) async fn passed(&self, sequence: u64) {
+        loop {
+            let moved = self.moved.notified();
+            if self.floor() > sequence {
+                return;
+            }
+            moved.await;
+        }
+    }
+
     /// The lowest sequence that is still outstanding; the next one when there is none.
     pub(crate) fn floor(&self) -> u64 {
         self.state.lock().floor

@@ -274,3 +274,40 @@ async fn a_frozen_leader_is_left_with_the_same_sequence() {
     assert_eq!(first.numbers.first_sequence, second.numbers.first_sequence);
     assert_eq!(standin.log(), ["a", "b"]);
 }
+
+/// P7, P14
+#[tokio::test]
+async fn a_send_of_unknown_outcome_is_repeated_before_anything_later_of_its_message_group() {
+    let standin = Standin::start();
+    standin.state.lock().script.extend([Step::Break, Step::Refuse(42_900, None), Step::StoreAndBreak]);
+    let producer = producer(&standin, 20_000);
+    let bodies: Vec<_> = (0..1_000).map(|number| number.to_string()).collect();
+    let sends = bodies.iter().map(|body| producer.send(message(body).message_group("order-1")));
+    futures::future::try_join_all(sends).await.expect("all are confirmed");
+    assert_eq!(standin.state.lock().log, bodies);
+    assert!(standin.seen()[..4].iter().all(|seen| seen.numbers.first_sequence == 1));
+}
+
+/// P7: also while another lane holds the floor back.
+#[tokio::test]
+async fn what_was_given_up_cannot_be_stored_behind_a_later_message_of_its_group() {
+    let standin = Standin::start();
+    standin.state.lock().script.extend([Step::Held, Step::Hang]);
+    let producer = producer(&standin, 20_000);
+    let ordered = async {
+        while standin.seen().is_empty() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        let given_up =
+            producer.send_within(message("given up").message_group("g"), Duration::from_millis(500));
+        unknown(given_up.await);
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            standin.release();
+        };
+        tokio::join!(producer.send(message("later").message_group("g")), release).0
+    };
+    tokio::try_join!(producer.send(message("holds the floor")), ordered).expect("confirmed");
+    let later = standin.seen().into_iter().find(|seen| seen.bodies == ["later"]).expect("it was sent");
+    assert_eq!((later.numbers.floor, later.numbers.first_sequence), (3, 3));
+}

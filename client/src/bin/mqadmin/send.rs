@@ -34,6 +34,9 @@ pub(crate) struct SendArguments {
     /// Key of every message
     #[arg(long)]
     key: Option<String>,
+    /// Message group of all messages, for a FIFO topic: they are stored in the order of their lines
+    #[arg(long)]
+    message_group: Option<String>,
     /// Property of every message, name=value; may be repeated
     #[arg(long = "property", value_parser = property)]
     properties: Vec<(String, String)>,
@@ -113,6 +116,9 @@ fn message(arguments: &SendArguments, body: String) -> Message {
     let mut message = Message::new(arguments.topic.clone(), body).namespace(arguments.namespace.clone());
     if let Some(tag) = &arguments.tag {
         message = message.tag(tag.clone());
+    }
+    if let Some(message_group) = &arguments.message_group {
+        message = message.message_group(message_group.clone());
     }
     if let Some(key) = &arguments.key {
         message = message.key(key.clone());
