@@ -189,6 +189,12 @@ pub(crate) fn in_flight_limit() -> BrokerError {
     BrokerError::Busy { what: "messages in flight of the subscription group and queue", value: limit, limit }
 }
 
+impl From<tokio::task::JoinError> for BrokerError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Internal { detail: format!("reading thread: {error}") }
+    }
+}
+
 impl From<ProposeError> for BrokerError {
     fn from(error: ProposeError) -> Self {
         match error {

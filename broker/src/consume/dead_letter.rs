@@ -155,8 +155,7 @@ impl Consumer {
         let Ok(made) = tokio::time::timeout_at(deadline.into(), making).await else {
             return Err(super::slow_files());
         };
-        let items =
-            made.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??;
+        let items = made??;
         if items.is_empty() {
             return Ok(Vec::new());
         }

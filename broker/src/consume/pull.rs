@@ -174,9 +174,7 @@ impl Consumer {
             return Ok(units);
         }
         let reading = tokio::task::spawn_blocking(move || shared.queues.read(id, QueueOffset(from), most));
-        let read = reading
-            .await
-            .map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })?;
+        let read = reading.await?;
         match read {
             // Given up since the look at the range: the next look finds that out.
             Err(StoreError::BelowMinimum { .. }) => Ok(Vec::new()),

@@ -103,7 +103,7 @@ async fn read_each(records: &Records, places: Vec<LogOffset>) -> Result<Vec<Foun
             .collect()
     };
     let reading = tokio::task::spawn_blocking(cold).await;
-    reading.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })
+    reading.map_err(BrokerError::from)
 }
 
 /// The message at a place, read here and now: `Cold` when that would have to wait for a file and may not. `None` = the

@@ -62,8 +62,7 @@ impl Abandoned {
         };
         let looking =
             tokio::task::spawn_blocking(move || timers.some_of(&from, (POINTERS, SEEN), gone)).await;
-        let (found, next) = looking
-            .map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??;
+        let (found, next) = looking??;
         let items: Vec<_> = found.iter().filter_map(recall).collect();
         if !items.is_empty() {
             group.raft.propose_for_room(term, items, Instant::now() + COMMIT_MAX).await?;

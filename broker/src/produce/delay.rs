@@ -90,8 +90,7 @@ async fn show_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>, B
         let due_time = group.raft.due_time().max(view.due_time());
         let timers = Arc::clone(&view.shared().timers);
         let looking = tokio::task::spawn_blocking(move || timers.due(due_time, FRAMES * POINTERS)).await;
-        let Due { entries, next } = looking
-            .map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??;
+        let Due { entries, next } = looking??;
         if entries.is_empty() {
             let left = |next: u64| Duration::from_millis(next.saturating_sub(due_time));
             return Ok(next.map(|next| left(next).clamp(Duration::from_millis(1), LOOK_AGAIN)));

@@ -127,7 +127,7 @@ async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, BrokerError> {
     let reading = tokio::task::spawn_blocking(read).await;
-    Ok(reading.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??)
+    Ok(reading??)
 }
 
 /// The pointer that commits.

@@ -94,8 +94,7 @@ impl Retention {
             Ok(Some((facts.segments[..count].to_vec(), why, facts.log_end)))
         });
         let decided = decided.await;
-        let decided =
-            decided.map_err(|error| BrokerError::Internal { detail: format!("retention: {error}") })??;
+        let decided = decided??;
         let Some((segments, why, log_end)) = decided else { return Ok(bound(&view)) };
         let count = free(group, term, (&view, &segments, log_end), deadline).await?;
         let Some(last) = count.checked_sub(1).and_then(|last| segments.get(last)) else {
@@ -145,7 +144,7 @@ async fn free(
         });
         async {
             let looked = looking.await;
-            looked.map_err(|error| BrokerError::Internal { detail: format!("retention: {error}") })
+            looked.map_err(BrokerError::from)
         }
     };
     let (count, worth) = look().await??;

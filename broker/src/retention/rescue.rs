@@ -76,8 +76,7 @@ pub(super) async fn rescue(
         let open = group.open()?;
         let (view, log) = (open.view.clone(), open.view.shared().log.clone());
         let reading = tokio::task::spawn_blocking(move || read(&view, &log, (from, to))).await;
-        let reading =
-            reading.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })?;
+        let reading = reading?;
         let Some((items, next)) = reading? else { break };
         records += items.len();
         bytes += items.iter().map(EncodedItem::len).sum::<usize>();

@@ -40,8 +40,7 @@ pub(super) async fn find(
     let shared = view.shared();
     let look = Look::of(&shared, &request)?;
     let reading = tokio::task::spawn_blocking(move || look.run(&shared, deadline)).await;
-    let found =
-        reading.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })?;
+    let found = reading.map_err(BrokerError::from)?;
     let Found { messages, more, .. } = found.map_err(|error| match error {
         BrokerError::Storage(StoreError::NotIndexed { from, to, .. }) => {
             let value = to.0.saturating_sub(from.0);

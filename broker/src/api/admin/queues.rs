@@ -122,7 +122,7 @@ async fn records(
 async fn units(view: &StateView, id: QueueId, from: u64, wanted: usize) -> Result<Run, BrokerError> {
     let queues = view.shared().queues.clone();
     let reading = tokio::task::spawn_blocking(move || run(&queues, id, from, wanted)).await;
-    Ok(reading.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??)
+    Ok(reading??)
 }
 
 fn run(queues: &QueueTable, id: QueueId, from: u64, wanted: usize) -> Result<Run, StoreError> {

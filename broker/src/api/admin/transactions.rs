@@ -34,8 +34,7 @@ pub(super) async fn list(
         Ok(listed.into_iter().flatten().collect())
     });
     let listed = reading.await;
-    let transactions =
-        listed.map_err(|error| BrokerError::Internal { detail: format!("reading thread: {error}") })??;
+    let transactions = listed.map_err(BrokerError::from)??;
     Ok(ListGivenUpResponse { result: Some(done(false)), transactions, total })
 }
 
