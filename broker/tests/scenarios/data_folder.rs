@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{Client, deps, dev, digests, message, put_topic, receive, start};
-use mq_broker::{Broker, Config};
+use crate::support::{Client, deps, dev, digests, message, put_topic, receive, until};
+use mq_broker::{Broker, Config, Deps};
 use mq_protocol::cluster::DigestPart;
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
+use mq_store::Backend;
 use mq_store::fs::replaced::{Bad, UsedFolder, copy_folder, names};
 
 /// Everything that the node serves, but the log, which gets a blank entry from each new term.
@@ -18,15 +19,25 @@ async fn served(config: &Config) -> BTreeMap<String, DigestPart> {
     parts
 }
 
-/// Sends, receives, acks.
-async fn use_it(config: &Config, round: u8) {
+/// Three messages fill the smallest segment.
+fn body(round: u8, number: u8) -> Vec<u8> {
+    [round, number].repeat(8 << 10)
+}
+
+/// Starts the node; sends, receives, acks; stops it.
+async fn use_it(config: &Config, backend: Backend, round: u8) {
+    let broker =
+        Broker::start(config.clone(), Deps { backend, ..deps() }, Shutdown::new()).await.expect("starts");
+    until("it leads", async || broker.groups().iter().any(|group| group.leads())).await;
+    put_topic(config, "t", v2::MessageType::Normal).await;
     let client = Client::of(config);
     for number in 0..6_u8 {
-        client.store(message("t", vec![round, number, 7])).await;
+        client.store(message("t", body(round, number))).await;
     }
     let (_, got) = client.receive(receive("g", "t", 300)).await;
     assert!(!got.is_empty(), "something is in flight");
     client.ack("g", &got[0]).await;
+    broker.stop().await;
 }
 
 /// One receive of a group that knows nothing yet.
@@ -42,9 +53,11 @@ struct Served {
 }
 
 /// Starts the node: what it serves, or why it refused.
-async fn outcome(config: &Config) -> Result<Served, String> {
+async fn outcome(config: &Config, backend: Backend) -> Result<Served, String> {
     let shutdown = Shutdown::new();
-    let broker = Broker::start(config.clone(), deps(), shutdown.clone()).await.map_err(|e| e.to_string())?;
+    let broker = Broker::start(config.clone(), Deps { backend, ..deps() }, shutdown.clone())
+        .await
+        .map_err(|e| e.to_string())?;
     let ready = async {
         while !broker.readiness()().ready || !broker.groups().iter().all(|group| group.leads()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -62,30 +75,36 @@ async fn outcome(config: &Config) -> Result<Served, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_file_of_the_data_folder_replaced_is_refused_by_name_or_costs_nothing() {
+    replace_each_file(Backend::Memory, 64 << 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; part of `make long`"]
+async fn so_is_each_file_of_a_folder_with_rocksdb_sealed_segments_and_their_indexes() {
+    replace_each_file(Backend::Rocks, 64 << 10).await;
+}
+
+async fn replace_each_file(backend: Backend, segment_size: u64) {
     let _turn = crate::support::turn().await;
     let folder = tempfile::tempdir().expect("a folder");
     let mut config = dev(folder.path());
-    let foreign = dev(&folder.path().join("foreign"));
+    let mut foreign = dev(&folder.path().join("foreign"));
+    for config in [&mut config, &mut foreign] {
+        (config.log.segment_size, config.log.frame_limit) = (segment_size, 32 << 10);
+        config.limits.body_bytes_max = 16 << 10;
+    }
     let [used, older] = ["used", "older"].map(|name| folder.path().join(name));
     let copies = UsedFolder { used, older, foreign: foreign.data.clone() };
     for round in 0..2 {
-        let broker = start(std::slice::from_ref(&config)).await.remove(0);
-        if round == 0 {
-            put_topic(&config, "t", v2::MessageType::Normal).await;
-        }
-        use_it(&config, round).await;
-        broker.stop().await;
+        use_it(&config, backend, round).await;
         copy_folder(&config.data, if round == 0 { &copies.older } else { &copies.used }).expect("copied");
     }
-    let broker = start(std::slice::from_ref(&foreign)).await.remove(0);
-    put_topic(&foreign, "t", v2::MessageType::Normal).await;
-    use_it(&foreign, 9).await;
-    broker.stop().await;
+    use_it(&foreign, backend, 9).await;
 
-    let expected = outcome(&config).await.expect("nothing is wrong yet");
+    let expected = outcome(&config, backend).await.expect("nothing is wrong yet");
     let all = copies.files().expect("listed");
     assert!(all.len() > 8, "{all:?}");
-    let sent: Vec<Vec<u8>> = (0..2_u8).flat_map(|round| (0..6).map(move |n| vec![round, n, 7])).collect();
+    let sent: Vec<Vec<u8>> = (0..2_u8).flat_map(|round| (0..6).map(move |n| body(round, n))).collect();
     assert!(!expected.bodies.is_empty() && expected.bodies.iter().all(|body| sent.contains(body)));
     let (mut wrong, mut refused, mut unharmed) = (Vec::new(), 0, 0);
     for file in &all {
@@ -93,7 +112,7 @@ async fn each_file_of_the_data_folder_replaced_is_refused_by_name_or_costs_nothi
             config.data = folder.path().join("case");
             let case = format!("{} {bad:?}", file.display());
             if copies.copy_with(&config.data, file, bad).expect("replaced") {
-                match outcome(&config).await {
+                match outcome(&config, backend).await {
                     Ok(now)
                         if now.parts == expected.parts
                             && now.bodies.iter().all(|body| sent.contains(body)) =>
