@@ -16,7 +16,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use rustc_hash::FxHashSet;
 
-use crate::produce::admit;
 use crate::state::Topic;
 
 /// Longest label value that a client can bring.
@@ -343,7 +342,7 @@ impl Metrics {
         }
         let labels = In {
             topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
-            message_type: admit::topic_message_type(topic.message_type).as_str_name(),
+            message_type: mq_protocol::convert::content_type(message).as_str_name(),
             is_system: "false",
         };
         let bytes = message.body.len() as u64;

@@ -15,6 +15,7 @@ mod reader;
 pub mod shape;
 pub mod sql;
 pub mod token;
+pub mod topic_type;
 
 pub use error::FormatError;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mq_protocol::convert::{MessageLimits, check_message, content_type, duration, timestamp_ms};
 use mq_protocol::message::Release;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
-use mq_protocol::v2;
+use mq_protocol::{topic_type, v2};
 
 use crate::config::Limits;
 use crate::refusal::Refusal;
@@ -101,14 +101,13 @@ fn message_type(message: &v2::Message) -> Result<v2::MessageType, &'static str> 
 /// Does the topic take messages of this type? `topic_type` is the number that the topic has in the state.
 pub fn fits(topic: &str, topic_type: u32, message: &v2::Message) -> Result<(), Refusal> {
     use v2::MessageType as T;
-    let allowed = topic_message_type(topic_type);
     let conflict = |sent: &str| Refusal::TypeConflict {
         topic: topic.to_owned(),
-        allowed: allowed.as_str_name().to_owned(),
+        allowed: topic_type::name(topic_type).to_owned(),
         sent: sent.to_owned(),
     };
     let sent = message_type(message).map_err(conflict)?;
-    if sent != allowed {
+    if topic_type::accepted(topic_type).all(|accepted| accepted != sent) {
         return Err(conflict(sent.as_str_name()));
     }
     match sent {
@@ -151,14 +150,6 @@ pub fn release(message: &v2::Message, bounds: &Bounds) -> Result<Release, Refusa
 
 /// Longest pause before the first check that a message may ask for.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3_600);
-
-/// A topic without a type is a NORMAL topic.
-pub fn topic_message_type(number: u32) -> v2::MessageType {
-    match i32::try_from(number).ok().and_then(|number| v2::MessageType::try_from(number).ok()) {
-        None | Some(v2::MessageType::Unspecified) => v2::MessageType::Normal,
-        Some(known) => known,
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ pub struct Topic {
     pub queues: u32,
     /// RocketMQ's permission bits: 4 = read, 2 = write.
     pub permission: u32,
-    /// `apache.rocketmq.v2.MessageType`.
+    /// Its [`mq_protocol::topic_type`].
     pub message_type: u32,
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{TopicCommand, TopicResult, item_result::Code, topic_command::Action};
+use mq_protocol::topic_type;
 use mq_store::{
     LogOffset, QueueId, QueueOffset, QueueRun, State, StoreError, Unit, WriteBatch, running_digest,
 };
@@ -25,9 +26,7 @@ pub const DEFAULT_QUEUES: u32 = 8;
 pub const MAX_QUEUES: u32 = 1_024;
 /// Longest namespace or name, in bytes, that apply stores; names are checked more closely before proposing.
 pub(crate) const MAX_NAME: usize = 255;
-const MESSAGE_TYPES: std::ops::RangeInclusive<u32> = 1..=6;
 const NORMAL: u32 = 1;
-const FIFO: u32 = 2;
 
 /// What family `topics` keeps of a topic.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -311,7 +310,8 @@ impl Topics {
             let detail = format!("{} queues, the topic has {} and cannot shrink", topic.queues, old.queues);
             return Err((Code::Invalid, detail));
         }
-        if topic.message_type == FIFO && topic.queues != old.queues && !command.allow_reorder {
+        if topic_type::takes_fifo(topic.message_type) && topic.queues != old.queues && !command.allow_reorder
+        {
             let detail = format!(
                 "{} queues, the FIFO topic has {}: message groups would move to other queues and lose their order; \
                  allow_reorder accepts that",
@@ -369,8 +369,8 @@ fn settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
         topic.permission = permission;
     }
     if let Some(message_type) = command.message_type {
-        if !MESSAGE_TYPES.contains(&message_type) {
-            return Err(format!("message type {message_type}, known are {MESSAGE_TYPES:?}"));
+        if !topic_type::is_known(message_type) {
+            return Err(format!("message type {message_type}, known are 1 to 6 and {}", topic_type::MIXED));
         }
         topic.message_type = message_type;
     }

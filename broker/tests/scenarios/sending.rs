@@ -228,3 +228,29 @@ async fn a_topic_takes_messages_of_its_type_only() {
     }
     crate::support::stop(brokers).await;
 }
+
+/// Check 11
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mixed_topic_takes_four_types_and_keeps_its_queues_as_a_fifo_topic_does() {
+    use v2::MessageType as T;
+    let (_kept, configs, brokers) = crate::support::started(1).await;
+    let put = async |queues| {
+        let (queues, message_type) = (Some(queues), Some(mq_protocol::topic_type::MIXED));
+        let request = PutTopicRequest { name: "t".into(), queues, message_type, ..Default::default() };
+        admin(&configs[0]).put_topic(request).await.expect("answered").into_inner().code
+    };
+    assert_eq!([put(1).await, put(2).await], [OK, 40_000]);
+    let client = Client::of(&configs[0]);
+    let accepted = client.route("t").await.message_queues.remove(0).accept_message_types;
+    assert_eq!(accepted, [T::Normal, T::Fifo, T::Delay, T::Transaction].map(i32::from));
+    let half = client.send(crate::transactions::half("t")).await.entries.remove(0).transaction_id;
+    client.store(message("t", "normal")).await;
+    assert_eq!(client.store(grouped("t", "g", "fifo")).await, 1, "the half message has no place yet");
+    client.store(crate::delay::delayed("t", crate::delay::now_ms() + 300)).await;
+    assert_eq!(crate::transactions::end_in("t", &client, &half, v2::TransactionResolution::Commit).await, OK);
+    crate::support::until("all four are shown", async || stored(&configs[0], "t").await == 4).await;
+    let mut urgent = message("t", "x");
+    (system(&mut urgent).message_type, system(&mut urgent).priority) = (T::Priority as i32, Some(1));
+    assert_eq!(code(&client.send(urgent).await.status), 40_014);
+    crate::support::stop(brokers).await;
+}

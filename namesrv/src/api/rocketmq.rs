@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::TopicRouteGroup;
 use mq_protocol::v2::messaging_service_server::MessagingService;
-use mq_protocol::{names, v2};
+use mq_protocol::{names, topic_type, v2};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::Call;
@@ -61,17 +61,12 @@ fn queues_of(topic: &v2::Resource, group: &TopicRouteGroup) -> Vec<v2::MessageQu
         _ => v2::Permission::None,
     };
     // Clients cannot use an unspecified type.
-    let message_type = match v2::MessageType::try_from(i32::try_from(group.message_type).unwrap_or_default())
-    {
-        Ok(v2::MessageType::Unspecified) | Err(_) => v2::MessageType::Normal,
-        Ok(message_type) => message_type,
-    };
     let queue = |id| v2::MessageQueue {
         topic: Some(topic.clone()),
         id: i32::try_from(id).unwrap_or(i32::MAX),
         permission: permission as i32,
         broker: Some(broker.clone()),
-        accept_message_types: vec![message_type as i32],
+        accept_message_types: topic_type::accepted(group.message_type).map(i32::from).collect(),
     };
     (0..group.queues).map(queue).collect()
 }

@@ -6,6 +6,7 @@ use mq_protocol::cluster::{
     AdminResult, ExponentialPauses, ItemResult, PutSubscriptionGroupRequest, PutTopicRequest,
     SubscriptionGroupCommand, TopicCommand, item_result, subscription_group_command, topic_command,
 };
+use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_protocol::v2;
 
 use super::{AdminApi, done};
@@ -24,9 +25,8 @@ impl AdminApi {
         request: &PutTopicRequest,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let fifo = v2::MessageType::Fifo as u32;
         let known = group.topic(&request.namespace, &request.name).map(|topic| topic.message_type);
-        let becomes = request.message_type.or(known) == Some(fifo) && known != Some(fifo);
+        let becomes = request.message_type.is_some_and(takes_fifo) && !known.is_some_and(takes_fifo);
         if !becomes || request.allow_several_broker_groups {
             return Ok(());
         }
@@ -69,11 +69,9 @@ pub(super) fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand
     if let Some(permission) = request.permission.filter(|permission| !matches!(permission, 0 | 2 | 4 | 6)) {
         return Err(Refusal::BadRequest(format!("permission {permission}; allowed are 0, 2, 4 and 6")));
     }
-    let known =
-        |number: &u32| i32::try_from(*number).is_ok_and(|n| n > 0 && v2::MessageType::try_from(n).is_ok());
-    if let Some(kind) = request.message_type.filter(|number| !known(number)) {
+    if let Some(kind) = request.message_type.filter(|number| !topic_type::is_known(*number)) {
         return Err(Refusal::BadRequest(format!(
-            "message type {kind}; allowed are 1 (NORMAL) to 6 (PRIORITY)"
+            "message type {kind}; allowed are 1 (NORMAL) to 6 (PRIORITY) and {MIXED} (MIXED)"
         )));
     }
     let action =

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use mq_protocol::cluster::TopicRouteGroup;
 use mq_protocol::names::Field;
-use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
+use mq_protocol::{topic_type, v2};
 use tonic::{Request, Response};
 
 use super::MessagingApi;
@@ -214,7 +214,7 @@ fn queues(
         id: i32::try_from(id).unwrap_or(i32::MAX),
         permission: permission as i32,
         broker: Some(broker.clone()),
-        accept_message_types: vec![admit::topic_message_type(message_type) as i32],
+        accept_message_types: topic_type::accepted(message_type).map(i32::from).collect(),
     };
     (0..count).map(queue).collect()
 }

@@ -3,7 +3,6 @@
 use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
-use mq_protocol::v2;
 
 use crate::outcome::{Failure, Outcome};
 
@@ -31,11 +30,6 @@ pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> Outcome {
     table.trim_fmt().lines().try_for_each(|row| line(row.strip_prefix(' ').unwrap_or(row)))
 }
 
-pub(crate) fn message_type_name(value: u32) -> &'static str {
-    let known = i32::try_from(value).ok().and_then(|value| v2::MessageType::try_from(value).ok());
-    known.unwrap_or_default().as_str_name()
-}
-
 /// RocketMQ's way to show a permission: 2 = write, 4 = read.
 pub(crate) fn permission_name(value: u32) -> String {
     let mut text = String::new();
@@ -50,8 +44,6 @@ mod tests {
 
     #[test]
     fn names_of_types_and_permissions() {
-        assert_eq!(message_type_name(2), "FIFO");
-        assert_eq!(message_type_name(99), "MESSAGE_TYPE_UNSPECIFIED");
         assert_eq!(permission_name(6), "RW");
         assert_eq!(permission_name(4), "R-");
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, TryStreamExt};
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::{cluster, v2};
+use mq_protocol::{cluster, topic_type};
 use serde_json::json;
 
 use crate::arguments::Connection;
@@ -51,7 +51,7 @@ pub(crate) struct CreateTopic {
     /// Number of queues; 8 for a new topic
     #[arg(long)]
     pub(crate) queues: Option<u32>,
-    /// NORMAL, FIFO, DELAY, TRANSACTION, LITE or PRIORITY
+    /// NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
     #[arg(long = "type", value_parser = message_type)]
     pub(crate) message_type: Option<u32>,
     /// 2 = write, 4 = read, 6 = both
@@ -76,11 +76,9 @@ pub(crate) struct CreateTopic {
 }
 
 pub(crate) fn message_type(name: &str) -> Result<u32, String> {
-    let known = v2::MessageType::from_str_name(&name.to_ascii_uppercase());
-    let number = known.filter(|known| *known != v2::MessageType::Unspecified).map(|known| known as i32);
-    number
-        .and_then(|number| u32::try_from(number).ok())
-        .ok_or_else(|| format!("`{name}` is not one of NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY"))
+    topic_type::parse(name).ok_or_else(|| {
+        format!("`{name}` is not one of NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, MIXED")
+    })
 }
 
 pub(crate) async fn run(connection: &Connection, command: TopicCommand) -> Outcome {
@@ -96,9 +94,7 @@ pub(crate) async fn run_create(connection: &Connection, create: CreateTopic) -> 
     let admin = connection.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
     let wanted = wanted(&create)?;
-    let fifo = v2::MessageType::Fifo as i32;
-    let ordered =
-        |topic: &cluster::PutTopicRequest| topic.message_type.map(i64::from) == Some(i64::from(fifo));
+    let ordered = |topic: &cluster::PutTopicRequest| topic.message_type.is_some_and(topic_type::takes_fifo);
     if groups.len() > 1
         && !create.allow_several_broker_groups
         && let Some(topic) = wanted.iter().find(|topic| ordered(topic))
@@ -196,7 +192,7 @@ pub(crate) async fn list(connection: &Connection) -> Outcome {
     let mut values = Vec::new();
     for ((namespace, name), infos) in topics {
         for (group, info) in infos {
-            let kind = output::message_type_name(info.message_type);
+            let kind = topic_type::name(info.message_type);
             values.push(json!({
                 "namespace": namespace, "topic": name, "broker_group": group, "type": kind, "queues": info.queues,
                 "permission": info.permission, "messages": stored(&info), "id": info.id,
@@ -255,7 +251,7 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
         let groups = rows.iter().map(|row| {
             json!({
                 "broker_group": row.broker_group, "leader": row.leader, "queues": row.queues,
-                "permission": row.permission, "type": output::message_type_name(row.message_type),
+                "permission": row.permission, "type": topic_type::name(row.message_type),
             })
         });
         return output::json(
@@ -263,7 +259,7 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
         );
     }
     let rows = rows.into_iter().map(|row| {
-        let kind = output::message_type_name(row.message_type).to_owned();
+        let kind = topic_type::name(row.message_type).to_owned();
         let permission = output::permission_name(row.permission);
         vec![row.broker_group, row.leader, row.queues.to_string(), permission, kind]
     });
@@ -312,6 +308,8 @@ mod tests {
         assert_eq!(message_type("FIFO"), Ok(2));
         assert_eq!(message_type("normal"), Ok(1));
         assert!(message_type("MESSAGE_TYPE_UNSPECIFIED").is_err());
+        assert_eq!(message_type("mixed").map(topic_type::name), Ok("MIXED"));
+        assert_eq!([2, 99].map(topic_type::name), ["FIFO", "MESSAGE_TYPE_UNSPECIFIED"]);
         assert!(message_type("FIF").is_err());
     }
 }
