@@ -17,6 +17,7 @@ async fn waiting_consumers_write_nothing() {
     put_group(&configs[0], "g").await;
     let client = Client::of(&configs[0]);
     let ends = || brokers.iter().map(|broker| broker.groups().only().expect("one").raft.status().log_end.0);
+    until("all three have the group", async || ends().min() == ends().max()).await;
     let before: Vec<u64> = ends().collect();
     for _ in 0..2 {
         let polls = (0..50).map(|_| client.receive(receive("g", "t", 1_500)));
