@@ -54,8 +54,7 @@ impl Play {
             self.cluster.signal(candidate, Signal::STOP);
             machines.disk(voter)?.thaw()?;
             let voted = stands && self.term_above(voter, before).await;
-            machines.switch().isolate(c)?;
-            machines.switch().isolate(l)?;
+            machines.switch().isolate_each(&[c, l])?;
             self.cluster.signal(candidate, Signal::CONT);
             anyhow::Ok(voted)
         };

@@ -47,35 +47,38 @@ impl Switch {
 
     /// Nothing passes from one site to the other any more, in this direction.
     pub fn cut_one_way(&self, from: u8, to: u8) -> anyhow::Result<()> {
-        let pair = format!("{{ {NETWORK}.{from} . {NETWORK}.{to} }}");
-        tool("nft", &["add", "element", "bridge", TABLE, "pairs", &pair]).map(drop)
+        block(&[(from, to)])
     }
 
     /// Cuts both directions.
     pub fn cut(&self, a: u8, b: u8) -> anyhow::Result<()> {
-        self.cut_one_way(a, b)?;
-        self.cut_one_way(b, a)
+        block(&[(a, b), (b, a)])
     }
 
     /// Passes everything between two sites again; their other cuts stay.
     pub fn connect(&self, a: u8, b: u8) -> anyhow::Result<()> {
-        for (from, to) in [(a, b), (b, a)] {
-            let pair = format!("{{ {NETWORK}.{from} . {NETWORK}.{to} }}");
-            if tool("nft", &["get", "element", "bridge", TABLE, "pairs", &pair]).is_ok() {
-                tool("nft", &["delete", "element", "bridge", TABLE, "pairs", &pair])?;
-            }
-        }
-        Ok(())
+        pass(&[(a, b), (b, a)])
     }
 
     /// Cuts a site off from all other sites; this suite still reaches it.
     pub fn isolate(&self, site: u8) -> anyhow::Result<()> {
-        (1..=self.sites).filter(|other| *other != site).try_for_each(|other| self.cut(site, other))
+        self.isolate_each(&[site])
+    }
+
+    /// Cuts several sites off at the same moment, also from each other.
+    pub fn isolate_each(&self, sites: &[u8]) -> anyhow::Result<()> {
+        block(&self.pairs_of(sites))
     }
 
     /// Passes everything between a site and all others again, also to those that are cut off themselves.
     pub fn heal(&self, site: u8) -> anyhow::Result<()> {
-        (1..=self.sites).filter(|other| *other != site).try_for_each(|other| self.connect(site, other))
+        pass(&self.pairs_of(&[site]))
+    }
+
+    /// The directed pairs that begin or end at one of these sites.
+    fn pairs_of(&self, sites: &[u8]) -> Vec<(u8, u8)> {
+        let all = (1..=self.sites).flat_map(|from| (1..=self.sites).map(move |to| (from, to)));
+        all.filter(|(from, to)| from != to && (sites.contains(from) || sites.contains(to))).collect()
     }
 
     /// Passes everything again.
@@ -102,6 +105,21 @@ impl Switch {
             Err(_) => Ok(false),
         }
     }
+}
+
+fn block(pairs: &[(u8, u8)]) -> anyhow::Result<()> {
+    tool("nft", &[format!("add {}", elements(pairs))]).map(drop)
+}
+
+/// Only what is there can be deleted; both commands are one transaction, so no packet meets what the first adds.
+fn pass(pairs: &[(u8, u8)]) -> anyhow::Result<()> {
+    let elements = elements(pairs);
+    tool("nft", &[format!("add {elements}; delete {elements}")]).map(drop)
+}
+
+fn elements(pairs: &[(u8, u8)]) -> String {
+    let pairs: Vec<_> = pairs.iter().map(|(from, to)| format!("{NETWORK}.{from} . {NETWORK}.{to}")).collect();
+    format!("element bridge {TABLE} pairs {{ {} }}", pairs.join(", "))
 }
 
 /// Name of a site's network namespace.
