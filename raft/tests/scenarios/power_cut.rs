@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options, common_log};
@@ -14,8 +15,8 @@ fn options(disks: &[CrashingFs]) -> Options {
     Options { file_systems, ..Options::default() }
 }
 
-/// Proposes until the group stops; what was confirmed.
-async fn load(group: RaftGroup, name: String) -> Vec<String> {
+/// Proposes until the group stops; what was confirmed, which `count` counts meanwhile.
+async fn load(group: RaftGroup, name: String, count: Arc<AtomicU64>) -> Vec<String> {
     let term = group.leadership().borrow().term;
     let mut confirmed = Vec::new();
     for number in 0.. {
@@ -26,6 +27,7 @@ async fn load(group: RaftGroup, name: String) -> Vec<String> {
             Ok(_) => confirmed.push(body),
             Err(_) => break,
         }
+        count.fetch_add(1, Ordering::Relaxed);
     }
     confirmed
 }
@@ -38,11 +40,18 @@ async fn nothing_confirmed_is_lost_when_all_members_lose_power_at_once() {
     let mut confirmed = Vec::new();
     for round in 0..3u64 {
         let (leader, _) = cluster.leader().await;
+        let count = Arc::new(AtomicU64::new(0));
         let loads: Vec<_> = (0..8)
-            .map(|worker| load(cluster.group(leader).clone(), format!("{round}-{worker}")))
+            .map(|worker| {
+                load(cluster.group(leader).clone(), format!("{round}-{worker}"), Arc::clone(&count))
+            })
             .map(|load| tokio::runtime::Handle::current().spawn(load))
             .collect();
-        tokio::time::sleep(Duration::from_millis(60 + 40 * round)).await;
+        let end = Instant::now() + Duration::from_secs(10);
+        while count.load(Ordering::Relaxed) < 60 + 40 * round {
+            assert!(Instant::now() < end, "round {round}: only {count:?} confirmations");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         // Killed first, cut later: the page cache of a killed process counts for nothing.
         for (place, disk) in disks.iter_mut().enumerate() {
             let seed = 100 * round + place as u64;
