@@ -3,6 +3,7 @@
 mod support;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use mq_store::fs::{CrashingFs, Event, Failure, RecordingFs};
 use mq_store::{EntryId, LogIndex, VoteRecord};
@@ -129,6 +130,64 @@ fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
         cases += 1;
     }
     assert!(told > 20 && cases > 40, "{told} failed reads told in {cases} cases");
+}
+
+#[test]
+fn a_stalled_disk_confirms_nothing_until_it_goes_on() {
+    let fs = CrashingFs::new();
+    let (opened, issued) = stalled(&fs);
+    let mark = opened.log.watermark();
+    std::thread::sleep(Duration::from_millis(100));
+    let meanwhile = (issued.told(), mark.flushed());
+    // Before anything is asserted: a log does not end while its writer is held.
+    fs.release();
+    assert_eq!(meanwhile, (1, Some(EntryId::new(1, 0))), "only what came before the stall");
+    until("all calls are told", || issued.settled());
+    until("all is flushed", || mark.flushed() == Some(EntryId::new(1, 3)));
+    let after = fs.power_cut(1);
+    opened.log.stop();
+    let (confirmed, pending) = issued.outcome().expect("told in order");
+    assert_eq!((confirmed.len(), pending.len()), (4, 0));
+    assert_eq!(content(&after, "after the stall").entries.len(), 4);
+}
+
+#[test]
+fn a_power_cut_during_a_stall_costs_nothing_that_was_confirmed() {
+    for seed in 0..20 {
+        let fs = CrashingFs::new();
+        let (opened, issued) = stalled(&fs);
+        let after = fs.power_cut(seed);
+        until("all calls are told", || issued.settled());
+        opened.log.stop();
+        let (confirmed, pending) = issued.outcome().expect("told in order");
+        assert_eq!((confirmed.len(), pending.len()), (1, 3), "seed {seed}");
+        let mut certain = Model::default();
+        certain.apply(&confirmed[0]);
+        let found = content(&after, &format!("seed {seed}"));
+        assert!(certain.outcomes(&pending).contains(&found), "seed {seed}: {}", found.short());
+    }
+}
+
+/// A log with one confirmed entry, and three more behind a sync that hangs.
+fn stalled(fs: &CrashingFs) -> (support::Open, Issued) {
+    let opened = open(Arc::new(fs.clone())).expect("opens");
+    let mut issued = Issued::default();
+    issued.issue(&opened.log, Op::Append(vec![entry(1, 0, 100)]));
+    until("the first entry is confirmed", || issued.settled());
+    fs.stall();
+    for index in 1..=3 {
+        issued.issue(&opened.log, Op::Append(vec![entry(1, index, 150)]));
+    }
+    until("a sync hangs", || fs.stalled_syncs() > 0);
+    (opened, issued)
+}
+
+fn until(what: &str, holds: impl Fn() -> bool) {
+    let end = Instant::now() + Duration::from_secs(30);
+    while !holds() {
+        assert!(Instant::now() < end, "waited 30 s until {what}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 fn content(fs: &CrashingFs, what: &str) -> Model {

@@ -65,9 +65,13 @@ impl CrashingFs {
     /// The process dies: its handles are of no use any more. Returns the next process's view.
     #[must_use]
     pub fn kill(&self) -> Self {
-        let mut state = self.state.lock();
+        self.next_process(&mut self.state.lock())
+    }
+
+    fn next_process(&self, state: &mut State) -> Self {
         state.generation += 1;
         state.failure = None;
+        state.release();
         Self { state: Arc::clone(&self.state), generation: state.generation }
     }
 
@@ -75,8 +79,26 @@ impl CrashingFs {
     /// view of what is left, all of which is on the disk.
     #[must_use]
     pub fn power_cut(&self, seed: u64) -> Self {
-        self.state.lock().disk.power_cut(seed);
-        self.kill()
+        // Under one lock: a sync in between would succeed for bytes that are gone.
+        let mut state = self.state.lock();
+        state.disk.power_cut(seed);
+        self.next_process(&mut state)
+    }
+
+    /// Syncs of files and folders block from now on, until [`Self::release`] or the death of the process, which fails them.
+    pub fn stall(&self) {
+        self.state.lock().stalled = true;
+    }
+
+    /// Ends a stall.
+    pub fn release(&self) {
+        self.state.lock().release();
+    }
+
+    /// Syncs that a stall holds at this moment.
+    #[must_use]
+    pub fn stalled_syncs(&self) -> usize {
+        self.state.lock().stalled_syncs
     }
 
     /// A copy of the disk and its cache, so that one history can end in several ways.
@@ -159,6 +181,12 @@ impl CrashingFs {
         call: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> Result<T> {
         let mut state = self.state.lock();
+        while state.stalled && state.generation == self.generation && matches!(op, "fsync" | "fdatasync") {
+            let ended = Arc::clone(&state.stall_ended);
+            state.stalled_syncs += 1;
+            ended.wait(&mut state);
+            state.stalled_syncs -= 1;
+        }
         state
             .alive(self.generation)
             .and_then(|()| state.fails(op == "pwritev"))

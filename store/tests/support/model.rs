@@ -114,6 +114,11 @@ impl Issued {
         self.told.lock().iter().any(|(_, ok)| !ok)
     }
 
+    /// How many calls were told so far.
+    pub fn told(&self) -> usize {
+        self.told.lock().len()
+    }
+
     /// True once the last call was told.
     pub fn settled(&self) -> bool {
         self.told.lock().len() == self.ops.len()

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Condvar;
 
 use super::Failure;
 use super::disk::Disk;
@@ -21,6 +24,11 @@ pub(super) struct State {
     /// Blocks that cannot be read, by inode and number.
     pub(super) bad: BTreeSet<(usize, u64)>,
     pub(super) locks: Vec<(PathBuf, u64)>,
+    /// Syncs wait while this is set.
+    pub(super) stalled: bool,
+    /// How many of them do.
+    pub(super) stalled_syncs: usize,
+    pub(super) stall_ended: Arc<Condvar>,
 }
 
 /// What a failing call still does.
@@ -31,6 +39,11 @@ pub(super) enum Effect {
 }
 
 impl State {
+    pub(super) fn release(&mut self) {
+        self.stalled = false;
+        self.stall_ended.notify_all();
+    }
+
     pub(super) fn alive(&self, generation: u64) -> io::Result<()> {
         if generation == self.generation { Ok(()) } else { Err(io::Error::other("this process is dead")) }
     }
