@@ -304,6 +304,10 @@ impl Phases<'_> {
             nemesis.run(&AtomicBool::new(false), until).await
         };
         tokio::time::sleep_until(until.into()).await;
+        let disturbed = match disturbed {
+            Ok(()) => self.prolong(&nemesis).await,
+            failed => failed,
+        };
         self.phase("heal");
         load.stop().await?;
         disturbed?;
@@ -316,6 +320,28 @@ impl Phases<'_> {
         }
         println!("recovery {:.1} s", began.elapsed().as_secs_f64());
         self.last().await
+    }
+
+    /// Goes on, with faults, until the sends that a verdict needs are issued: how many fit into a second is the
+    /// machine's affair.
+    async fn prolong(&self, nemesis: &Nemesis) -> anyhow::Result<()> {
+        let lacking = || {
+            let (issued, planned) = self.recorder.sends();
+            checker::coverage::missing_sends(issued, planned)
+        };
+        let Some(why) = lacking() else { return Ok(()) };
+        println!("longer   {why}");
+        let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.settings.time_limit);
+        let sent = async {
+            while lacking().is_some() && Instant::now() < end {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            stop.store(true, Ordering::Relaxed);
+        };
+        let faults =
+            async { if nemesis.classes.is_empty() { Ok(()) } else { nemesis.run(&stop, end).await } };
+        let ((), disturbed) = tokio::join!(sent, faults);
+        disturbed
     }
 
     /// Reads everything back with fresh clients, and makes some calls that must all succeed.

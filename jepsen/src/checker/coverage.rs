@@ -42,15 +42,18 @@ pub fn missing(history: &History, calls: &[Call], functions: &[&str]) -> Vec<Str
     }
     missing.extend(missing_faults(history));
     let sends = calls.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
-    #[expect(clippy::cast_precision_loss, reason = "counts of one run are far below 2^52")]
-    let share = sends as f64 / history.header.planned_sends.max(1) as f64;
-    if share < PLANNED_SHARE {
-        missing.push(format!("only {:.0} % of the planned sends were issued", share * 100.0));
-    }
+    missing.extend(missing_sends(sends, history.header.planned_sends));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
         missing.push("the run did not come to its end".into());
     }
     missing
+}
+
+/// Says so when too few of the planned sends were issued.
+pub fn missing_sends(issued: usize, planned: u64) -> Option<String> {
+    #[expect(clippy::cast_precision_loss, reason = "counts of one run are far below 2^52")]
+    let share = issued as f64 / planned.max(1) as f64;
+    (share < PLANNED_SHARE).then(|| format!("only {:.0} % of the planned sends were issued", share * 100.0))
 }
 
 fn missing_faults(history: &History) -> Vec<String> {

@@ -192,6 +192,13 @@ impl Recorder {
         self.record(Process::Role(role), Kind::Info, call, Vec::new(), None);
     }
 
+    /// Sends that were begun so far, and those that the header plans.
+    pub fn sends(&self) -> (usize, u64) {
+        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.call.sent().is_some());
+        (begun.count(), inner.header.planned_sends)
+    }
+
     /// Nanoseconds since the start.
     pub fn now(&self) -> u64 {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
