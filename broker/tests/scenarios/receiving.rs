@@ -110,7 +110,9 @@ async fn invisible_durations_have_limits_and_end_when_they_say() {
         assert_eq!(change(&latest, ms).await.0, 40_011, "a change to {ms} ms");
     }
     // To the limits; then to what can be waited for, twice: a new handle each time, and the one before is void.
+    let mut asked = Instant::now();
     for ms in [half_a_day, 3_000] {
+        asked = Instant::now();
         let (status, next) = change(&latest, ms).await;
         assert!(status == OK && !next.is_empty() && next != latest);
         assert_eq!(change(&latest, ms).await.0, 40_013, "replaced");
@@ -122,9 +124,12 @@ async fn invisible_durations_have_limits_and_end_when_they_say() {
         let patient = Client { timeout: Duration::from_secs(10), ..client.clone() };
         let (status, again) = patient.receive(receive("g", "t", 8_000)).await;
         assert_eq!((status, again.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]));
-        let took = changed.elapsed();
-        assert!(after(took, u64::max(expected, 150) - 150, expected + 1_000), "{expected} ms: {took:?}");
+        // The broker's time began between the question and its answer.
+        let (least, most) = (changed.elapsed(), asked.elapsed());
+        assert!(most >= Duration::from_millis(u64::max(expected, 150) - 150), "{expected} ms: {most:?}");
+        assert!(after(least, 0, expected + 1_000), "{expected} ms: {least:?}");
         if let Some(ms) = then {
+            asked = Instant::now();
             assert_eq!(change(&handle(&again[0]), ms).await.0, OK);
             expected = u64::try_from(ms).expect("not negative");
         }

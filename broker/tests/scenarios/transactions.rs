@@ -262,8 +262,8 @@ async fn transaction_whose_producers_never_return_is_given_up_at_its_age() {
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
     let client = Client::of(&configs[0]);
-    let id = prepare(&client).await;
     let prepared = Instant::now();
+    let id = prepare(&client).await;
     let listed = async || {
         let answer = admin(&configs[0]).list_given_up(ListGivenUpRequest::default()).await.expect("answered");
         answer.into_inner()

@@ -55,14 +55,17 @@ async fn times_never_fall_along_the_log_and_lease_time_goes_on_over_a_failover()
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let begun = Instant::now();
     let first = cluster.propose_anywhere(b"first").await;
+    let answered = Instant::now();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader).await;
     cluster.leader_after(term).await;
+    // Each entry got its time between its proposal and its answer.
+    let least = u64::try_from(answered.elapsed().as_millis()).expect("short");
     let second = cluster.propose_anywhere(b"second").await;
-    let real = u64::try_from(begun.elapsed().as_millis()).expect("short");
+    let most = u64::try_from(begun.elapsed().as_millis()).expect("short");
     let lease = second.lease_time - first.lease_time;
-    assert!(lease + 250 > real && lease < real + 250, "{lease} ms of lease time in {real} ms");
+    assert!(lease + 250 > least && lease < most + 250, "{lease} ms of lease time in {least} to {most} ms");
     // All at once: only time that no member saw may be missing.
     cluster.stop().await;
     for id in 1..=3 {
