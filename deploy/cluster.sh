@@ -53,7 +53,8 @@ start_time() {
   local stat fields
   { stat=$(<"/proc/$1/stat"); } 2>/dev/null || return 1
   read -ra fields <<<"${stat##*) }"
-  [ "${fields[0]}" != Z ] || return 1
+  # The state is that of the main thread; the others (field 20 counts all) hold locks and ports until the last has ended.
+  [ "${fields[0]}" != Z ] || [ "${fields[17]}" -gt 1 ] || return 1
   printf '%s' "${fields[19]}"
 }
 
