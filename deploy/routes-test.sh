@@ -16,9 +16,9 @@ names=$(cluster endpoints | sed -n 's/^NAMES=//p')
 brokers=$(cluster endpoints | sed -n 's/^BROKERS=//p')
 "$bin/mqadmin" -n "$names" topic create --topic t --queues 4 >/dev/null
 
-# leader_at OPTION ADDRESS: the leader's address for clients, as the node there says
+# leader_at OPTION ADDRESS: the leader's address for clients, as the node there says; nothing when the query fails
 leader_at() {
-  "$bin/mqadmin" "$1" "$2" --timeout 1s --json topic route --topic t 2>/dev/null | sed -n 's/.*"leader":"\([^"]*\)".*/\1/p'
+  "$bin/mqadmin" "$1" "$2" --timeout 1s --json topic route --topic t 2>/dev/null | sed -n 's/.*"leader":"\([^"]*\)".*/\1/p' || true
 }
 split() { tr ',;' '\n\n' <<<"$1"; }
 
