@@ -6,6 +6,7 @@ passed and a kill fell into its middle. With --left: prints the cells of a clien
 or no kill met it.
 """
 import argparse
+import collections
 import json
 import pathlib
 import re
@@ -19,20 +20,47 @@ LEADERLESS_S = 0.4
 CLIENT_ALONE_S = 0.1
 # A poll ends with its leader: that is what must happen.
 AS_IT_MUST = {"empty_receive": r"took|await"}
-# What the death of a leader may do to figures of a cell and takes nothing from its user; such a cell runs again. An answer that
-# died with its leader counts as a delivery.
-ALLOWED = {
-    "send_sync": r"delivery attempt is not 1",
-    "retry": r"attempts \[",
-    "retry_push": r"attempts \[|deliveries \[",
-    "change_invisible": r"attempts \[|outcome unknown",
-    "dlq": r"no message within|attempts \[",
-    "dlq_push": r"attempts \[|no delivery",
-    "fifo_dlq": r"order |deliveries",
-    "priority": r"position",
-}
 # What tells an application to do the same again, which these programs do not.
-AGAIN = r"UNAVAILABLE|channel closed|DEADLINE_EXCEEDED|DeadlineExceeded|HA_NOT_AVAILABLE|50002|but the service has FAILED"
+AGAIN = r"UNAVAILABLE|channel closed|DEADLINE_EXCEEDED|DeadlineExceeded|HA_NOT_AVAILABLE|\b50002\b|but the service has FAILED"
+# A dead letter that never came is a loss, whichever errors its reader quotes.
+NO_DEAD_LETTER = "not in %DLQ%"
+NOT_MET = "no kill met it"
+
+
+def figures(name, error):
+    """The numbers of `name [1, 2]` in an error's text; None without such a list."""
+    found = re.search(name + r" \[([\d., ]*)\]", error)
+    return [float(number) for number in re.findall(r"[\d.]+", found[1])] if found else None
+
+
+def died(cell, error):
+    """How many deliveries must have died with a leader to explain this failure; 0 when that does not explain it.
+
+    Such a delivery uses up an attempt that nobody sees. The cells report these texts last, when they have seen each message
+    (or its dead letter) and none after its ack."""
+    attempts = figures("attempts", error)
+    if cell in ("retry", "retry_push") and attempts and len(attempts) == 3:
+        early = cell == "retry" and min(figures("gaps", error) or [0]) < 9
+        return int(attempts[2]) - 3 if 0 < attempts[0] < attempts[1] < attempts[2] and not early else 0
+    if cell in ("dlq", "dlq_push") and attempts in ([], [1], [2]):
+        return 2 - len(attempts)
+    if cell == "fifo_dlq" and error.endswith("order 12"):
+        return 2
+    if cell == "priority" and (found := re.search(r"high one at position \d+, attempt ([1-9]\d*)$", error)):
+        return int(found[1]) - 1
+    if cell == "send_sync" and re.search(r"delivery attempt is (not 1|[2-9])$", error):
+        return 1
+    return 0
+
+
+def excuse(cell, error, kills):
+    """Why a cell that failed while so many leaders died may run again; None when it is red."""
+    if 0 < died(cell, error) <= kills:
+        seen = re.search(r"attempts \[.*?\]|order 12|high one.*|delivery attempt.*", error)[0]
+        return f"a delivery died with its leader ({seen})"
+    if NO_DEAD_LETTER not in error and (found := re.search(AGAIN, error)):
+        return f"a call broke off ({found[0]})"
+    return None
 
 
 def rows(folder, client):
@@ -45,28 +73,34 @@ def rows(folder, client):
 
 
 def judge(folder, client, kills):
-    """Per cell: done, lacks, or what is wrong; failures that are allowed are left to another round."""
-    outcome, allowed = {}, {}
+    """Per cell: done, lacks, or what is wrong; and how many runs did not count, by cell and reason."""
+    outcome, reruns = {}, collections.Counter()
     for end, row in rows(folder, client):
         cell, begin = row["cell"], end - row["seconds"]
         if outcome.get(cell, "").startswith("failed"):
             continue
         error = str(row["detail"].get("error"))[:300]
-        met = any(begin - LEADERLESS_S < kill < end for kill in kills)
+        met = sum(begin - LEADERLESS_S < kill < end for kill in kills)
         if row["result"] == "lacks":
             outcome[cell] = "lacks"
+        elif row["detail"].get("order_kept") is False:
+            # Go's program lets this pass, for servers that hand out several messages of a message group at once.
+            outcome[cell] = f"failed: order {row['detail'].get('deliveries')}"
         elif row["result"] == "pass" or cell in AS_IT_MUST and re.search(AS_IT_MUST[cell], error):
-            if outcome.get(cell) != "done":
-                outcome[cell] = "done" if met or row["seconds"] < CLIENT_ALONE_S else "no kill met it"
-        elif re.search(AGAIN, error + str(row["detail"].get("receive_error"))) or cell in ALLOWED and re.search(ALLOWED[cell], error):
-            allowed.setdefault(cell, []).append(error)
-            outcome.setdefault(cell, f"only with other figures: {error}")
+            if met or row["seconds"] < CLIENT_ALONE_S:
+                outcome[cell] = "done"
+            elif outcome.get(cell) != "done":
+                outcome[cell] = NOT_MET
+                reruns[cell, NOT_MET] += 1
+        elif reason := excuse(cell, error, met):
+            reruns[cell, reason] += 1
+            outcome.setdefault(cell, reason)
         else:
             outcome[cell] = f"failed: {error}"
-    return outcome, allowed
+    return outcome, reruns
 
 
-def document(cells, outcomes):
+def document(cells, outcomes, reruns):
     """The matrix of a whole run, without times and dates."""
     text = ["# Official clients while the leader dies", "",
             "Written by `client/compat/kills-test.sh` (`make long`). Each cell as in compatibility.md, and the leader was killed with SIGKILL in its",
@@ -76,6 +110,12 @@ def document(cells, outcomes):
             "| cell | " + " | ".join(client.capitalize() for client in CLIENTS) + " |", "|---" * (len(CLIENTS) + 1) + "|"]
     mark = lambda what: MARKS["pass" if what == "done" else "lacks" if what == "lacks" else "fail"]
     text += [f"| {cell} | " + " | ".join(mark(outcomes[client].get(cell)) for client in CLIENTS) + " |" for cell in cells]
+    text += ["", "## Runs that did not count", "",
+             "A cell runs again when it passed but no kill met it, when a call broke off, or when all that is wrong is an attempt that nobody saw,",
+             "at most one for each kill. A wrong order, a message that does not come, or one that comes after its ack is red and stays so.", "",
+             "| client | cell | runs | reason |", "|---|---|---|---|"]
+    text += [f"| {client.capitalize()} | {cell} | {count} | {reason} |"
+             for client in CLIENTS for (cell, reason), count in sorted(reruns[client].items())]
     return "\n".join(text) + "\n"
 
 
@@ -95,11 +135,11 @@ def main():
         settled = [cell for cell, what in outcome.items() if what in ("done", "lacks") or what.startswith("failed")]
         print(",".join(cell for cell in wanted if cell not in settled))
         return 0
-    problems, counts, outcomes = 0, {"done": 0, "lacks": 0}, {}
+    problems, counts, outcomes, reruns = 0, {"done": 0, "lacks": 0}, {}, {}
     for client in CLIENTS:
         if not (args.folder / f"cells-{client}.txt").exists():
             continue
-        outcome, allowed = judge(args.folder, client, kills)
+        outcome, reruns[client] = judge(args.folder, client, kills)
         outcomes[client] = outcome
         for cell in wanted:
             what = outcome.get(cell, "no result")
@@ -108,11 +148,11 @@ def main():
             else:
                 problems += 1
                 print(f"not passed: {client} {cell}: {what}")
-        for cell, errors in allowed.items():
-            print(f"{client} {cell}: {len(errors)} times with other figures: {errors[-1]}")
+        for (cell, reason), count in sorted(reruns[client].items()):
+            print(f"{client} {cell}: {count} runs did not count: {reason}")
     print(f"compat: {counts['done']} cells passed while the leader was killed in their middle, {counts['lacks']} that a client lacks, {problems} not; {len(kills)} kills")
     if args.write and wanted == every and len(outcomes) == len(CLIENTS):
-        args.write.write_text(document(every, outcomes), encoding="utf-8")
+        args.write.write_text(document(every, outcomes, reruns), encoding="utf-8")
     return 1 if problems else 0
 
 
