@@ -3,7 +3,7 @@
 #   client/compat/kills-test.sh BINARIES [CELLS]
 # The node that leads the broker group is killed with SIGKILL every COMPAT_KILL_EVERY seconds (default 7) and started again; all
 # clients come through a node that lives on. A cell counts when it passed and the leader died in its middle: cells that no kill
-# met run again, at most COMPAT_ROUNDS times (default 14). Prints what failed; kills.py judges.
+# met run again, at most COMPAT_ROUNDS times (default 50). Prints what failed; kills.py judges.
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
 #              MATRIX          file for the matrix of a run of all clients and cells (make long: docs/compatibility-kills.md)
 set -euo pipefail
@@ -16,7 +16,7 @@ read -ra clients <<<"${COMPAT_CLIENTS:-python node java go rust}"
 install_clients
 up --port-base auto
 run_id=${COMPAT_RUN_ID:-$(date +%s)}
-readonly EVERY=${COMPAT_KILL_EVERY:-7} ROUNDS=${COMPAT_ROUNDS:-14} ACCESS=b1
+readonly EVERY=${COMPAT_KILL_EVERY:-7} ROUNDS=${COMPAT_ROUNDS:-50} ACCESS=b1
 # What a message may come later when an answer that held it died with its leader: its invisible time.
 export COMPAT_EXTRA_S=45
 : >"$work/kills"
@@ -47,7 +47,7 @@ killer() {
 
 # A client's cells, round by round, each line with its time.
 rounds() {
-  local client=$1 left=$cells round tls=0 again jobs=${COMPAT_JOBS:-6}
+  local client=$1 left=$cells round tls=0 jobs=${COMPAT_JOBS:-6}
   case $client in java | go) tls=1 ;; esac
   # Of a client that says nothing there is no result.
   : >"$work/cells-$client.txt"
@@ -56,9 +56,8 @@ rounds() {
       while IFS= read -r line; do printf '%s %s\n' "$EPOCHREALTIME" "$line"; done >>"$work/cells-$client.txt" || true
     left=$(python3 "$here/kills.py" "$work" --left "$client" ${cells:+--cells "$cells"})
     [ -n "$left" ] || break
-    # Short ones, several times in a row: one of them meets a kill.
-    again=$left
-    if [ "$round" -gt 1 ]; then left=$again,$again,$again,$again jobs=1; fi
+    # Once in a round: what a run left behind must be foreign to the next. Short ones in a row, so that one meets a kill.
+    if [ "$round" -gt 1 ]; then jobs=1; fi
   done
 }
 
