@@ -19,6 +19,8 @@ FURTHER = {"slow_route": ["node"]}
 # Check 19: a push consumer of Python is there at once, or after 10 s when it misses its settings. Under 2 s on a machine
 # that does nothing else; here 30 cells and three clients at a time have to start.
 STARTUP_MS_MAX = {("python", "push"): 5000}
+# RB-142: from the first send that is confirmed again until a consumer receives again.
+RECEIVES_AGAIN_S_MAX = 10
 
 
 def many(value):
@@ -96,6 +98,7 @@ def judge_kills(folder, name, must_send):
             continue
         end = ends[client] = rows[-1]
         print(f"{name} {client:7} confirmed {end['confirmed']}  failed {many(end['failed_sends'])}  longest gap {end['longest_gap_s']} s  "
+              f"received again after {end.get('received_again_after_s')} s  "
               f"never received {end['never_received']}  acked again {many(end['simple_acked_again'])}  all received after {end.get('drained_after_s')} s")
         if lost(end):
             problems.append(f"{client} {name}: {end['never_received']} confirmed messages never received")
@@ -103,9 +106,13 @@ def judge_kills(folder, name, must_send):
             problems.append(f"{client} {name}: again after their ack was OK: {end['simple_acked_again']}")
         if many(end["failed_sends"]) and must_send:
             problems.append(f"{client} {name}: {end['failed_sends']} sends failed: {end.get('errors')}")
-        # Check 22: its consumers go on without a stream.
-        if end.get("push_again_after_s", 0) > 10:
-            problems.append(f"{client} {name}: its push consumer received again {end['push_again_after_s']} s after sends were confirmed again")
+        # Check 22: its consumers go on without a stream. Rust has no push consumer.
+        for consumer in ["simple"] if client == "rust" else ["simple", "push"]:
+            after = end.get("received_again_after_s", {}).get(consumer)
+            if after is None:
+                problems.append(f"{client} {name}: no time at which its {consumer} consumer received again")
+            elif after > RECEIVES_AGAIN_S_MAX:
+                problems.append(f"{client} {name}: its {consumer} consumer received again {after} s after sends were confirmed again")
         before = int((folder / f"{name}-{client}.before").read_text(encoding="utf-8"))
         if before < 1 or end["confirmed"] < before + 5:
             problems.append(f"{client} {name}: {before} of {end['confirmed']} messages were confirmed before the kill: it did not meet this client")
