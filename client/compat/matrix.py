@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Judges a run of test.sh and writes the matrix beside RocketMQ's own: matrix.py FOLDER [--cells a,b] [--write FILE].
 
-FOLDER holds cells-CLIENT.jsonl, failoverN-CLIENT.jsonl (N-th kill of the leader) and all-killed-CLIENT.jsonl. Exit 1 when a
+FOLDER holds cells-CLIENT.jsonl, node-down-CLIENT.jsonl, failoverN-CLIENT.jsonl (N-th kill of the leader) and all-killed-CLIENT.jsonl. Exit 1 when a
 cell did not pass, or a client lost, repeated or, when the leader alone was killed, could not send a message. Neither times nor dates are written: the file changes when
 a result does.
 """
@@ -78,6 +78,17 @@ def judge_tls(folder):
             problems += wrong or ([] if len(rows) == 3 else [f"{client} with TLS: {len(rows)} of 3 cells"])
             results[client] = "pass" if len(rows) == 3 and not wrong else "fail"
     return results, problems
+
+
+def judge_node_down(folder):
+    """RB-51: each client that ran cells has also started, sent and received while a node was down."""
+    problems = []
+    for client in CLIENTS:
+        if (folder / f"cells-{client}.jsonl").exists():
+            rows = [row for row in lines(folder / f"node-down-{client}.jsonl") if "cell" in row]
+            wrong = [str(row["detail"].get("error"))[:300] for row in rows if row["result"] != "pass"] if rows else ["no result"]
+            problems += [f"{client} started while a node is down: {text}" for text in wrong]
+    return problems
 
 
 def lost(row):
@@ -198,7 +209,7 @@ def main():
     wanted = [] if args.cells == "none" else args.cells.split(",") if args.cells else every
     results, problems = judge_cells(args.folder, wanted)
     tls, more = judge_tls(args.folder)
-    problems += more
+    problems += more + judge_node_down(args.folder)
     leader = []
     turns = len(list(args.folder.glob(f"failover*-{CLIENTS[0]}.jsonl"))) or len(list(args.folder.glob("failover*.jsonl")))
     for turn in range(1, turns + 1):

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # The official clients against a three-node cluster:  client/compat/test.sh BINARIES [CELLS]
 # 1. all clients side by side, each through another node, Java and Go with TLS: the cells of the matrix; then some of them with
-#    TLS by Python and Node, which check the certificate;
+#    TLS by Python and Node, which check the certificate. A follower is killed before these; when it has been down for 10 s,
+#    each client starts anew through a node that lives, sends and receives (RB-51);
 # 2. all clients at once with a producer, a simple and a push consumer each; the leader is killed with SIGKILL meanwhile;
 # 3. the same, and all six processes are killed at once and started again.
 # Prints what failed; writes the matrix to MATRIX when that is set (make test: docs/compatibility.md).
@@ -23,16 +24,32 @@ up --port-base auto --set "tls.certificate=$work/node.pem" --set "tls.key=$work/
 run_id=${COMPAT_RUN_ID:-$(date +%s)}
 export COMPAT_SECONDS=${COMPAT_SECONDS:-30} COMPAT_RATE=${COMPAT_RATE:-20}
 
+leader() {
+  "$bin/mqadmin" --namesrv "$names" status --json |
+    python3 -c 'import json, sys; print(json.load(sys.stdin)["broker_groups"][0]["leader"])'
+}
+
 if [ "$cells" != none ]; then
   at=0
   for client in "${clients[@]}"; do
     COMPAT_RUN_ID=$run_id run_client "$client" "${nodes[at++ % ${#nodes[@]}]}" "$cells" cells
   done
   wait_for_clients
+  if [ "$(leader)" = b3 ]; then down=b2 living=("${nodes[0]}" "${nodes[2]}"); else down=b3 living=("${nodes[0]}" "${nodes[1]}"); fi
+  "$cluster" kill "$down" --dir "$dir" >/dev/null
+  echo "killed $down, which followed"
+  # Its 10 s pass beside the cells with TLS.
+  sleep 10 &
+  running+=($!)
   for client in "${clients[@]}"; do
     case $client in python | node) TLS=1 COMPAT_RUN_ID=$run_id-tls run_client "$client" "${nodes[0]}" send_sync,push,tx_commit tls ;; esac
   done
   wait_for_clients
+  for client in "${clients[@]}"; do
+    COMPAT_RUN_ID=$run_id-down run_client "$client" "${living[at++ % 2]}" send_sync node-down
+  done
+  wait_for_clients
+  "$cluster" start "$down" --dir "$dir" >/dev/null
 fi
 
 # confirming FILE CLIENT: waits until it is at its work.
@@ -63,8 +80,7 @@ strike() {
 
 kill_the_leader() {
   local leader number survivors=()
-  leader=$("$bin/mqadmin" --namesrv "$names" status --json |
-    python3 -c 'import json, sys; print(json.load(sys.stdin)["broker_groups"][0]["leader"])')
+  leader=$(leader)
   # A node that survives knows the way: each client is given one access point, not the killed one.
   for number in "${!nodes[@]}"; do
     [ "b$((number + 1))" = "$leader" ] || survivors+=("${nodes[number]}")
