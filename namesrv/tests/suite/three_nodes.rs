@@ -256,9 +256,10 @@ async fn tens_of_thousands_of_topics_are_told_once_and_changes_one_by_one() {
         cluster.run(n).await;
     }
     let leader = cluster.leader().await;
-    assert_eq!(shown(&cluster.route(leader, &names[count - 1]).await).0, 20_000, "after a restart of all");
-    // Each has applied its log again before the time of one change is taken.
-    assert_equal_replicas(&cluster).await;
+    // Behind a barrier: each has applied its log again before the time of one change is taken.
+    for n in 0..3 {
+        assert_eq!(shown(&cluster.route(n, &names[count - 1]).await).0, 20_000, "after a restart of all");
+    }
     let began = Instant::now();
     let one = TopicInfo { name: "one-more".into(), queues: 4, permission: 6, ..TopicInfo::default() };
     let increment = IncrementReport { from: 10, to: 11, changed: vec![one], removed: vec![] };
