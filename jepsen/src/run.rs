@@ -23,6 +23,7 @@ use crate::nemesis::schedule::Class;
 use crate::setup;
 use crate::verdict;
 use crate::wire::Target;
+use crate::wire_queue;
 use crate::workload::{held, log, queue};
 
 const GROUPS: [&str; 2] = ["jepsen-queue-g", "jepsen-queue-h"];
@@ -318,6 +319,10 @@ impl Phases<'_> {
             self.phase(&format!("failed: {problem}"));
             return Ok(());
         }
+        let members = log::Member::of(&self.cluster.clients, &self.cluster.brokers);
+        let target =
+            Target { topic: self.settings.workload.topic(), broker_group: setup::BROKER_GROUP.into() };
+        wire_queue::await_forwarding(&members, &target).await;
         println!("recovery {:.1} s", began.elapsed().as_secs_f64());
         self.last().await
     }

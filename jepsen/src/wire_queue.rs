@@ -19,6 +19,8 @@ use crate::workload::log::Member;
 
 const OK: i32 = 20_000;
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+/// A broker's keep-alive gives a silent connection up after 4 s.
+const FORWARDING_LIMIT: Duration = Duration::from_secs(5);
 /// Longest answer: the broker keeps to 3 MiB unless one record alone is longer.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
@@ -78,6 +80,19 @@ impl QueueReader {
         found
             .map(|info| Range { min: info.min_offset, max: info.max_offset })
             .ok_or_else(|| Miss::connect(format!("the answer lacks queue {queue}")))
+    }
+}
+
+/// Waits until each member reaches the leader: after a cut its connection there may still wait for TCP's next
+/// retransmission. One that does not in time is left to the calls that follow, which must succeed.
+pub async fn await_forwarding(members: &[Member], target: &Target) {
+    let end = Instant::now() + FORWARDING_LIMIT;
+    for member in members {
+        let mut reader = QueueReader::new(&member.api, target);
+        while reader.bounds(0, false).await.is_err() && Instant::now() < end {
+            println!("recovery {} does not reach the leader yet", member.node);
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
     }
 }
 

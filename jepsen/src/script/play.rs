@@ -298,6 +298,7 @@ impl Play {
         self.observer = Arc::new(Observer::of(&self.cluster, &self.joined, &self.gone));
         self.plan.members.retain(|member| !self.gone.contains(&member.node));
         self.await_whole().await?;
+        crate::wire_queue::await_forwarding(&self.plan.members, &self.plan.target).await;
         self.phase("final");
         let (plan, recorder) = (&self.plan, &self.shared.recorder);
         let confirmed = log::probe(plan, recorder, PROBE_PROCESS, FINAL_SENDS).await;
