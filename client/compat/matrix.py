@@ -7,6 +7,7 @@ a result does.
 """
 import argparse
 import json
+import os
 import pathlib
 import sys
 
@@ -17,8 +18,8 @@ MARKS = {"pass": "green", "fail": "red", "lacks": "lacks", None: "–"}
 # Cells beyond those that RocketMQ was run with: checks of the protocol about one client.
 FURTHER = {"slow_route": ["node"]}
 # Check 19: a push consumer of Python is there at once, or after 10 s when it misses its settings. Under 2 s on a machine
-# that does nothing else; here 30 cells and three clients at a time have to start.
-STARTUP_MS_MAX = {("python", "push"): 5000}
+# that does nothing else (make long: COMPAT_STARTUP_MS); else 30 cells and three clients at a time have to start.
+STARTUP_MS_MAX = {("python", "push"): int(os.environ.get("COMPAT_STARTUP_MS", 5000))}
 # RB-142: from the first send that is confirmed again until a consumer receives again.
 RECEIVES_AGAIN_S_MAX = 10
 
