@@ -171,7 +171,7 @@ fn segments_without_a_whole_first_frame_are_removed() {
     let torn = fs.fork();
     let path = segment(4096);
     file(&torn, &path).set_len((batch_end - rolled) as u64 * FRAME).expect("cuts");
-    zero(&torn, &path, 0, 8);
+    zero(&torn, &path, 0, 72);
     let Open { log, .. } = reopen(&torn).expect("opens");
     assert_eq!(log.last(), Some(all[rolled - 1].entry.id()));
     assert!(!torn.exists(&path).expect("looks"));
