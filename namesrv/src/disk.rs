@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Pause between two looks at the file system.
 const EVERY: Duration = Duration::from_millis(250);
-/// A node without room leads at most so long. Not shorter: where no member has room, leadership goes round at this pace.
+/// A node without room tries this often to hand over to one with room.
 const LEADS_FULL: Duration = Duration::from_secs(5);
 
 /// Bytes that are free, and those that must be.

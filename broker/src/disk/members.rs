@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::GetStatusRequest;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_raft::{GroupState, GroupStatusView};
-use mq_store::LogOffset;
+use mq_store::{LogIndex, LogOffset};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio_util::sync::CancellationToken;
@@ -42,11 +42,18 @@ pub struct MembersRoom {
     told: Mutex<FxHashMap<String, Told>>,
     /// When a member last said that it takes part in a broker group: by group and API address. Bounded as `told` is.
     took_part: Mutex<FxHashMap<(String, String), Instant>>,
+    /// The last entry that it has applied, likewise.
+    applied: Mutex<FxHashMap<(String, String), LogIndex>>,
 }
 
 impl Default for MembersRoom {
     fn default() -> Self {
-        Self { began: Instant::now(), told: Mutex::default(), took_part: Mutex::default() }
+        Self {
+            began: Instant::now(),
+            told: Mutex::default(),
+            took_part: Mutex::default(),
+            applied: Mutex::default(),
+        }
     }
 }
 
@@ -57,6 +64,11 @@ impl MembersRoom {
     pub fn seen_within(&self, group: &str, api_address: &str, within: Duration) -> bool {
         let key = (group.to_owned(), api_address.to_owned());
         self.took_part.lock().get(&key).unwrap_or(&self.began).elapsed() < within
+    }
+
+    /// The last entry that a member said it has applied. Of one that takes no entries a new leader learns it in no other way.
+    pub fn applied(&self, group: &str, api_address: &str) -> LogIndex {
+        self.applied.lock().get(&(group.to_owned(), api_address.to_owned())).copied().unwrap_or(LogIndex(0))
     }
 
     fn fresh(&self, api_address: &str) -> Option<Told> {
@@ -107,6 +119,7 @@ impl MembersRoom {
                 .collect();
             self.told.lock().retain(|address, _| others.contains(address));
             self.took_part.lock().retain(|(_, address), _| others.contains(address));
+            self.applied.lock().retain(|(_, address), _| others.contains(address));
             let asked = others.into_iter().map(|address| self.ask(address, &groups, &forward));
             tokio::select! {
                 _ = futures::future::join_all(asked) => {}
@@ -144,6 +157,7 @@ impl MembersRoom {
             if group.disk.is_closed() && there.group_uuid == group.raft.uuid() {
                 follow_bound(group, LogOffset(there.log_start));
             }
+            self.applied.lock().insert((there.group.clone(), address.clone()), LogIndex(there.applied_index));
             if there.state != GroupState::Stopped.as_str() && !told.closed {
                 self.took_part.lock().insert((there.group, address.clone()), told.at);
             }
@@ -182,7 +196,6 @@ impl Told {
 #[cfg(test)]
 mod tests {
     use mq_raft::MemberView;
-    use mq_store::LogIndex;
 
     use super::*;
 

@@ -125,7 +125,11 @@ impl Retention {
         let wait = Duration::from_secs(self.settings.wait_for_member_s);
         let others = status.members.iter().filter(|member| member.id != status.node_id);
         let seen = others.filter(|member| self.members.seen_within(&status.group, &member.api_address, wait));
-        seen.map(|member| member.matched.unwrap_or(LogIndex(0))).min().unwrap_or(LogIndex(u64::MAX))
+        seen.map(|member| {
+            member.matched.unwrap_or_else(|| self.members.applied(&status.group, &member.api_address))
+        })
+        .min()
+        .unwrap_or(LogIndex(u64::MAX))
     }
 }
 

@@ -116,7 +116,12 @@ async fn a_member_that_is_full_of_its_own_log_hands_over_follows_retention_and_c
         confirmed += u32::from(answer == OK);
         tokio::time::sleep(Duration::from_millis(15)).await;
     }
-    assert_ne!(status(large).await.leader_id, 1);
+    let leads = status(large).await.leader_id;
+    assert_ne!(leads, 1);
+    // The next leader has never had an entry confirmed by the full one.
+    let request = TransferLeadershipRequest { group: String::new(), target: 5 - leads };
+    admin(large).transfer_leadership(request).await.expect("answered");
+    until("the other one leads", async || status(large).await.leader_id == 5 - leads).await;
 
     while confirmed > 0 {
         let (answer, messages) = client.receive(receive("g", "t", 2_000)).await;

@@ -169,6 +169,11 @@ impl Endpoint {
         self.room.get().map_or(Ok(()), |room| room.append()).map_err(short)
     }
 
+    /// Whether leadership should not be handed to this node: its log is damaged, or it could propose nothing.
+    pub(crate) fn is_unfit(&self) -> bool {
+        self.damage.present() || self.room.get().is_some_and(|room| room.propose().is_err())
+    }
+
     /// What the watch over the disk has found.
     pub(crate) fn set_disk_hangs(&self, hangs: bool) {
         self.disk_hangs.store(hangs, Ordering::Relaxed);

@@ -154,7 +154,7 @@ impl RaftControl for Handlers {
         }
         endpoint.faults.pass(from).await;
         let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
-        let unfit = endpoint.damage.present();
+        let unfit = endpoint.is_unfit();
         let answer = convert::append_result_to_wire(result, header, wall);
         Ok(Response::new(wire::AppendResponse { unfit, ..answer }))
     }
@@ -175,7 +175,7 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::transfer_from_wire(request).map_err(malformed)?;
-        if *request.to_node_id() == endpoint.local.me() && endpoint.damage.present() {
+        if *request.to_node_id() == endpoint.local.me() && endpoint.is_unfit() {
             return Err(Status::failed_precondition("the log is damaged here: it must not lead"));
         }
         let outcome = raft.handle_transfer_leader(request).await.map_err(stopped)?;
@@ -371,7 +371,7 @@ fn outgoing<E: std::fmt::Display + Send + 'static>(
                     }
                     endpoint.faults.pass(from).await;
                     let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
-                    let unfit = endpoint.damage.present();
+                    let unfit = endpoint.is_unfit();
                     let answer = convert::append_result_to_wire(result, header, wall);
                     Some((Ok(wire::AppendResponse { unfit, ..answer }), Some(results)))
                 }
