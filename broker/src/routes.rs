@@ -128,11 +128,14 @@ pub type Own = Box<dyn Fn(&str) -> bool + Send + Sync>;
 pub struct Routes {
     servers: Arc<NameServers>,
     own: Own,
+    /// With the groups of this process: which of them take part here changes without a change of the routes.
     topics: Mutex<FxHashMap<(String, String), Vec<TopicRouteGroup>>>,
     /// Up to which change of the name servers `topics` shows all routes; 0 = not at all.
     shown: Mutex<u64>,
     leaders: Mutex<FxHashMap<String, watch::Sender<Leadership>>>,
     wanted: Notify,
+    /// Cancelled when the first refresh has ended, with or without an answer.
+    first_refresh: CancellationToken,
 }
 
 impl std::fmt::Debug for Routes {
@@ -151,13 +154,33 @@ impl Routes {
             shown: Mutex::new(0),
             leaders: Mutex::new(FxHashMap::default()),
             wanted: Notify::new(),
+            first_refresh: CancellationToken::new(),
         }
     }
 
     /// Where other groups serve a topic, as far as known here.
     pub fn cached(&self, topic: &v2::Resource) -> Vec<TopicRouteGroup> {
-        let topics = self.topics.lock();
-        topics.get(&(topic.resource_namespace.clone(), topic.name.clone())).cloned().unwrap_or_default()
+        let key = (topic.resource_namespace.clone(), topic.name.clone());
+        let groups = self.topics.lock().get(&key).cloned();
+        self.of_others(groups.unwrap_or_default())
+    }
+
+    /// Whether the routes of a broker group that does not take part here are known.
+    pub fn shows(&self, group: &str) -> bool {
+        let shown = *self.shown.lock();
+        shown > 0 && self.leaders.lock().contains_key(group)
+    }
+
+    /// Whether there are name servers, which may know more than is known here.
+    pub fn may_learn(&self) -> bool {
+        !self.servers.is_empty()
+    }
+
+    /// Waits until the name servers were asked once, which has a deadline: before that every topic seems to be here only.
+    pub async fn asked_once(&self) {
+        if self.may_learn() {
+            self.first_refresh.cancelled().await;
+        }
     }
 
     /// The same, asked of the name servers.
@@ -174,13 +197,13 @@ impl Routes {
         let Some(route) = self.servers.ask(deadline, ask).await.and_then(|answer| answer.route) else {
             return Vec::new();
         };
-        let groups = self.of_others(route.groups);
+        let groups = self.of_others(route.groups.clone());
         if !groups.is_empty() {
             self.wanted.notify_one();
             let key = (topic.resource_namespace.clone(), topic.name.clone());
             let mut topics = self.topics.lock();
             if topics.len() < TOPICS_MAX {
-                topics.insert(key, groups.clone());
+                topics.insert(key, route.groups);
             }
         }
         groups
@@ -214,6 +237,7 @@ impl Routes {
         }
         loop {
             self.refresh().await;
+            self.first_refresh.cancel();
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(REFRESH_EVERY) => {}
@@ -280,7 +304,7 @@ impl Routes {
         }
         for TopicRoute { topic, groups } in routes {
             let Some(topic) = topic else { continue };
-            let (key, groups) = ((topic.namespace, topic.name), self.of_others(groups));
+            let key = (topic.namespace, topic.name);
             if groups.is_empty() {
                 topics.remove(&key);
             } else if topics.len() < TOPICS_MAX || topics.contains_key(&key) {

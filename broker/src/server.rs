@@ -49,7 +49,7 @@ use start::Starting;
 
 const REFRESH_METRICS_EVERY: Duration = Duration::from_secs(1);
 /// Heartbeats that may be on their way to leaders.
-const COPIES_MAX: usize = 256;
+const COPIES_MAX: usize = 2_048;
 /// Tasks have this long to end after everything else has.
 const TASKS_END_MAX: Duration = Duration::from_secs(2);
 

@@ -3,8 +3,9 @@
 use mq_broker::config::GroupSection;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{PutTopicRequest, QueueOffsetsRequest, TransferLeadershipRequest};
+use mq_protocol::v2;
 
-use crate::support::{Client, OK, admin, cluster, code, join, message, stop, turn, until};
+use crate::support::{Client, OK, admin, cluster, code, join, message, resource, stop, turn, until};
 
 const GROUPS: [&str; 2] = ["broker-a", "broker-b"];
 
@@ -63,7 +64,12 @@ async fn native_sends_reach_their_broker_group_when_one_node_leads_both() {
     let numbered = Client::of(&configs[0]).with("x-mq-producer", "7,0,1,1");
     assert_eq!(code(&numbered.send(message("t", "names no group")).await.status), 40_000);
     let lost = numbered.with("x-mq-broker-group", "broker-c");
-    assert_eq!(code(&lost.send(message("t", "names another")).await.status), 50_002);
+    assert_eq!(code(&lost.send(message("t", "names another")).await.status), 40_400);
+    let broker = Some(v2::Broker { name: "broker-c".into(), ..Default::default() });
+    let message_queue = Some(v2::MessageQueue { topic: resource("t"), broker, ..Default::default() });
+    let asked = lost.request(v2::QueryOffsetRequest { message_queue, ..Default::default() });
+    let answer = lost.stub.clone().query_offset(asked).await.expect("answered").into_inner();
+    assert_eq!(code(&answer.status), 40_400, "no position of another group's queue");
     stop(brokers).await;
 }
 

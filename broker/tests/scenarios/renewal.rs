@@ -73,7 +73,7 @@ async fn a_consumer_outside_of_the_broker_group_is_told_its_order_and_keeps_its_
     let folder = tempfile::tempdir().expect("a folder");
     let mut configs = crate::registry::two_nodes_apart(folder.path()).await;
     configs.iter_mut().for_each(|config| config.consume = short_grants());
-    let brokers = start(&configs).await;
+    let mut brokers = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     crate::support::put_ordered_group(&configs[0], "g").await;
     let (outside, living) = (push(&configs[1]), live(&configs[1..]));
@@ -82,12 +82,16 @@ async fn a_consumer_outside_of_the_broker_group_is_told_its_order_and_keeps_its_
     })
     .await;
     let asked = v2::QueryAssignmentRequest { topic: resource("t"), group: resource("g"), endpoints: None };
-    let assigned = outside.stub.clone().query_assignment(outside.request(asked)).await.expect("answered");
+    let assigned =
+        outside.stub.clone().query_assignment(outside.request(asked.clone())).await.expect("answered");
     assert_eq!(assigned.get_ref().assignments.len(), 4, "an ordered group gets each queue");
     let (_, got) = outside.receive(renewing()).await;
     assert_eq!(others_get(&configs[0], Duration::from_secs(6)).await, BTreeSet::new(), "three grants");
     assert_eq!(code(&outside.ack("g", &got[0]).await.status), OK);
     living.cancel();
+    brokers.remove(0).kill().await;
+    let unsure = outside.stub.clone().query_assignment(outside.request(asked)).await.expect("answered");
+    assert_eq!(code(&unsure.get_ref().status), 50_002, "not taken for a group without order");
     crate::support::stop(brokers).await;
 }
 

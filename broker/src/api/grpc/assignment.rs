@@ -24,7 +24,7 @@ impl MessagingApi {
         let asked =
             v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: request.endpoints.clone() };
         let route = self.route_of(&call, &asked, &topic).await;
-        let ordered = self.subscription_group(&group).await.is_some_and(|group| group.ordered);
+        let ordered = self.subscription_group(&group).await?.is_some_and(|group| group.ordered);
         Ok(route.map(|route| match route.status {
             Some(status) if status.code == v2::Code::Ok as i32 => {
                 assigned(route.message_queues, ordered, &topic)

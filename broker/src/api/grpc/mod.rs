@@ -174,12 +174,9 @@ impl MessagingApi {
         broker: Option<&str>,
         deadline: Instant,
     ) -> Result<Target, CallError> {
-        if let Some(target) = broker.and_then(|name| self.target_of_broker(name).ok()) {
-            return Ok(target);
-        }
-        if broker.is_some_and(|name| self.groups.expects(name)) {
-            // It starts or has stopped here: positions of its queues mean nothing in another one.
-            return Err(BrokerError::NotLeader { leader: None }.into());
+        if let Some(name) = broker {
+            // Never another one: its positions and sequences mean nothing there.
+            return self.target_of_broker(name);
         }
         if let Some(group) = self.groups.with_topic(&topic.resource_namespace, &topic.name) {
             return Ok(Target::Here(Arc::clone(group)));
@@ -197,12 +194,19 @@ impl MessagingApi {
         Ok(Target::Here(Arc::clone(group)))
     }
 
-    fn target_of_broker(&self, name: &str) -> Result<Target, Refusal> {
+    fn target_of_broker(&self, name: &str) -> Result<Target, CallError> {
         if let Some(group) = self.groups.serving_named(name) {
             return Ok(Target::Here(Arc::clone(group)));
         }
-        let leadership = self.routes.leadership(name).map(Target::Elsewhere);
-        leadership.ok_or_else(|| Refusal::UnknownBrokerGroup(name.to_owned()))
+        if let Some(leadership) = self.routes.leadership(name) {
+            return Ok(Target::Elsewhere(leadership));
+        }
+        if !self.groups.expects(name) && !self.routes.may_learn() {
+            return Err(Refusal::UnknownBrokerGroup(name.to_owned()).into());
+        }
+        // It starts or has stopped here, or was not told of yet.
+        self.routes.refresh_soon();
+        Err(BrokerError::NotLeader { leader: None }.into())
     }
 
     /// A checked call at the leader of its broker group: `local` while this node leads in that term, else `remote` with a

@@ -57,9 +57,16 @@ impl MessagingApi {
             true => self.groups.serving().filter(|group| group.leads()).cloned().collect(),
             false => self.groups.serving().cloned().collect(),
         };
+        // Nothing is made here that another broker group has.
+        if self.auto.topics && !self.routes.look_up(topic, call.answer_by()).await.is_empty() {
+            let known = self.route(call, request, topic);
+            if !known.is_empty() {
+                return respond(call, None, Ok(found(known)));
+            }
+        }
         let mut unsure = None;
         for (at, group) in asked.iter().enumerate() {
-            let create = self.auto.topics && at + 1 == asked.len();
+            let create = self.auto.topics && at + 1 == asked.len() && unsure.is_none();
             let response = self
                 .forward
                 .at_leader(

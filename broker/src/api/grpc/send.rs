@@ -38,11 +38,7 @@ impl MessagingApi {
                 Err(status) => return Ok(respond(&call, None, Ok(Answer::refused(status)))),
             }
         }
-        let target = match &call.broker_group {
-            // It may be starting here, or not be told of yet.
-            Some(name) => self.target_of_broker(name).map_err(|_| BrokerError::NotLeader { leader: None })?,
-            None => self.target_of_topic(topic, None, call.answer_by()).await?,
-        };
+        let target = self.target_of_topic(topic, call.broker_group.as_deref(), call.answer_by()).await?;
         let (request, call_ref) = (&request, &call);
         // Set once: what sets it is the last answer.
         let reason = &OnceLock::new();
@@ -61,11 +57,17 @@ impl MessagingApi {
         call: &CallContext,
         topic: &v2::Resource,
     ) -> Result<BTreeMap<String, bool>, v2::Status> {
+        if tokio::time::timeout_at(call.answer_by().into(), self.routes.asked_once()).await.is_err() {
+            return Err(status::of(&BrokerError::NotLeader { leader: None }.into()));
+        }
         let elsewhere =
             self.routes.cached(topic).into_iter().filter(|group| !group.leader_client_address.is_empty());
         let mut groups: BTreeMap<_, _> =
             elsewhere.map(|group| (group.broker_group, group.permission & WRITE != 0)).collect();
-        for group in self.groups.serving() {
+        // One that has stopped here keeps its share of the sends, by what it knew last until the routes show it.
+        for group in
+            self.groups.iter().filter(|group| !group.has_stopped() || !self.routes.shows(&group.name))
+        {
             let known = group.topic(&topic.resource_namespace, &topic.name);
             groups.extend(known.map(|known| (group.name.clone(), known.writable())));
         }

@@ -93,7 +93,7 @@ impl MessagingApi {
     ) -> Response<v2::AckMessageResponse> {
         let target = match self.target_of_broker(broker) {
             Ok(target) => target,
-            Err(refusal) => return respond(call, None, Err(refusal.into())),
+            Err(error) => return respond(call, None, Err(error)),
         };
         let local = |_| self.ack_here(&target, call, request, names);
         let remote = |mut leader: Leader, request| async move { leader.ack_message(request).await };

@@ -11,32 +11,45 @@ use mq_protocol::v2;
 use mq_store::LogOffset;
 
 use super::MessagingApi;
+use crate::error::BrokerError;
+use crate::forward::Answer as _;
 use crate::state::{Exponential, SubscriptionGroup};
 
 /// Another broker group has this long to answer; a client waits for its settings meanwhile.
 const ASK_MAX: Duration = Duration::from_millis(800);
 
 impl MessagingApi {
-    /// From a broker group here, else from the first other one that says that it has it.
-    pub(super) async fn subscription_group(&self, name: &v2::Resource) -> Option<Arc<SubscriptionGroup>> {
+    /// From a broker group here, else from the first other one that says that it has it. An error while one that may
+    /// have it does not answer: the defaults would tell an ordered group that it is not.
+    pub(super) async fn subscription_group(
+        &self,
+        name: &v2::Resource,
+    ) -> Result<Option<Arc<SubscriptionGroup>>, BrokerError> {
         let v2::Resource { resource_namespace: namespace, name } = name;
         let here = self.groups.iter().find_map(|group| group.subscription_group(namespace, name));
         if here.is_some() || name.is_empty() {
-            return here;
+            return Ok(here);
         }
         let ask = |(group, address): (String, String)| async move {
             let mut leader = BrokerAdminClient::new(self.forward.channel(&address).ok()?);
             let request =
                 ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
             let answer = tokio::time::timeout(ASK_MAX, leader.list_subscription_groups(request)).await;
-            let Ok(Ok(answer)) = answer else {
-                self.routes.refresh_soon();
-                return None;
-            };
-            answer.into_inner().groups.pop()
+            Some(answer.ok()?.ok()?.into_inner()).filter(|answer| answer.code() == v2::Code::Ok as i32)
         };
-        let asked: FuturesUnordered<_> = self.routes.leaders().into_iter().map(ask).collect();
-        asked.filter_map(std::future::ready).next().await.map(|info| Arc::new(attributes(info)))
+        let mut all_answered = tokio::time::timeout(ASK_MAX, self.routes.asked_once()).await.is_ok();
+        let mut asked: FuturesUnordered<_> = self.routes.leaders().into_iter().map(ask).collect();
+        while let Some(answer) = asked.next().await {
+            all_answered &= answer.is_some();
+            if let Some(info) = answer.and_then(|mut answer| answer.groups.pop()) {
+                return Ok(Some(Arc::new(attributes(info))));
+            }
+        }
+        if all_answered || self.auto.groups {
+            return Ok(None);
+        }
+        self.routes.refresh_soon();
+        Err(BrokerError::NotLeader { leader: None })
     }
 }
 

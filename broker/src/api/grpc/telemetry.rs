@@ -166,7 +166,9 @@ impl Session {
 
     async fn answer_settings(&self) -> bool {
         let Some(settings) = &self.last else { return true };
-        let command = Some(Command::Settings(self.api.complete(&self.call, settings.clone()).await));
+        // The client keeps what it was told before, or waits for the next push.
+        let Some(settings) = self.api.complete(&self.call, settings.clone()).await else { return true };
+        let command = Some(Command::Settings(settings));
         self.write(Ok(v2::TelemetryCommand { status: Some(status::ok()), command })).await
     }
 
@@ -180,8 +182,9 @@ impl Session {
 }
 
 impl MessagingApi {
-    /// The client's settings with everything filled that any official client reads; the rest as sent.
-    async fn complete(&self, call: &CallContext, mut settings: v2::Settings) -> v2::Settings {
+    /// The client's settings with everything filled that any official client reads; the rest as sent. `None` while its
+    /// group cannot be looked up.
+    async fn complete(&self, call: &CallContext, mut settings: v2::Settings) -> Option<v2::Settings> {
         settings.request_timeout.get_or_insert(seconds(3));
         let endpoints = settings.access_point.clone().filter(|point| !point.addresses.is_empty());
         settings.metric =
@@ -189,7 +192,7 @@ impl MessagingApi {
         match &mut settings.pub_sub {
             Some(PubSub::Subscription(subscription)) => {
                 let group = match &subscription.group {
-                    Some(name) => self.subscription_group(name).await,
+                    Some(name) => self.subscription_group(name).await.ok()?,
                     None => None,
                 };
                 subscription.fifo = Some(group.as_ref().is_some_and(|group| group.ordered));
@@ -211,7 +214,7 @@ impl MessagingApi {
             }
             None => {}
         }
-        settings
+        Some(settings)
     }
 
     fn own_endpoints(&self) -> Option<v2::Endpoints> {
