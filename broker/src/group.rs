@@ -49,6 +49,8 @@ pub struct BrokerGroup {
     pub disk: Arc<DiskRoom>,
     /// Room on the disks of the group's members.
     pub disk_of_majority: Arc<MajorityRoom>,
+    /// This member has applied what its leader had a second before.
+    pub(crate) keeps_up: AtomicBool,
     /// Set when the group has stopped here, with damage mostly, and the process goes on.
     stopped: Arc<AtomicBool>,
     /// The newest leader's address for clients; kept while there is no leader.
@@ -81,6 +83,7 @@ impl BrokerGroup {
             in_flight_max: in_flight_bytes_max,
             disk,
             disk_of_majority: Arc::default(),
+            keeps_up: AtomicBool::new(false),
             stopped,
             last_leader: Mutex::new(None),
             turn: AtomicU32::new(0),
@@ -330,6 +333,11 @@ impl Groups {
     /// The one of that name.
     pub fn named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
         self.iter().find(|group| group.name == name)
+    }
+
+    /// Whether the one of that name takes part and is not behind: a topic that it does not know here, it does not have.
+    pub fn is_current(&self, name: &str) -> bool {
+        self.serving_named(name).is_some_and(|group| group.leads() || group.keeps_up.load(Ordering::Relaxed))
     }
 
     /// Whether the settings name it, running or not.

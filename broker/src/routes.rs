@@ -1,6 +1,6 @@
 //! Routes of other broker groups, as the name servers tell them. Refreshed in the background and kept while no name
-//! server answers: running clients do not notice their absence. Routes of this process's own topics never come from
-//! here.
+//! server answers: running clients do not notice their absence. Routes of this process's own groups come from here only
+//! while their members here are behind or stopped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -121,7 +121,7 @@ impl NameServers {
     }
 }
 
-/// Whether a broker group takes part in this process.
+/// Whether a broker group takes part in this process and is current there.
 pub type Own = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// What is known of other broker groups.
@@ -221,6 +221,7 @@ impl Routes {
         self.leaders
             .lock()
             .iter()
+            .filter(|(name, _)| !(self.own)(name))
             .filter_map(|(name, leadership)| Some((name.clone(), address(leadership)?)))
             .collect()
     }
@@ -251,11 +252,12 @@ impl Routes {
             client.get_cluster(GetClusterRequest {}).await
         };
         let Some(cluster) = self.servers.ask(Instant::now() + LIST_MAX, ask).await else { return };
+        let several = cluster.groups.len() > 1;
         let others: Vec<_> =
             cluster.groups.into_iter().filter(|group| !(self.own)(&group.broker_group)).collect();
         self.note_leaders(&others);
-        if others.is_empty() {
-            // No group but ours: nothing to remember, and no topics to fetch.
+        if others.is_empty() || !several {
+            // No group but ours, or no choice between groups: nothing to remember, and no topics to fetch.
             self.topics.lock().clear();
             *self.shown.lock() = 0;
             return;

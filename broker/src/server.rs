@@ -269,7 +269,7 @@ impl Parts {
             forward,
             routes: Arc::new(Routes::new(
                 Arc::clone(&servers),
-                Box::new(move |name| groups.serving_named(name).is_some()),
+                Box::new(move |name| groups.is_current(name)),
             )),
             clients: Arc::new(Clients::new(limits.clients_max as usize)),
             metrics: Arc::new(Metrics::default()),

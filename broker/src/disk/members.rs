@@ -2,6 +2,7 @@
 //! instead of a node whose disk is full, and who was seen lately.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::GetStatusRequest;
@@ -157,7 +158,13 @@ impl MembersRoom {
             if group.disk.is_closed() && there.group_uuid == group.raft.uuid() {
                 follow_bound(group, LogOffset(there.log_start));
             }
-            self.applied.lock().insert((there.group.clone(), address.clone()), LogIndex(there.applied_index));
+            let applied = LogIndex(there.applied_index);
+            let before = self.applied.lock().insert((there.group.clone(), address.clone()), applied);
+            if there.state == GroupState::Leader.as_str() {
+                group
+                    .keeps_up
+                    .store(group.raft.status().applied >= before.or(Some(applied)), Ordering::Relaxed);
+            }
             if there.state != GroupState::Stopped.as_str() && !told.closed {
                 self.took_part.lock().insert((there.group, address.clone()), told.at);
             }

@@ -124,7 +124,7 @@ impl MessagingApi {
         }
         let elsewhere = self.routes.cached(topic);
         for group in &elsewhere {
-            if self.groups.serving_named(&group.broker_group).is_none() {
+            if groups.iter().all(|(name, _)| *name != group.broker_group) {
                 let queues = self.queues_elsewhere(topic, &way, std::slice::from_ref(group));
                 groups.push((&group.broker_group, queues));
             }

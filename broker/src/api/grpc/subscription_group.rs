@@ -1,6 +1,7 @@
 //! Attributes of a subscription group for its clients' settings and assignments, also of one that no broker group of this
 //! process has.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::state::{Exponential, SubscriptionGroup};
 const ASK_MAX: Duration = Duration::from_millis(800);
 
 impl MessagingApi {
-    /// From a broker group here, else from the first other one that says that it has it. An error while one that may
+    /// From a broker group here, else from the first leader that says that it has it. An error while one that may
     /// have it does not answer: the defaults would tell an ordered group that it is not.
     pub(super) async fn subscription_group(
         &self,
@@ -38,7 +39,14 @@ impl MessagingApi {
             Some(answer.ok()?.ok()?.into_inner()).filter(|answer| answer.code() == v2::Code::Ok as i32)
         };
         let mut all_answered = tokio::time::timeout(ASK_MAX, self.routes.asked_once()).await.is_ok();
-        let mut asked: FuturesUnordered<_> = self.routes.leaders().into_iter().map(ask).collect();
+        let mut leaders = BTreeMap::from_iter(self.routes.leaders());
+        // Members here may be behind their leaders.
+        for group in self.groups.serving().filter(|group| !group.leads()) {
+            let leader = group.leadership().borrow().leader.clone();
+            all_answered &= leader.is_some();
+            leaders.extend(leader.map(|leader| (group.name.clone(), leader.api_address)));
+        }
+        let mut asked: FuturesUnordered<_> = leaders.into_iter().map(ask).collect();
         while let Some(answer) = asked.next().await {
             all_answered &= answer.is_some();
             if let Some(info) = answer.and_then(|mut answer| answer.groups.pop()) {
