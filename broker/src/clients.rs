@@ -263,7 +263,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// A call over a connection that lasts as long as `connected`.
-    pub(crate) fn call(connected: &Arc<()>) -> CallContext {
+    pub(crate) fn call(connected: &Arc<tokio::sync::Notify>) -> CallContext {
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(Link::of(connected));
         CallContext::of(&request).expect("headers")
@@ -277,7 +277,7 @@ pub(crate) mod tests {
     #[test]
     fn the_table_is_bounded_and_a_returning_client_counts_once() {
         let clients = Clients::new(2);
-        let connected = Arc::new(());
+        let connected = Arc::default();
         for id in ["a", "b", "a", "c"] {
             let producer = Client::of(&call(&connected), v2::ClientType::Producer as i32, String::new());
             clients.announced(id, producer, [one("t", "")]);
@@ -298,7 +298,7 @@ pub(crate) mod tests {
 
     #[test]
     fn what_a_client_announced_stays_when_it_receives() {
-        let (clients, connected) = (Clients::new(9), Arc::new(()));
+        let (clients, connected) = (Clients::new(9), Arc::default());
         let of = |client_type: v2::ClientType| Client::of(&call(&connected), client_type as i32, "g".into());
         let shown = || clients.connected(Wanted::Group("g"), "", 9).0.remove(0).1;
         clients.received("c", of(v2::ClientType::SimpleConsumer), one("t", "a"));

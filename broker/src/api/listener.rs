@@ -214,7 +214,7 @@ async fn connection(
     stop: CancellationToken,
 ) {
     // Ends with this function, and so with the connection.
-    let connected = Arc::new(());
+    let connected = Arc::default();
     let link = Link::of(&connected);
     let service = hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer);
@@ -237,6 +237,10 @@ async fn connection(
     tokio::pin!(serving);
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
+        // Another node's connection carries the calls of many clients.
+        () = connected.notified(), if peer.port == Port::Client => {
+            return tracing::warn!(address = %peer.address, "closed: it does not read its answers");
+        }
         () = stop.cancelled() => {
             serving.as_mut().graceful_shutdown();
             match tokio::time::timeout(DRAIN_MAX, serving).await {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::headers::{self, HeaderError, ProducerNumbers, parse_timeout};
 use mq_protocol::{names, v2};
+use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 
 use crate::produce::admit;
@@ -40,12 +41,19 @@ pub struct Peer {
 
 /// Whether the connection of a call still stands; put into the request's extensions by the listener.
 #[derive(Debug, Clone, Default)]
-pub struct Link(Weak<()>);
+pub struct Link(Weak<Notify>);
 
 impl Link {
-    /// The link of a connection that lasts as long as `connected`.
-    pub fn of(connected: &Arc<()>) -> Self {
+    /// The link of a connection that lasts as long as `connected`, and ends when that is notified.
+    pub fn of(connected: &Arc<Notify>) -> Self {
         Self(Arc::downgrade(connected))
+    }
+
+    /// Ends the connection, with all calls on it.
+    pub fn close(&self) {
+        if let Some(connected) = self.0.upgrade() {
+            connected.notify_one();
+        }
     }
 
     /// False once the connection is closed.

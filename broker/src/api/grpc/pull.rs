@@ -9,7 +9,7 @@ use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
 use tonic::{Request, Response};
 
-use super::context::CallContext;
+use super::context::{CallContext, Link};
 use super::offsets::{NamedQueue, here, named_queue};
 use super::receive::{BEYOND_POLL, filter, nothing_new};
 use super::{Leader, MessagingApi, Target, drained};
@@ -68,14 +68,16 @@ impl MessagingApi {
     ) -> Result<Response<PullStream>, tonic::Status> {
         let mut call = match self.admitted::<_, Answered>(&request) {
             Ok(call) => call,
-            Err(refused) => return Ok(refused.map(|answer| self.unread.stream(answer.0, Instant::now()))),
+            Err(refused) => {
+                return Ok(refused.map(|answer| self.unread.stream(answer.0, Instant::now(), Link::default())));
+            }
         };
         let request = request.into_inner();
         let began = Instant::now();
         let served = self.pull(&mut call, &request).await;
         let response = served.unwrap_or_else(|error| respond(&call, None, Err(error)));
         self.metrics.rpc("PullMessage", response.get_ref().code(), true, began.elapsed());
-        Ok(response.map(|answer| self.unread.stream(answer.0, call.deadline)))
+        Ok(response.map(|answer| self.unread.stream(answer.0, call.deadline, call.link)))
     }
 
     async fn pull(

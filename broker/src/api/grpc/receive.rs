@@ -12,7 +12,7 @@ use mq_protocol::{token, v2};
 use mq_store::Term;
 use tonic::{Request, Response};
 
-use super::context::{CallContext, resource_text};
+use super::context::{CallContext, Link, resource_text};
 use super::offsets::here;
 use super::{Leader, MessagingApi, Target, drained};
 use crate::api::status;
@@ -108,12 +108,14 @@ impl MessagingApi {
         &self,
         request: Request<v2::ReceiveMessageRequest>,
     ) -> Result<Response<ReceiveStream>, tonic::Status> {
-        let stream = |answer: Received, deadline| {
-            self.unread.stream(answer.into_items(self.clock.wall_ms()), deadline)
+        let stream = |answer: Received, deadline, link| {
+            self.unread.stream(answer.into_items(self.clock.wall_ms()), deadline, link)
         };
         let mut call = match self.admitted::<_, Received>(&request) {
             Ok(call) => call,
-            Err(refused) => return Ok(refused.map(|refused| stream(refused, Instant::now()))),
+            Err(refused) => {
+                return Ok(refused.map(|refused| stream(refused, Instant::now(), Link::default())));
+            }
         };
         let request = request.into_inner();
         let began = Instant::now();
@@ -122,7 +124,7 @@ impl MessagingApi {
         let served = self.receive(&mut call, &request).await;
         let response = served.unwrap_or_else(|error| respond(&call, None, Err(error)));
         self.metrics.rpc("ReceiveMessage", response.get_ref().code(), true, began.elapsed());
-        let response = response.map(|received| stream(received, call.deadline));
+        let response = response.map(|received| stream(received, call.deadline, call.link));
         Ok(match watched {
             Some(link) => response.map(|stream| self.handed_over.watch(stream, link)),
             None => response,

@@ -1,8 +1,8 @@
 //! Answers with messages that their clients have not read yet (P13).
 //!
 //! What always holds: with more bytes of them than the limit no receive or pull is admitted, after those were dropped whose
-//! callers no longer wait. Calls that were waiting already still add theirs; at twice the limit the oldest are dropped. The stream
-//! of a dropped answer ends with an error, and what it had handed out comes again.
+//! callers no longer wait. Calls that were waiting already still add theirs; at twice the limit the oldest are dropped. The
+//! connection of a dropped answer is closed, for it holds a part of it; what it had handed out comes again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use futures::stream::{self, BoxStream};
 use parking_lot::Mutex;
 use tonic::Status;
 
+use super::context::Link;
 use crate::error::BrokerError;
 
 /// All of a process.
@@ -30,8 +31,17 @@ struct Answers {
 struct Kept {
     bytes: u64,
     deadline: Instant,
+    link: Link,
     /// The only owner of the items.
     _items: Arc<dyn Send + Sync>,
+}
+
+impl Kept {
+    /// The bytes that this frees.
+    fn give_up(self) -> u64 {
+        self.link.close();
+        self.bytes
+    }
 }
 
 /// Takes an answer out when its stream ends.
@@ -55,8 +65,8 @@ impl Unread {
         let (mut answers, limit) = (self.answers.lock(), self.limit);
         if answers.bytes > limit {
             let now = Instant::now();
-            answers.by_age.retain(|_, kept| kept.deadline > now);
-            answers.bytes = answers.by_age.values().map(|kept| kept.bytes).sum();
+            let over = answers.by_age.extract_if(.., |_, kept| kept.deadline <= now);
+            answers.bytes -= over.map(|(_, kept)| kept.give_up()).sum::<u64>();
         }
         match answers.bytes {
             value if value > limit => {
@@ -71,12 +81,13 @@ impl Unread {
         self: &Arc<Self>,
         items: Vec<T>,
         deadline: Instant,
+        link: Link,
     ) -> BoxStream<'static, Result<T, Status>> {
         let bytes = items.iter().map(|item| item.encoded_len() as u64).sum();
         let count = items.len();
         let items = Arc::new(Mutex::new(items.into_iter()));
         let left = Arc::downgrade(&items);
-        let entry = self.keep(Kept { bytes, deadline, _items: items });
+        let entry = self.keep(Kept { bytes, deadline, link, _items: items });
         Box::pin(stream::iter((0..count).map(move |_| {
             let _until_the_end = &entry;
             let next = left.upgrade().and_then(|left| left.lock().next());
@@ -92,7 +103,7 @@ impl Unread {
         while answers.bytes > 2 * self.limit
             && let Some((_, oldest)) = answers.by_age.pop_first()
         {
-            answers.bytes -= oldest.bytes;
+            answers.bytes -= oldest.give_up();
         }
         let number = answers.next;
         answers.next += 1;
@@ -105,18 +116,25 @@ impl Unread {
 mod tests {
     use std::time::Duration;
 
-    use futures::TryStreamExt as _;
+    use futures::{FutureExt as _, TryStreamExt as _};
 
     use super::*;
 
     #[tokio::test]
     async fn answers_that_nobody_reads_are_bounded_and_hold_nobody_up_beyond_their_deadline() {
         let unread = Arc::new(Unread::new(100));
-        let answer =
-            |seconds| unread.stream(vec!["x".repeat(28); 2], Instant::now() + Duration::from_secs(seconds));
+        let connected = Arc::default();
+        let answer = |seconds| {
+            unread.stream(
+                vec!["x".repeat(28); 2],
+                Instant::now() + Duration::from_secs(seconds),
+                Link::of(&connected),
+            )
+        };
         let (over, oldest) = (answer(0), answer(60));
         assert!(unread.admit().is_ok());
         assert!(over.try_collect::<Vec<_>>().await.is_err(), "nobody waited for it any more");
+        assert!(connected.notified().now_or_never().is_some(), "its connection is closed");
         let later = [answer(60), answer(60), answer(60)];
         assert!(matches!(unread.admit(), Err(BrokerError::Busy { value: 180, limit: 100, .. })));
         assert!(oldest.try_collect::<Vec<_>>().await.is_err(), "it made room");

@@ -69,7 +69,7 @@ async fn deliveries_are_renewed_while_their_client_is_heard_of_and_not_longer() 
     let mut node = Node::with_topic(dir.path(), 1).await;
     let kept = keep(&mut node, fast());
     node.send([(0, "", "m".to_owned())]).await;
-    let connected = Arc::new(());
+    let connected = Arc::default();
     let beat = || {
         let client = Client::of(&call(&connected), v2::ClientType::PushConsumer as i32, "g".into());
         kept.clients.seen("push", client);
