@@ -22,6 +22,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Damage of a checkpoint that is found while the group runs: another member leads, and the group starts again here, which
 /// passes that checkpoint over or fetches the state. Later checkpoints would link the same file.
 pub(crate) fn while_running(inner: &Arc<Inner>, damage: &StoreError) {
+    if inner.running().is_none_or(|running| running.raft.voter_ids().count() < 2) {
+        // Nobody has another state: the group would not come back, and its messages can still be read.
+        return tracing::error!(group = %inner.config.group, "no snapshot can be shipped: {damage}");
+    }
     tracing::error!(group = %inner.config.group, "the group starts again on this node: {damage}");
     let inner = inner.clone();
     // Not a task of the group: its end waits for a restart.

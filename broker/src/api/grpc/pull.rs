@@ -69,7 +69,9 @@ impl MessagingApi {
         let mut call = match self.admitted::<_, Answered>(&request) {
             Ok(call) => call,
             Err(refused) => {
-                return Ok(refused.map(|answer| self.unread.stream(answer.0, Instant::now(), Link::default())));
+                return Ok(
+                    refused.map(|answer| self.unread.stream(answer.0, Instant::now(), Link::default()))
+                );
             }
         };
         let request = request.into_inner();
