@@ -83,11 +83,14 @@ pub(crate) struct Shared {
     timeout: Duration,
     requests_in_flight: usize,
     waiting: Arc<Semaphore>,
-    /// Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
-    turn: tokio::sync::Mutex<()>,
+    /// By topic. Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
+    turns: Mutex<HashMap<(String, String), Arc<Turn>>>,
     lanes: Mutex<HashMap<LaneKey, Arc<Lane>>>,
     windows: Mutex<HashMap<String, Arc<Window>>>,
 }
+
+/// Given in the order in which it was asked for.
+type Turn = tokio::sync::Mutex<()>;
 
 /// Namespace, topic, broker group, and whether it keeps the order.
 type LaneKey = (String, String, String, bool);
@@ -139,7 +142,7 @@ impl ProducerBuilder {
                 timeout: self.timeout,
                 requests_in_flight: self.requests_in_flight,
                 waiting: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
-                turn: tokio::sync::Mutex::default(),
+                turns: Mutex::default(),
                 lanes: Mutex::default(),
                 windows: Mutex::default(),
             }),
@@ -174,8 +177,9 @@ impl Producer {
 
         let message_group = message.message_group.as_deref();
         // Unconstrained: it stands in line from the first poll on, whatever the task has done before.
-        let turn = message_group
-            .map(|_| tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.turn.lock())));
+        let turn = message_group.map(|_| {
+            tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.turn(&message).lock_owned()))
+        });
         let turn = OptionFuture::from(turn).await.transpose();
         let turn =
             turn.map_err(|_| not_stored(NotStored::Unavailable(Cause::Deadline { after: timeout })))?;
@@ -266,6 +270,14 @@ impl Shared {
             Arc::new(Lane::new(self, topic.clone(), Arc::clone(group), self.window(&group.name), ordered));
         lanes.insert(key, Arc::clone(&lane));
         lane
+    }
+
+    fn turn(&self, message: &Message) -> Arc<Turn> {
+        let mut turns = self.turns.lock();
+        if turns.len() >= LANES_MAX {
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        }
+        Arc::clone(turns.entry((message.namespace.clone(), message.topic.clone())).or_default())
     }
 
     fn window(&self, group: &str) -> Arc<Window> {
