@@ -106,7 +106,7 @@ ok "a group's client is shown once, whichever broker is asked"
 expect 0 "" admin send --topic watched --key order-7 --body "found again"
 id=$(admin --json queryMsgByKey -t watched -k order-7 | grep -oE '"01[0-9A-F]{32}"' | sed -n '1s/"//gp')
 expect 0 "order-7" admin queryMsgById -t watched -i "$id"
-expect 3 "" admin queryMsgByKey -t watched -k order-8
+expect 0 '"messages":[]' admin --json queryMsgByKey -t watched -k order-8
 ok "a message is found by its key and by its id"
 expect 0 "log/00000000000000000000" admin verify --no-name-servers --parts --log-to 1
 parts=$(admin verify --no-name-servers --parts --log-from $((1 << 40)))
