@@ -306,6 +306,23 @@ fn the_oldest_segments_go_only_below_the_purged_mark_and_stay_away() {
     assert_eq!(sums[0].outline.base, LogOffset(8192));
 }
 
+/// What retention asks for: entries up to a segment's last one, bytes up to its end.
+#[test]
+fn a_segment_goes_when_its_last_entry_is_purged() {
+    let fs = CrashingFs::new();
+    let Open { log, .. } = filled(&fs, 4);
+    let all = read_all(&log).expect("reads");
+    let next = all.iter().position(|e| e.offset.0 == 4096).expect("it rolled");
+    purge(&log, all[next - 1].entry.id());
+    assert_eq!(log.droppable_below(LogOffset(4096)), None, "what follows could still be cut off");
+    log.checkpointed(all[next].entry.id().index);
+    log.drop_below(LogOffset(4096)).expect("drops");
+    assert_eq!(log.physical_start(), LogOffset(4096));
+    log.stop();
+    let again = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
+    assert_eq!(read_all(&again.log).expect("reads"), all[next..]);
+}
+
 #[test]
 fn a_crash_at_any_call_of_a_drop_leaves_the_log_whole() {
     for (at, seed) in (0..12).flat_map(|at| (0..4).map(move |seed| (at, seed))) {

@@ -189,5 +189,13 @@ async fn nothing_pins_the_log_for_ever() {
     }
     until("what is on disk is within the settings", async || kept() <= 5 * (64 << 10)).await;
     assert!(group.raft.status().log_start.0 > 0);
+    // The rule for full disks asks for more only when the files have followed.
+    let bound = group.open().expect("open").view.floor().offset;
+    until("no file is left below the bound", async || {
+        client.store(message("t", "a reason for a checkpoint")).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        group.raft.status().log_start >= bound
+    })
+    .await;
     stop(brokers).await;
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::frame::FrameHeader;
 use super::handle::CommitLog;
 use crate::error::Result;
-use crate::{LogOffset, StoreError};
+use crate::{LogIndex, LogOffset, StoreError};
 
 impl CommitLog {
     /// Where the oldest segment begins; nothing below it can be read any more.
@@ -26,10 +26,15 @@ impl CommitLog {
                 // The log goes on behind what was purged: all that is older may go.
                 Some(first) if first.index > purged.index => tail.base.end,
                 None => tail.base.end,
-                Some(_) => tail.index.end_or_below(purged.index).unwrap_or(tail.base.end),
+                Some(_) => {
+                    // Behind a segment's last frame the log goes on in the next one, if no truncation can take that frame away.
+                    let next =
+                        Some(LogIndex(purged.index.0 + 1)).filter(|next| tail.checkpointed >= Some(*next));
+                    let next = next.and_then(|next| tail.index.start(next));
+                    next.or_else(|| tail.index.end_or_below(purged.index)).unwrap_or(tail.base.end)
+                }
             }
         };
-        // The end of a segment's last frame stands for the start of the next segment only if that has a frame.
         let highest = floor.min(end_of_purged);
         let mut start = LogOffset(highest.0 - highest.0 % size);
         while start > self.physical_start() && shared.segments.starting_at(start).is_none() {
