@@ -4,10 +4,10 @@
 //! What always holds: between the end of the old log writer and the opening of the new log nothing of this group has a
 //! file of its log open for writing. A failure on the way stops the group like any other one.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mq_store::{GroupFiles, State, StateStore, StoreError};
+use mq_store::{GroupFiles, StateStore, StoreError};
 
 use crate::bootstrap::Start;
 use crate::error::StartError;
@@ -63,7 +63,6 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
         return Err(StartError::Raft(format!("group {} is not formed", inner.config.group)));
     };
     let held = inner.endpoint.checkpoints();
-    let held = held.map(|held| (Arc::downgrade(&held), Arc::downgrade(&held.state())));
     inner.endpoint.take_raft();
     inner.running_tasks.lock().abort_all();
     inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
@@ -90,20 +89,32 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
         return Err(error.into());
     }
     drop(running);
-    closed(inner, held).await
-}
-
-/// Waits until nobody holds the state any more: RocksDB is not opened twice, and its files are about to move.
-async fn closed(inner: &Inner, held: Option<(Weak<StateStore>, Weak<dyn State>)>) -> Result<(), StartError> {
-    let Some((checkpoints, state)) = held else { return Ok(()) };
-    let deadline = tokio::time::Instant::now() + STATE_TIMEOUT;
-    while checkpoints.strong_count() > 0 || state.strong_count() > 0 {
-        if tokio::time::Instant::now() >= deadline {
-            let error = StartError::Raft(format!("the state is still in use after {STATE_TIMEOUT:?}"));
-            raise(inner, &error);
-            return Err(error);
-        }
-        tokio::time::sleep(Duration::from_millis(1)).await;
+    if tokio::time::timeout(STATE_TIMEOUT, close_state(held)).await.is_err() {
+        let error = StartError::Raft(format!("the state is still in use after {STATE_TIMEOUT:?}"));
+        raise(inner, &error);
+        return Err(error);
     }
     Ok(())
+}
+
+/// Closes the state as its last holder. RocksDB writes files while it closes: left to whoever lets go of it last, that would
+/// go on while its folder is moved or opened anew.
+pub(crate) async fn close_state(held: Option<Arc<StateStore>>) {
+    let Some(checkpoints) = held else { return };
+    let state = checkpoints.state();
+    drop_as_the_last(checkpoints).await;
+    drop_as_the_last(state).await;
+}
+
+async fn drop_as_the_last<T: ?Sized + Send + Sync + 'static>(held: Arc<T>) {
+    let weak = Arc::downgrade(&held);
+    let mut held = Some(held);
+    // Again if a reader has come in between.
+    while let Some(last) = held {
+        while Arc::strong_count(&last) > 1 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        drop(tokio::task::spawn_blocking(move || drop(last)).await);
+        held = weak.upgrade();
+    }
 }

@@ -109,7 +109,9 @@ async fn replace_each_file(backend: Backend, segment_size: u64) {
     let (mut wrong, mut refused, mut unharmed) = (Vec::new(), 0, 0);
     for file in &all {
         for bad in Bad::ALL {
-            config.data = folder.path().join("case");
+            // Of its own: a start that is refused ends no threads here, as the end of a process does.
+            let own = tempfile::tempdir_in(folder.path()).expect("a folder");
+            config.data = own.path().join("case");
             let case = format!("{} {bad:?}", file.display());
             if copies.copy_with(&config.data, file, bad).expect("replaced") {
                 match outcome(&config, backend).await {

@@ -8,6 +8,7 @@ use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Inner, RaftGroup, Running, STOP_TIMEOUT};
+use crate::restart::close_state;
 use crate::types::Raft;
 
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,6 +63,11 @@ impl RaftGroup {
         }
         inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
         inner.transport.deregister(&inner.endpoint);
+        let held = inner.endpoint.checkpoints();
+        inner.endpoint.take_raft();
+        if tokio::time::timeout(STOP_TIMEOUT, close_state(held)).await.is_err() {
+            tracing::warn!(group = %inner.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
+        }
     }
 }
 
