@@ -35,7 +35,8 @@ expect() {
 }
 
 pid_of() { cut -d' ' -f1 "$dir/$1/pid"; }
-state_of() { sed 's/.*) //' "/proc/$1/stat" | cut -c1; }
+# By one look, for a zombie may be reaped at any moment: X when it is gone.
+state_of() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -c1 || echo X; }
 
 # ---- wrong use ----
 expect 2 "unknown command 'upp'" cluster upp
@@ -119,6 +120,7 @@ expect 0 "" cluster up
 ok "up again changes nothing"
 
 expect 0 "b2: SIGSTOP sent" cluster kill b2 --signal STOP
+for _ in $(seq 100); do [ "$(state_of "$(pid_of b2)")" = T ] && break; sleep 0.05; done
 [ "$(state_of "$(pid_of b2)")" = T ] || refuse "b2 is not stopped"
 expect 0 "b2: SIGCONT sent" cluster kill b2 --signal CONT
 [ "$(state_of "$(pid_of b2)")" != T ] || refuse "b2 is still stopped"
@@ -151,7 +153,7 @@ cluster kill b1 --signal STOP >/dev/null
 pids=$(cat "$dir"/*/pid | cut -d' ' -f1)
 expect 0 "" cluster down
 for pid in $pids; do
-  if [ -e "/proc/$pid" ] && [ "$(state_of "$pid")" != Z ]; then refuse "process $pid is left"; fi
+  case $(state_of "$pid") in Z | X) ;; *) refuse "process $pid is left" ;; esac
 done
 ok "down: nothing is left, a stopped process included"
 expect 0 "family=groups" "$bin/mqadmin" dump --data "$dir/n1/data" --no-frames
