@@ -3,6 +3,7 @@
 mod cluster;
 mod data_folder;
 mod dump;
+mod format_fixtures;
 mod identity;
 mod kv;
 mod three_nodes;
