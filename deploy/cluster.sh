@@ -19,13 +19,13 @@
 #
 # Options: --dir DIR        folder of the cluster (default ./cluster-data)
 #          --port-base N    first of 120 ports, or "auto" for a free range (default: RocketMQ's ports, + 1000 per node)
-#          --timers NAME    lan (default) or test (wider, for loaded machines)
+#          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
 #          --set KEY=VALUE  a further setting of the brokers; may be repeated
 #          --network A.B.C  node i listens on A.B.C.i instead of 127.0.0.1; needs --port-base with a number
 #          --enter COMMAND  starts a node as COMMAND NODE PROGRAM ARGUMENT...; it must end in exec
-#          --bin DIR        folder of the binaries (default $CARGO_TARGET_DIR/debug)
+#          --bin DIR        folder of the binaries (default $CARGO_TARGET_DIR/debug, else release)
 #          --wait SECONDS   how long up, start and restart (per node: rolling-restart, replace-node) wait for leaders (default 60; 0: not at all)
-# Options except --dir and --wait belong to `up` or `prepare` of a new folder and are kept in it.
+# Options except --dir, --bin and --wait are fixed when the cluster is created; a different value is rejected later.
 #
 # A process is known by its recorded pid and start time, never by its name.
 # Exit status: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader, 10 answered, but unhealthy.
@@ -39,12 +39,12 @@ readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 readonly LAG_MAX=64
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" wait_s=60
-sets=()
+sets=() given=" "
 json=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,32s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2; exit $USAGE; }
+usage() { sed -n '2,32s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -111,17 +111,23 @@ joined() {
 
 listening() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
+# Ranges are handed out in rotation under a lock, so that concurrent callers get different ones even while a cluster
+# is not listening. Runs in a command substitution, whose end releases the lock.
 free_port_base() {
-  local base port tries
-  for tries in $(seq 1 50); do
-    base=$((20000 + RANDOM % 95 * 120))
+  local counter=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/port-range range base port
+  { mkdir -p "${counter%/*}" && exec 9>>"$counter" && flock --wait 60 9; } || fail $FAILED "cannot lock $counter"
+  range=$(<"$counter")
+  [[ $range =~ ^[1-9][0-9]?$ ]] || range=0
+  for _ in {1..95}; do
+    range=$(((range + 1) % 95)) base=$((20000 + range * 120))
     for port in $(seq "$base" $((base + 119))); do
       if listening "$port"; then continue 2; fi
     done
+    echo "$range" >"$counter"
     printf '%s' "$base"
     return 0
   done
-  fail $FAILED "no free range of 120 ports between 20000 and 31400 found in $tries tries"
+  fail $FAILED "no free range of 120 ports between 20000 and 31400"
 }
 
 # Settings of a node; `true` behind it: one that waits to be added. It lists the others, too: if it is ever started with an
@@ -159,10 +165,13 @@ broker_settings() {
 }
 
 binary_folder() {
-  local candidate
-  for candidate in "$bin" "${CARGO_TARGET_DIR:+$CARGO_TARGET_DIR/debug}" \
-    "${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/target/debug" "$(dirname "${BASH_SOURCE[0]}")/../target/debug"; do
-    if [ -n "$candidate" ] && [ -x "$candidate/mqbroker" ]; then (cd "$candidate" && pwd); return 0; fi
+  local candidate profile
+  if [ -n "$bin" ] && [ ! -x "$bin/mqbroker" ]; then fail $NOT_FOUND "--bin $bin: no mqbroker in that directory"; fi
+  for profile in debug release; do
+    for candidate in "$bin" "${CARGO_TARGET_DIR:+$CARGO_TARGET_DIR/$profile}" \
+      "${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/target/$profile" "$(dirname "${BASH_SOURCE[0]}")/../target/$profile"; do
+      if [ -n "$candidate" ] && [ -x "$candidate/mqbroker" ]; then (cd "$candidate" && pwd); return 0; fi
+    done
   done
   fail $NOT_FOUND "no binaries found (mqbroker); build them with 'make build' or name their folder with --bin"
 }
@@ -174,6 +183,9 @@ create() {
   if [ -d "$dir" ] && [ -n "$(ls -A "$dir")" ]; then
     fail $FAILED "$dir is neither empty nor the folder of a cluster"
   fi
+  case $(cd "$parent" && pwd)/$dir in
+    *[\"\\]*) fail $USAGE "--dir $dir: the path must not contain a double quote or a backslash" ;;
+  esac
   BIN=$(binary_folder)
   mkdir -p "$dir"
   dir=$(cd "$dir" && pwd)
@@ -198,11 +210,25 @@ keep() {
   mv "$dir/cluster.env.tmp" "$dir/cluster.env"
 }
 
+# require_unchanged OPTION GIVEN STORED
+require_unchanged() {
+  [ -z "$2" ] || [ "$2" = "$3" ] ||
+    fail $USAGE "$1 $2: the cluster in $dir was created with ${3:-the default}; omit the option or use another --dir"
+}
+
 load() {
   [ -f "$dir/cluster.env" ] || fail $NOT_FOUND "no cluster in $dir (deploy/cluster.sh up --dir $dir makes one)"
   dir=$(cd "$dir" && pwd)
   # shellcheck source=/dev/null
   . "$dir/cluster.env"
+  local pair
+  [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
+  require_unchanged --timers "$timers" "$TIMERS"
+  require_unchanged --network "$network" "${NETWORK:-}"
+  require_unchanged --enter "$enter" "${ENTER:-}"
+  for pair in ${sets[@]+"${sets[@]}"}; do
+    [[ " ${BROKER_SETS[*]:-} " == *" $pair "* ]] || require_unchanged --set "$pair" "${BROKER_SETS[*]:-}"
+  done
   if [ -n "$bin" ]; then BIN=$(binary_folder); fi
 }
 
@@ -581,7 +607,7 @@ command_down() {
 
 command_demo() {
   local arguments=(--script "$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)/cluster.sh")
-  if [ "$dir" = ./cluster-data ]; then dir=./demo-data; fi
+  if [[ $given != *" --dir "* ]]; then dir=./demo-data; fi
   if $json; then arguments+=(--json); fi
   if $hold; then arguments+=(--hold); fi
   if [ -n "$port_base" ]; then arguments+=(--port-base "$port_base"); fi
@@ -592,11 +618,12 @@ command_demo() {
 
 # ---- arguments -------------------------------------------------------------------------------------------
 
-[ $# -ge 1 ] || usage
+[ $# -ge 1 ] || usage $USAGE >&2
 command=$1 node="" second=""
 shift
 value() { [ $# -ge 2 ] || fail $USAGE "$1 needs a value"; printf '%s' "$2"; }
 while [ $# -gt 0 ]; do
+  case $1 in -*) given+="$1 " ;; esac
   case $1 in
     --dir) dir=$(value "$@"); shift ;;
     --port-base) port_base=$(value "$@"); shift ;;
@@ -637,8 +664,27 @@ case $network in
   *.*.*) case $port_base in "" | auto) fail $USAGE "--network needs --port-base with a number" ;; esac ;;
   *) fail $USAGE "--network takes the first three numbers of an IPv4 address, not '$network'" ;;
 esac
-case $timers in "" | lan | test) ;; *) fail $USAGE "--timers takes lan or test, not '$timers'" ;; esac
+case $timers in "" | lan | wan | test) ;; *) fail $USAGE "--timers takes lan, wan or test, not '$timers'" ;; esac
 case $wait_s in "" | *[!0-9]*) fail $USAGE "--wait takes seconds, not '$wait_s'" ;; esac
+# Shell arithmetic reads a leading zero as octal.
+wait_s=$((10#$wait_s))
+case $port_base in 0*) port_base=$((10#$port_base)) ;; esac
+octet='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
+[[ -z $network || $network =~ ^$octet\.$octet\.$octet$ ]] ||
+  fail $USAGE "--network takes three numbers from 0 to 255 without leading zeros, not '$network'"
+[ -n "$dir" ] || fail $USAGE "--dir must not be empty"
+for pair in ${sets[@]+"${sets[@]}"}; do
+  [[ $pair == ?*=* ]] || fail $USAGE "--set takes KEY=VALUE, not '$pair'"
+done
+for option in $given; do
+  case $command:$option in
+    kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow) ;;
+    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--network | demo:--enter)
+      fail $USAGE "$command does not take $option (deploy/cluster.sh --help)" ;;
+    prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait)
+      say "warning: --wait has no effect on $command" >&2 ;;
+  esac
+done
 
 case $command in
   kill | start | restart | add-node | replace-node) if [ -z "$node" ]; then fail $USAGE "$command needs a node: $NAME_NODES $BROKER_NODES"; fi ;;

@@ -41,7 +41,14 @@ state_of() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -c1 || echo X; }
 # ---- wrong use ----
 expect 2 "unknown command 'upp'" cluster upp
 expect 2 "unknown option '--nodez'" cluster up --nodez
-expect 2 "--timers takes lan or test" cluster up --timers wan
+expect 2 "--timers takes lan, wan or test" cluster up --timers fast
+expect 0 "rolling-restart" "$script" --help
+expect 2 "restart does not take --signal" cluster restart b1 --signal KILL
+expect 2 "up does not take --purge" cluster up --purge
+expect 2 "demo does not take --set" cluster demo --set a=1
+expect 2 "--set takes KEY=VALUE" cluster prepare --set a
+expect 2 "from 0 to 255" cluster prepare --network 127.0.300 --port-base 21000
+expect 3 "no mqbroker in that directory" cluster prepare --bin "$work"
 expect 2 "--port-base takes a number" cluster up --port-base x1
 expect 2 "--signal takes KILL, STOP, CONT or TERM" cluster kill b1 --signal HUP
 expect 3 "no cluster in" cluster status
@@ -51,6 +58,19 @@ expect 3 "no binaries found" env -u CARGO_TARGET_DIR HOME="$work" XDG_CACHE_HOME
 mkdir "$work/foreign" && touch "$work/foreign/file"
 expect 1 "neither empty nor the folder of a cluster" "$script" up --dir "$work/foreign" --bin "$bin"
 ok "wrong use is named and changes nothing"
+
+prepared=(--dir "$work/prepared" --bin "$bin")
+expect 0 "" "$script" prepare "${prepared[@]}" --timers wan --port-base 021000 --set join=false
+expect 0 'profile = "wan"' cat "$work/prepared/b1/config.toml"
+expect 0 "CLIENTS=127.0.0.1:21000," "$script" endpoints "${prepared[@]}" --timers wan --set join=false
+expect 2 "was created with wan" "$script" endpoints "${prepared[@]}" --timers lan
+expect 2 "was created with 21000" "$script" endpoints "${prepared[@]}" --port-base 22000
+expect 2 "was created with join=false" "$script" endpoints "${prepared[@]}" --set join=true
+ok "options that contradict an existing cluster are rejected"
+
+seq 8 | XDG_CACHE_HOME=$work xargs -P 8 -I{} "$script" prepare --dir "$work/range{}" --bin "$bin" --port-base auto
+[ "$(grep -h ^PORT_BASE= "$work"/range?/cluster.env | sort -u | wc -l)" -eq 8 ] || refuse "a port range was assigned twice"
+ok "concurrent callers get different port ranges"
 
 # ---- decoys: processes of the same name, one of them on a recorded pid ----
 cp "$(command -v sleep)" "$work/mqbroker"
