@@ -1,6 +1,8 @@
 //! The tests of the log find the bugs that can be built in (feature `seeded-bugs`). One test after the other: a bug is in
 //! the whole process.
 
+#[expect(dead_code, reason = "these tests use only some of the helpers")]
+#[path = "suite/support/mod.rs"]
 mod support;
 
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! Blocks that the disk does not give back (EIO): at a start and while the log is used they are damage that another member
 //! mends, never a torn tail, never wrong bytes (P11).
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,7 +10,8 @@ use mq_store::fs::{CrashingFs, Failure, OpenMode};
 use mq_store::{
     CommitLog, CommitLogConfig, DamagedRange, FileSystem, LogIndex, LogOffset, PlacedEntry, StoreError,
 };
-use support::{GROUP, Open, append, config, entry, open_with};
+
+use crate::support::{self, GROUP, Open, append, config, entry, open_with};
 
 const BLOCK: u64 = 4 << 10;
 const ENTRIES: u64 = 48;

@@ -1,8 +1,6 @@
 //! A snapshot that comes from another member is there whole or not at all, wherever the power goes, and what was fetched
 //! before is not fetched again.
 
-mod support;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -14,7 +12,8 @@ use mq_store::{
     Backend, CheckpointPin, CheckpointRecord, CommitLog, EntryId, GroupFiles, LogIndex, LogOffset, QueueId,
     QueueOffset, QueueTable, StateStore, StoreError, Unit, VoteRecord, WriteBatch,
 };
-use support::{GROUP, Open, append, config, entry, open_with, wait};
+
+use crate::support::{GROUP, Open, append, config, entry, open_with, wait};
 
 const SOURCE: &str = "/data/source";
 const FAMILIES: &[&str] = &["f"];

@@ -27,17 +27,17 @@ fn run_inside(test: &str) {
 
 #[test]
 fn cuts_bite_in_their_direction_only_and_heal() {
-    run_inside("inside_cuts");
+    run_inside("sandbox::inside_cuts");
 }
 
 #[test]
 fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
-    run_inside("inside_power_cut");
+    run_inside("sandbox::inside_power_cut");
 }
 
 #[test]
 fn a_frozen_disk_blocks_writes_and_a_full_one_refuses_them() {
-    run_inside("inside_frozen_and_full");
+    run_inside("sandbox::inside_frozen_and_full");
 }
 
 struct Listening(Child);
@@ -54,7 +54,7 @@ fn listener(site: u8) -> Listening {
     let program = std::env::current_exe().expect("own path");
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{}", name(site))).arg(program);
-    command.args(["--exact", "inside_listener", "--ignored"]).env("SITE", site.to_string());
+    command.args(["--exact", "sandbox::inside_listener", "--ignored"]).env("SITE", site.to_string());
     Listening(command.stdout(Stdio::null()).spawn().expect("nsenter"))
 }
 

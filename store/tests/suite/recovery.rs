@@ -1,14 +1,15 @@
 //! Torn tail or damage: what recovery cuts, and what it refuses to touch.
 
-mod support;
-
 use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
 use mq_store::fs::{CrashingFs, File, FileSystem, OpenMode};
 use mq_store::{CommitLogConfig, EntryId, Intent, LogOffset, PlacedEntry, StoreError};
-use support::{GROUP, Open, append, config, entry, open, open_with, read_all, segment, truncate};
+
+use crate::support::{
+    self, GROUP, Open, append, config, entry, open, open_with, read_all, segment, truncate,
+};
 
 /// Bodies without padding, so that every byte of the log has a meaning.
 const BODY: usize = 104;

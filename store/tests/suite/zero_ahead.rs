@@ -1,7 +1,5 @@
 //! A log whose files are zeroed ahead of its writer behaves as one whose files are not.
 
-mod support;
-
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +7,8 @@ use mq_store::fs::{CrashingFs, Failure};
 use mq_store::{CommitLogConfig, FileSystem};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use support::{GROUP, Open, Seed, append, entry, open_with, read_all, seeds, truncate};
+
+use crate::support::{self, GROUP, Open, Seed, append, entry, open_with, read_all, seeds, truncate};
 
 /// Segments of 64 KiB; already 512 bytes a second are much.
 fn config() -> CommitLogConfig {
@@ -66,7 +65,7 @@ fn check(open: &Open, model: &Model, certain: usize) -> Model {
 #[test]
 fn nothing_confirmed_is_lost_when_the_power_goes_at_any_time() {
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test zero_ahead");
+        let _seed = Seed(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut fs = CrashingFs::new();
         let mut model = Model::new();
@@ -86,7 +85,7 @@ fn nothing_confirmed_is_lost_when_the_power_goes_at_any_time() {
 #[test]
 fn a_call_that_fails_costs_nothing_that_was_confirmed() {
     for seed in seeds(80) {
-        let _seed = Seed(seed, "--test zero_ahead");
+        let _seed = Seed(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut fs = CrashingFs::new();
         let opened = open(&fs);

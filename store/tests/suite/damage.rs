@@ -1,8 +1,6 @@
 //! One flipped bit anywhere, and files cut anywhere: the log opens with everything that it held but what a torn tail may
 //! take, or it does not open and names the file. What a read returns is right, or the read fails.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,8 +8,9 @@ use mq_store::fs::{CrashingFs, OpenMode};
 use mq_store::{EntryId, FileSystem, LogIndex, StoreError, VoteRecord};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use support::model::Model;
-use support::{GROUP, Open, Seed, append, config, entry, open, open_with, seeds, truncate, wait};
+
+use crate::support::model::Model;
+use crate::support::{GROUP, Open, Seed, append, config, entry, open, open_with, seeds, truncate, wait};
 
 /// A log that was used, and what it held.
 struct Used {
@@ -98,7 +97,7 @@ fn compare(open: &Open, used: &Used, what: &str) -> usize {
 fn a_flipped_bit_anywhere_is_a_refusal_or_costs_at_most_the_last_batch() {
     let (mut refused, mut whole) = (0, 0);
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test damage");
+        let _seed = Seed(seed, "--test suite damage::");
         let mut dice = StdRng::seed_from_u64(seed);
         let used = used(&mut dice);
         let all = all_files(&used.fs);
@@ -137,7 +136,7 @@ fn a_flipped_bit_anywhere_is_a_refusal_or_costs_at_most_the_last_batch() {
 fn a_cut_file_is_a_refusal_or_a_younger_prefix() {
     let mut refused = 0;
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test damage");
+        let _seed = Seed(seed, "--test suite damage::");
         let mut dice = StdRng::seed_from_u64(seed);
         let used = used(&mut dice);
         let mut all = all_files(&used.fs);

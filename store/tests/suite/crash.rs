@@ -1,15 +1,13 @@
 //! Any mix of append, roll, truncate, purge and vote, then kills, reopens and power cuts, also inside of recovery:
 //! nothing confirmed is lost, votes never go back, what was truncated never comes back.
 
-mod support;
-
-use support::history::History;
-use support::{Seed, seeds};
+use crate::support::history::History;
+use crate::support::{Seed, seeds};
 
 #[test]
 fn nothing_confirmed_is_lost_and_nothing_truncated_comes_back() {
     for seed in seeds(1_000) {
-        let _seed = Seed(seed, "--test crash");
+        let _seed = Seed(seed, "--test suite crash::");
         if let Err(why) = History::new(seed, false).run() {
             panic!("{why}");
         }

@@ -1,13 +1,12 @@
 //! What is told comes after what makes it durable: read from a journal of all file calls.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use mq_store::fs::{CrashingFs, Event, FileSystem, Journal, Op, RecordingFs};
 use mq_store::{CommitLog, FlushCallback, LogIndex, VoteRecord};
-use support::{GROUP, Open, append, entry, open, segment, truncate};
+
+use crate::support::{self, GROUP, Open, append, entry, open, segment, truncate};
 
 /// A finished call: begin and end as places in the journal.
 #[derive(Debug)]

@@ -1,8 +1,6 @@
 //! The checkers of the log workload against a simulated log that keeps every promise, with unknown outcomes, lagging
 //! replicas and retention: never accused. Then one event is changed: the finding that belongs to it must appear.
 
-mod support;
-
 use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
@@ -11,7 +9,8 @@ use mq_jepsen::history::record::{
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use support::history;
+
+use crate::support::{self, history};
 
 const MS: u64 = 1_000_000;
 const QUEUES: u32 = 2;

@@ -1,7 +1,5 @@
 //! What members give each other of their logs, and what they do with it: runs of frames, summaries, staging, repair.
 
-mod support;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +12,10 @@ use mq_store::{
     CommitLog, DamagedRange, DigestSource, Digests, EntryId, FrameRun, Intent, LogIndex, LogOffset,
     MemoryState, PlacedEntry, StoreError,
 };
-use support::{CHAIN_START, GROUP, Open, append, config, entry, open, open_with, read_all, segment, wait};
+
+use crate::support::{
+    self, CHAIN_START, GROUP, Open, append, config, entry, open, open_with, read_all, segment, wait,
+};
 
 const ENTRIES: u64 = 60;
 

@@ -1,7 +1,5 @@
 //! A snapshot is installed whole or not at all, wherever the power goes.
 
-mod support;
-
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +7,8 @@ use std::sync::Arc;
 use mq_store::fs::{CrashingFs, Failure, FileSystem, OpenMode};
 use mq_store::snapshot::{Install, finish_install, install};
 use mq_store::{EntryId, GroupFiles, LogOffset, StoreError};
-use support::{GROUP, Open, append, config, entry, open, open_with, read_all};
+
+use crate::support::{GROUP, Open, append, config, entry, open, open_with, read_all};
 
 const SOURCE: &str = "/data/source";
 const OWN: u64 = 10;

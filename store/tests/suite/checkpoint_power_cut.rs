@@ -1,8 +1,6 @@
 //! Checkpoints and queues when the power goes, at any call and with any part of what was unsynced lost; and the log
 //! that does not belong to a checkpoint.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +12,8 @@ use mq_store::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use support::{Seed, append, entry, open_with, seeds};
+
+use crate::support::{self, Seed, append, entry, open_with, seeds};
 
 const FAMILIES: &[&str] = &["next", "data"];
 
@@ -117,7 +116,7 @@ fn live(fs: &CrashingFs, dice: &mut StdRng, confirmed: &mut u64) -> Result<()> {
 fn a_confirmed_checkpoint_survives_power_cuts_at_any_call() {
     let mut hit = 0;
     for seed in seeds(300) {
-        let _seed = Seed(seed, "--test checkpoint_power_cut");
+        let _seed = Seed(seed, "--test suite checkpoint_power_cut::");
         let mut dice = StdRng::seed_from_u64(seed);
         let (mut fs, mut confirmed) = (CrashingFs::new(), 0);
         for _ in 0..dice.random_range(1..6) {

@@ -1,13 +1,12 @@
 //! Digests hold the state no longer than they read it.
 
-mod support;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_store::fs::CrashingFs;
 use mq_store::{DigestSource, Digests, LogIndex, LogOffset, MemoryState, State, WriteBatch};
-use support::{append, entry, open};
+
+use crate::support::{append, entry, open};
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(8);

@@ -1,7 +1,5 @@
 //! The CommitLog through its interface, on real files.
 
-mod support;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +7,8 @@ use mq_store::{
     BodyBuilder, CommitLog, CommitLogConfig, DataLock, EncodedItem, EntryId, FrameKind, GroupMeta, LogEntry,
     LogIndex, LogOffset, OsFileSystem, StoreError, VoteRecord, items,
 };
-use support::{Open, append, config, entry, open_with, read_all, truncate, wait};
+
+use crate::support::{Open, append, config, entry, open_with, read_all, truncate, wait};
 
 fn reopen(dir: &tempfile::TempDir) -> Open {
     open_with(Arc::new(OsFileSystem), dir.path(), config(), None).expect("the log opens")

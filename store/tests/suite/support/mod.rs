@@ -1,7 +1,5 @@
 //! What the tests of the log share.
 
-#![allow(dead_code, reason = "each test file uses another part of this one")]
-
 pub mod history;
 pub mod model;
 

@@ -1,12 +1,11 @@
 //! Sealed segments keep few places in memory and in their files; every entry is found all the same.
 
-mod support;
-
 use std::path::Path;
 use std::sync::Arc;
 
 use mq_store::{CommitLogConfig, LogIndex, OsFileSystem, PlacedEntry};
-use support::{Open, append, entry, open_with, read_all, truncate};
+
+use crate::support::{self, Open, append, entry, open_with, read_all, truncate};
 
 /// Many small frames per 64 KiB, several segments.
 fn config() -> CommitLogConfig {

@@ -1,7 +1,5 @@
 //! The index: finds exactly what the log holds, follows it, and is made again when its files are gone or wrong.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +8,8 @@ use mq_store::{
     CommitLog, CommitLogConfig, Index, IndexConfig, IndexEntry, IndexKeys, LogOffset, OsFileSystem,
     PlacedEntry, StoreError, key_hash,
 };
-use support::{Open, append, entry, open_with, read_all, wait};
+
+use crate::support::{self, Open, append, entry, open_with, read_all, wait};
 
 /// Every frame has three keys: one of its own, one that a few share, and one that all share.
 #[derive(Debug)]

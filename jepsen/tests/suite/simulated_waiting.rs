@@ -1,8 +1,6 @@
 //! The checkers against simulated messages that wait and keep every promise, with random unknown outcomes: always valid. Then
 //! one event is changed: the finding that belongs to it must appear.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use mq_jepsen::generator::stream;
@@ -12,7 +10,8 @@ use mq_jepsen::history::record::{
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use support::{findings, history, mutated};
+
+use crate::support::{findings, history, mutated};
 
 const MS: u64 = 1_000_000;
 /// Wall time of the first moment, ms.

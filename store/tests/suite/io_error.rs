@@ -1,14 +1,13 @@
 //! Every file call fails once: the caller is told, nothing is tried again, and after a restart what was confirmed is there.
 
-mod support;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_store::fs::{CrashingFs, Event, Failure, RecordingFs};
 use mq_store::{EntryId, LogIndex, VoteRecord};
-use support::model::{Issued, Model, Op};
-use support::{entry, open};
+
+use crate::support::model::{Issued, Model, Op};
+use crate::support::{self, entry, open};
 
 /// A bit of everything: rolls, votes, a truncation over a roll, an overwrite, a purge.
 fn script() -> Vec<Op> {

@@ -1,0 +1,8 @@
+//! Integration tests of the checkers and the sandbox, in one binary to save compile time.
+
+mod corpus;
+mod sandbox;
+mod simulated_histories;
+mod simulated_log;
+mod simulated_waiting;
+mod support;
