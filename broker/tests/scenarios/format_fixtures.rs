@@ -1,1 +1,147 @@
+//! Data directories written by earlier versions open, replay to the same state and keep serving it.
+//! See `tests/README.md` at the repository root.
 
+#[path = "../../../tests/fixtures/archive.rs"]
+mod archive;
+mod consumers;
+mod generate;
+#[path = "../../../tests/fixtures/generator.rs"]
+mod generator;
+mod pending;
+mod phase;
+mod topics;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use mq_broker::{Broker, Config, Deps};
+use mq_protocol::cluster::ReadDigestRequest;
+use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_runtime::clock::Clock;
+use mq_runtime::shutdown::Shutdown;
+use mq_store::Backend;
+use serde::{Deserialize, Serialize};
+
+use crate::support::{cluster, deps, turn};
+use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, connect, wait_for};
+use phase::{HOUR_MS, Phase, Tokens};
+
+const SERVER: &str = "broker";
+
+/// Every command kind that a broker proposes at feature level 1.
+const KINDS: &[&str] = &[
+    "message",
+    "place",
+    "deliver",
+    "ack",
+    "change_invisible",
+    "client_gone",
+    "commit_offset",
+    "end_transaction",
+    "check_transaction",
+    "recall",
+    "topic",
+    "subscription_group",
+    "retention",
+    "rescue",
+    "digest_mark",
+    "time",
+];
+
+#[derive(Deserialize, Serialize)]
+struct Manifest {
+    /// Unix time at which the broker was killed.
+    stopped_at_ms: u64,
+    digests: Digests,
+    tokens: Tokens,
+}
+
+/// Resumes at the time the fixture was written, so that results do not depend on today's date.
+#[derive(Debug)]
+struct FixtureClock {
+    origin_ms: u64,
+    started: Instant,
+    skipped_ms: AtomicU64,
+}
+
+impl Clock for FixtureClock {
+    fn wall_ms(&self) -> u64 {
+        self.origin_ms + self.monotonic_ms()
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64 + self.skipped_ms.load(Ordering::SeqCst)
+    }
+}
+
+fn config(dir: &Path) -> Config {
+    let base = cluster(dir, 2).remove(0);
+    let mut config = Config { cluster: CLUSTER.into(), node: NODE.into(), data: dir.join(NODE), ..base };
+    for (member, name) in config.broker.group[0].members.iter_mut().zip([NODE, REMOVED_NODE]) {
+        member.node = name.into();
+    }
+    config.log.segment_size = SEGMENT_BYTES;
+    config.log.frame_limit = 32 << 10;
+    config
+}
+
+async fn start(config: &Config, clock: &Arc<FixtureClock>) -> Broker {
+    let deps = Deps { backend: Backend::Rocks, clock: clock.clone(), ..deps() };
+    let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("open the fixture");
+    archive::assert_raft_state(&config.api_listen).await;
+    broker
+}
+
+async fn read_digests(api: &str, mark: u64) -> Digests {
+    wait_for("the digests", async || {
+        let request = ReadDigestRequest { mark, ..Default::default() };
+        let response = BrokerAdminClient::new(connect(api)).read_digest(request).await;
+        Digests::from_response(mark, response.expect("ReadDigest").into_inner())
+    })
+    .await
+}
+
+/// Opens a copy of the fixture, without the listed subdirectories of the broker group, and checks all its state.
+async fn check(fixture: &str, deleted: &[&str]) {
+    let _turn = turn().await;
+    let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(fixture, SERVER);
+    archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, KINDS);
+    let config = config(dir.path());
+    for name in deleted {
+        std::fs::remove_dir_all(config.data.join("broker-a").join(name)).expect("delete derived files");
+    }
+    let clock =
+        Arc::new(FixtureClock { origin_ms: stopped_at_ms, started: Instant::now(), skipped_ms: 0.into() });
+    let tokens = Arc::new(tokens);
+    let phases = || PHASES.map(|name| Phase::new(name, &config.api_listen, &config.client_listen, &tokens));
+
+    let broker = start(&config, &clock).await;
+    digests.assert_reproduced_by(read_digests(&config.api_listen, digests.mark).await);
+    for phase in phases() {
+        topics::check(&phase).await;
+        consumers::check(&phase).await;
+        pending::check(&phase).await;
+    }
+    broker.stop().await;
+
+    // Restart from the checkpoint that the current version wrote, then let every stored timer expire.
+    let broker = start(&config, &clock).await;
+    clock.skipped_ms.store(2 * HOUR_MS, Ordering::SeqCst);
+    for phase in phases() {
+        consumers::check_after_expiry(&phase).await;
+        pending::check_after_expiry(&phase).await;
+    }
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_1_state_is_preserved() {
+    check("level-1", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_1_queues_and_index_are_rebuilt_from_the_log() {
+    check("level-1", &["consumequeue", "index"]).await;
+}

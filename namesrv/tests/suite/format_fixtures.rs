@@ -1,1 +1,97 @@
+//! Data directories written by earlier versions open, replay to the same state and keep serving it.
+//! See `tests/README.md` at the repository root.
 
+#[path = "../../../tests/fixtures/archive.rs"]
+mod archive;
+mod generate;
+#[path = "../../../tests/fixtures/generator.rs"]
+mod generator;
+mod kv;
+mod routes;
+
+use std::path::Path;
+
+use mq_namesrv::{Config, MemberSection, NameServer};
+use mq_protocol::cluster::ReadDigestRequest;
+use mq_protocol::cluster::registry_client::RegistryClient;
+use mq_runtime::shutdown::Shutdown;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{deps, free_ports};
+use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, connect, wait_for};
+
+const SERVER: &str = "namesrv";
+
+/// Every command kind that a name server proposes at feature level 1.
+const KINDS: &[&str] = &["report", "lost", "kv", "digest_mark"];
+
+#[derive(Deserialize, Serialize)]
+struct Manifest {
+    digests: Digests,
+    /// One entry per phase.
+    revisions: Vec<kv::Revisions>,
+}
+
+fn config(dir: &Path) -> Config {
+    let members = [NODE, REMOVED_NODE].map(|node| {
+        let [raft, api] = free_ports().map(|port| format!("127.0.0.1:{port}"));
+        MemberSection { node: node.into(), raft, api }
+    });
+    let mut config = Config {
+        cluster: CLUSTER.into(),
+        node: NODE.into(),
+        data: dir.join(NODE),
+        api_listen: members[0].api.clone(),
+        raft_listen: members[0].raft.clone(),
+        ..Config::default()
+    };
+    config.name.members = members.into();
+    config.log.segment_size = SEGMENT_BYTES;
+    config.log.frame_limit = 32 << 10;
+    // No broker sends heartbeats during the test.
+    config.limits.lost_after_ms = 600_000;
+    config
+}
+
+async fn start(config: &Config) -> NameServer {
+    let server = NameServer::start(config, deps(), Shutdown::new()).await.expect("open the fixture");
+    archive::assert_raft_state(&config.api_listen).await;
+    server
+}
+
+async fn read_digests(api: &str, mark: u64) -> Digests {
+    wait_for("the digests", async || {
+        let request = ReadDigestRequest { mark, ..Default::default() };
+        let response = RegistryClient::new(connect(api)).read_name_digest(request).await;
+        Digests::from_response(mark, response.expect("ReadNameDigest").into_inner())
+    })
+    .await
+}
+
+async fn check(fixture: &str) {
+    let (dir, Manifest { digests, revisions }) = archive::extract(fixture, SERVER);
+    archive::assert_coverage(env!("CARGO_BIN_EXE_mqnamesrv"), dir.path(), &digests, KINDS);
+    let config = config(dir.path());
+    let api = &config.api_listen;
+
+    let server = start(&config).await;
+    digests.assert_reproduced_by(read_digests(api, digests.mark).await);
+    for (index, phase) in PHASES.into_iter().enumerate() {
+        routes::check(api, phase).await;
+        kv::check(api, phase, &revisions[index]).await;
+    }
+    server.stop().await;
+
+    // Restart from the checkpoint that the current version wrote, then build on the stored state.
+    let server = start(&config).await;
+    for phase in PHASES {
+        routes::check_updates(api, phase).await;
+    }
+    kv::check_update(api, PHASES[1], &revisions[1]).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_1_state_is_preserved() {
+    check("level-1").await;
+}
