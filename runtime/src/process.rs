@@ -61,6 +61,7 @@ impl<E: StartFailure> NotStarted<E> {
 /// Runs a server's `main`: an error goes to the error stream, and both ways out have their code.
 pub fn run<E: StartFailure>(main: impl FnOnce() -> Result<Exit, NotStarted<E>>) -> ExitCode {
     // The allocator asks for huge pages, half of which would stay empty in a process this small.
+    #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         eprintln!("huge pages stay on: {error}");
     }

@@ -1,12 +1,10 @@
 //! The file layer over the operating system.
 
 use std::fs;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-use rustix::io::ReadWriteFlags;
 
 use super::{File, FileSystem, HeldLock, OpenMode};
 use crate::StoreError;
@@ -81,10 +79,14 @@ impl File for OsFile {
         Ok(filled)
     }
 
+    // Other systems have no non-blocking file read; the trait's default makes callers fall back to `read_at`.
+    #[cfg(target_os = "linux")]
     fn read_cached(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
+        use rustix::io::ReadWriteFlags;
+
         let mut filled = 0;
         while filled < buf.len() {
-            let rest = &mut [IoSliceMut::new(&mut buf[filled..])];
+            let rest = &mut [io::IoSliceMut::new(&mut buf[filled..])];
             match rustix::io::preadv2(&self.file, rest, offset + filled as u64, ReadWriteFlags::NOWAIT) {
                 Ok(0) => break,
                 Ok(n) => filled += n,
