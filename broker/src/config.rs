@@ -1,6 +1,7 @@
 //! Settings of `mqbroker`: plain data, checked once by [`Config::validate`] before anything is opened.
 
 mod validate;
+mod warnings;
 
 use std::path::PathBuf;
 
@@ -21,8 +22,8 @@ pub struct Config {
     pub node: String,
     /// Data folder; one process at a time. Must be set.
     pub data: PathBuf,
-    /// Host under which clients reach this node; also the store host of its messages. Default: the host of its own
-    /// client address in the member list.
+    /// Store host of this node's messages, and an extra name in its self-signed certificate. Routes do not use it: they
+    /// carry the `client` address from the member list. Default: the host of that address.
     pub advertise: Option<String>,
     /// Clients speak gRPC here. Default 0.0.0.0:8081.
     pub client_listen: String,
@@ -135,7 +136,18 @@ impl Default for DiskSection {
 #[serde(deny_unknown_fields, default)]
 pub struct NameSection {
     /// API addresses (`host:9876`) of the name servers. Default: none; the brokers then answer routes alone.
+    /// An entry may itself be a list separated by `;` or `,`, like RocketMQ's `namesrvAddr`.
+    #[serde(deserialize_with = "address_lists")]
     pub members: Vec<String>,
+}
+
+fn address_lists<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let split = |entry: String| match mq_runtime::host_port::split_list(&entry) {
+        // An empty entry is kept so that validation rejects it.
+        addresses if addresses.is_empty() => vec![entry],
+        addresses => addresses,
+    };
+    Ok(Vec::<String>::deserialize(deserializer)?.into_iter().flat_map(split).collect())
 }
 
 /// `[broker]`.
@@ -159,7 +171,7 @@ pub struct GroupSection {
 
 /// One member of a broker group.
 #[derive(Debug, Clone, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table with the keys node, raft, api and client")]
 pub struct MemberSection {
     /// Name of the node.
     pub node: String,

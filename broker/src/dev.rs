@@ -6,6 +6,9 @@ use std::time::Duration;
 use clap::Args;
 use mq_broker::config::{GroupSection, MemberSection};
 use mq_broker::{Broker, Config};
+use mq_runtime::config_file::ENVIRONMENT_PREFIX;
+use mq_runtime::host_port::NAME_SERVER_VARIABLE;
+use mq_runtime::telemetry::FILTER_VARIABLE;
 
 use crate::NotStarted;
 
@@ -45,6 +48,16 @@ pub struct Prepared {
     pub config: Config,
     /// Removed when dropped.
     _temporary: Option<tempfile::TempDir>,
+}
+
+/// One warning per environment variable that looks like a setting: dev mode is configured by its flags alone.
+pub fn environment_warnings() -> Vec<String> {
+    std::env::vars_os()
+        .map(|(name, _)| name.to_string_lossy().escape_debug().to_string())
+        .filter(|name| name.starts_with(ENVIRONMENT_PREFIX) || name == NAME_SERVER_VARIABLE)
+        .filter(|name| name != FILTER_VARIABLE && name != mq_store::seeded::VARIABLE)
+        .map(|name| format!("environment variable {name} has no effect on `mqbroker dev`"))
+        .collect()
 }
 
 impl Dev {

@@ -14,6 +14,7 @@ use mq_runtime::admin_http::{self, Readiness};
 use mq_runtime::clock::SystemClock;
 use mq_runtime::config_file::Sources;
 use mq_runtime::exit::Exit;
+use mq_runtime::host_port::NAME_SERVER_VARIABLE;
 use mq_runtime::metrics::Metrics;
 use mq_runtime::process;
 use mq_runtime::random::Random;
@@ -63,8 +64,11 @@ struct Dump {
 #[derive(Debug, Args)]
 struct Run {
     /// TOML file with the settings.
-    #[arg(long, value_name = "FILE")]
+    #[arg(short = 'c', long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Name servers, separated by `;` or `,`; overrides the setting `name.members`.
+    #[arg(short = 'n', long, alias = "namesrvAddr", value_name = "ADDRESSES")]
+    namesrv: Option<String>,
     /// Overrides one setting; may be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -84,24 +88,32 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<Exit, NotStarted> {
-    let (config, dev) = match cli.command {
+    let (config, dev, warnings) = match cli.command {
         Some(Command::Dev(dev)) => {
             let prepared = dev.prepare()?;
-            (prepared.config.clone(), Some(prepared))
+            (prepared.config.clone(), Some(prepared), dev::environment_warnings())
         }
         Some(Command::Dump(_)) | None => {
-            let Run { config, mut set, join } = cli.run;
+            let Run { config, namesrv, mut set, join } = cli.run;
+            set.extend(namesrv.map(|list| format!("name.members=[{}]", toml::Value::String(list))));
             set.extend(join.then(|| "join=true".to_owned()));
-            let loaded = Sources::new(config, set).load::<Config>()?;
+            let mut loaded = Sources::new(config, set).load::<Config>()?;
             if let Err(error) = loaded.settings.validate() {
                 return Err(loaded.reject(&error.key, error.problem).into());
             }
-            (loaded.settings, None)
+            loaded.unknown_environment.retain(|name| name != seeded::VARIABLE);
+            let mut warnings = loaded.environment_warnings();
+            let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
+            warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
+            (loaded.settings, None, warnings)
         }
     };
     let refused =
         |refused| NotStarted::System { what: "the environment", source: std::io::Error::other(refused) };
     telemetry::init(if dev.is_some() { DEV_LOG } else { LOG }, LogFormat::default())?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     seeded::admit().map_err(refused)?;
     let system = |what| move |source| NotStarted::System { what, source };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -143,6 +155,9 @@ async fn serve(config: Config, dev: Option<&dev::Prepared>) -> Result<Exit, NotS
     };
     admin_http::serve(&tasks, "probes", admin_port, admin_http::probe_routes(Arc::new(probe)));
     let broker = Broker::start(config.clone(), deps, shutdown.clone()).await.map_err(NotStarted::Start)?;
+    for warning in config.membership_warnings(&broker) {
+        tracing::warn!("{warning}");
+    }
     let _ = check.set(Box::new(broker.readiness()));
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));

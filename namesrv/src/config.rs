@@ -50,7 +50,7 @@ pub struct NameSection {
 
 /// One name server.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table with the keys node, raft and api")]
 pub struct MemberSection {
     /// Name of the node.
     pub node: String,
@@ -280,11 +280,7 @@ fn is_name_char(char: char) -> bool {
 
 /// `host:port`; whether it can be reached shows only when it is used.
 fn check_address(key: &str, address: &str) -> Result<(), Unusable> {
-    let parts = address.rsplit_once(':');
-    match parts {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-        _ => unusable(key, format!("{address:?} is not host:port")),
-    }
+    mq_runtime::host_port::check(address).or_else(|problem| unusable(key, problem))
 }
 
 #[cfg(test)]
@@ -323,6 +319,7 @@ mod tests {
         assert_eq!(rejected(|c| c.name.members.clear()), "name.members");
         assert_eq!(rejected(|c| c.name.members[2].api = "h:70000".into()), "name.members[2].api");
         assert_eq!(rejected(|c| c.name.members[1].node = "n1".into()), "name.members[1].node");
+        assert_eq!(rejected(|c| c.name.members[0].raft = "a:1;b:1".into()), "name.members[0].raft");
         assert_eq!(rejected(|c| c.limits.lost_after_ms = 0), "limits.lost_after_ms");
         assert_eq!(rejected(|c| c.limits.connections_max = 0), "limits.connections_max");
         assert_eq!(rejected(|c| c.log.segment_size = 65_537), "log.segment_size");

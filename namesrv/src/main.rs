@@ -46,7 +46,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct Run {
     /// TOML file with the settings.
-    #[arg(long, value_name = "FILE")]
+    #[arg(short = 'c', long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Overrides one setting; may be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
@@ -76,8 +76,11 @@ fn run(Run { config, mut set, join }: Run) -> Result<Exit, NotStarted> {
         return Err(loaded.reject(&unusable.key, unusable.problem).into());
     }
     telemetry::init("info,openraft=warn", LogFormat::default())?;
-    for name in &loaded.unknown_environment {
-        tracing::warn!("environment variable {name} is no setting");
+    for warning in loaded.environment_warnings() {
+        tracing::warn!("{warning}");
+    }
+    if loaded.settings.name.members.len() == 2 && !loaded.settings.join {
+        tracing::warn!("name.members lists two members and loses its quorum if either fails; use three");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

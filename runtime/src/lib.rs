@@ -8,6 +8,7 @@ pub mod admin_http;
 pub mod clock;
 pub mod config_file;
 pub mod exit;
+pub mod host_port;
 pub mod metrics;
 pub mod open_files;
 pub mod process;

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 /// Shape of a log line.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
@@ -37,7 +38,18 @@ pub enum TelemetryError {
 
 /// Sends log lines to stderr from now on. `default_filter` counts where the environment names none.
 pub fn init(default_filter: &str, format: LogFormat) -> Result<(), TelemetryError> {
-    let from_environment = std::env::var(FILTER_VARIABLE).ok().filter(|filter| !filter.is_empty());
+    let from_environment = std::env::var_os(FILTER_VARIABLE)
+        .map(|filter| filter.to_string_lossy().into_owned())
+        .filter(|filter| !filter.is_empty());
+    for word in from_environment.iter().flat_map(|filter| filter.split(',')) {
+        // A mistyped level is a valid filter that disables all logging, so this cannot go through the logger.
+        if !word.contains(['=', '_', ':', '[']) && word.trim().parse::<LevelFilter>().is_err() {
+            eprintln!(
+                "warning: {FILTER_VARIABLE}: {word:?} is read as a module name; the levels are off, error, warn, \
+                 info, debug and trace"
+            );
+        }
+    }
     let filter = filter(from_environment.as_deref().unwrap_or(default_filter))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -2,6 +2,8 @@
 
 use std::net::ToSocketAddrs;
 
+use mq_runtime::host_port;
+
 use super::{
     Config, ConfigError, ConsumeSection, DiskSection, Limits, LogSection, RetentionSection, WhenFull,
 };
@@ -31,9 +33,7 @@ impl Config {
         ] {
             check_listen(key, address)?;
         }
-        for (at, member) in self.name.members.iter().enumerate() {
-            check_address(&format!("name.members[{at}]"), member)?;
-        }
+        self.validate_name_servers()?;
         self.validate_groups()?;
         self.log.validate()?;
         self.disk.validate()?;
@@ -41,6 +41,18 @@ impl Config {
         validate_consume(&self.consume)?;
         self.tls.validate()?;
         self.limits.validate()
+    }
+
+    /// One usable address is enough to register, so a malformed host next to it only causes a warning.
+    fn validate_name_servers(&self) -> Result<(), ConfigError> {
+        let any_usable = self.name.members.iter().any(|member| host_port::check(member).is_ok());
+        for (at, member) in self.name.members.iter().enumerate() {
+            let has_port = member.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+            if !(any_usable && has_port) {
+                check_address(&format!("name.members[{at}]"), member)?;
+            }
+        }
+        Ok(())
     }
 
     fn validate_groups(&self) -> Result<(), ConfigError> {
@@ -227,10 +239,7 @@ fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
 }
 
 fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-        _ => Err(wrong(key, format!("`{address}` is not host:port"))),
-    }
+    host_port::check(address).map_err(|problem| wrong(key, problem))
 }
 
 fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {

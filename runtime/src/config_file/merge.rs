@@ -15,7 +15,9 @@ use super::place::Excerpt;
 use super::schema::Key;
 
 /// Up to so many changed characters a key counts as misspelt rather than as invented.
-const TYPOS_MAX: usize = 3;
+pub const TYPOS_MAX: usize = 3;
+/// Keys that identify a file as RocketMQ's Java properties.
+const ROCKETMQ_KEYS: [&str; 5] = ["brokerClusterName", "brokerName", "brokerId", "namesrvAddr", "listenPort"];
 
 #[derive(Debug)]
 pub struct Document {
@@ -68,6 +70,10 @@ impl Document {
         let mut document = Self { file, overrides: Vec::new(), keys: dotted };
         for (name, value) in environment {
             if let Some(key) = keys.iter().find(|key| key.variable() == *name) {
+                if value.contains(char::REPLACEMENT_CHARACTER) {
+                    let problem = format!("environment variable {name} is not valid UTF-8");
+                    return Err(ConfigError::Malformed { problem, place: None });
+                }
                 document.push(format!("environment {name}"), value.clone(), 0, key.clone());
             }
         }
@@ -90,6 +96,7 @@ impl Document {
     }
 
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
+        self.reject_java_properties()?;
         let mut root = DeTable::parse(&self.file.text).map_err(|error| self.explain(&error))?;
         // A value of TOML is read at the end of so much white space that its positions are those of its source.
         let padded: Vec<String> = self.overrides.iter().map(Override::padded).collect();
@@ -100,6 +107,16 @@ impl Document {
         T::deserialize(Deserializer::from(root)).map_err(|error| self.explain(&error))
     }
 
+    fn reject_java_properties(&self) -> Result<(), ConfigError> {
+        let mut keys = self.file.text.lines().filter_map(|line| Some(line.split_once('=')?.0.trim()));
+        let Some(key) = keys.find(|key| ROCKETMQ_KEYS.contains(key)) else { return Ok(()) };
+        let problem = format!(
+            "{}: `{key}` is a RocketMQ property; RaftMQ reads TOML with its own keys (see docs/input.md)",
+            self.file.origin
+        );
+        Err(ConfigError::Malformed { problem, place: None })
+    }
+
     /// The error of serde or of the TOML parser, with its place.
     fn explain(&self, error: &toml::de::Error) -> ConfigError {
         let place = error.span().map(|span| self.excerpt(&span)).filter(|place| !place.text.is_empty());
@@ -108,7 +125,10 @@ impl Document {
             (Some((name, others)), Some(place)) => {
                 ConfigError::UnknownKey { key: name.to_owned(), nearest: self.nearest(name, others), place }
             }
-            (_, place) => ConfigError::Malformed { problem: error.message().trim().to_owned(), place },
+            (_, place) => {
+                let message = error.message().trim();
+                ConfigError::Malformed { problem: format!("{message}{}", syntax_hint(message)), place }
+            }
         }
     }
 
@@ -154,6 +174,18 @@ impl Document {
     }
 }
 
+/// How to write a value that the parser rejected with `message`.
+fn syntax_hint(message: &str) -> &'static str {
+    let expects_number = ["u8", "u32", "u64"].iter().any(|kind| message.ends_with(kind));
+    if expects_number || message.contains("must be quoted") {
+        "; durations and sizes are whole numbers without a suffix, in the setting's unit (_s, _ms or bytes)"
+    } else if message.ends_with("expected a sequence") {
+        "; write a TOML list, such as [4, 5] or [\"a\", \"b\"]"
+    } else {
+        ""
+    }
+}
+
 impl Override {
     fn padded(&self) -> String {
         const ASSIGN: &str = "v=";
@@ -161,7 +193,8 @@ impl Override {
         format!("{}{ASSIGN}{}", " ".repeat(pad), &self.source.text[self.value_at..])
     }
 
-    /// A text as it is, or in quotes; everything else as TOML.
+    /// A text as it is, or in quotes; everything else as TOML. A bare word such as `72h` is
+    /// passed on as a string, so that the error names the expected type.
     fn value<'a>(&'a self, padded: &'a str) -> Result<Spanned<DeValue<'a>>, toml::de::Error> {
         let raw = self.source.text[self.value_at..].trim();
         let start = self.source.start + self.value_at;
@@ -169,8 +202,11 @@ impl Override {
         if self.key.text && !raw.starts_with(['"', '\'']) {
             return Ok(Spanned::new(span, DeValue::String(Cow::Borrowed(raw))));
         }
-        let mut table = DeTable::parse(padded)?.into_inner();
-        let value = std::mem::take(&mut table).into_iter().next().map(|(_, value)| value);
+        let value = match DeTable::parse(padded).map(Spanned::into_inner) {
+            Ok(table) if table.len() == 1 => table.into_iter().next().map(|(_, value)| value),
+            Err(error) if raw.starts_with(['"', '\'', '[', '{']) => return Err(error),
+            _ => None,
+        };
         Ok(value.unwrap_or_else(|| Spanned::new(span, DeValue::String(Cow::Borrowed(raw)))))
     }
 }

@@ -13,7 +13,7 @@ mod merge;
 mod place;
 mod schema;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
@@ -41,7 +41,7 @@ impl Sources {
     #[must_use]
     pub fn new(file: Option<PathBuf>, set: Vec<String>) -> Self {
         let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
             .filter(|(name, _)| name.starts_with(ENVIRONMENT_PREFIX))
             .collect();
         Self { file, environment, set }
@@ -50,8 +50,7 @@ impl Sources {
     /// Reads, lays one over the other, and makes the settings.
     pub fn load<T: DeserializeOwned>(&self) -> Result<Loaded<T>, ConfigError> {
         let text = match &self.file {
-            Some(path) => std::fs::read_to_string(path)
-                .map_err(|source| ConfigError::Read { path: path.clone(), source: source.into() })?,
+            Some(path) => read_text(path)?,
             None => String::new(),
         };
         let file = self.file.as_ref().map(|path| path.display().to_string());
@@ -59,7 +58,7 @@ impl Sources {
         let document = Document::new(file, text, &keys, &self.environment, &self.set)?;
         let settings = document.deserialize()?;
         let unknown_environment = self.unknown_environment(&keys);
-        Ok(Loaded { settings, unknown_environment, document })
+        Ok(Loaded { settings, unknown_environment, document, keys })
     }
 
     fn unknown_environment(&self, keys: &[Key]) -> Vec<String> {
@@ -70,6 +69,18 @@ impl Sources {
     }
 }
 
+/// Reads a UTF-8 file; an encoding error names the line.
+fn read_text(path: &Path) -> Result<String, ConfigError> {
+    let bytes = std::fs::read(path)
+        .map_err(|source| ConfigError::Read { path: path.to_owned(), source: source.into() })?;
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        let problem = format!("{}:{line}: invalid UTF-8; save the file as UTF-8", path.display());
+        ConfigError::Malformed { problem, place: None }
+    })
+}
+
 /// Settings that have the right shape.
 #[derive(Debug)]
 pub struct Loaded<T> {
@@ -78,9 +89,25 @@ pub struct Loaded<T> {
     /// Environment names that begin with `MQ_` and mean nothing here; worth a warning.
     pub unknown_environment: Vec<String>,
     document: Document,
+    keys: Vec<Key>,
 }
 
 impl<T> Loaded<T> {
+    /// One warning per entry of [`Self::unknown_environment`], with the variable that was probably meant.
+    #[must_use]
+    pub fn environment_warnings(&self) -> Vec<String> {
+        let warning = |name: &String| {
+            let upper = name.to_uppercase();
+            let known = self.keys.iter().map(Key::variable);
+            let nearest = known.map(|known| (strsim::damerau_levenshtein(&upper, &known), known)).min();
+            let hint = nearest
+                .filter(|(distance, _)| *distance <= merge::TYPOS_MAX.min(name.len() / 4))
+                .map_or_else(String::new, |(_, known)| format!("; did you mean {known}?"));
+            format!("environment variable {} is not a setting and has no effect{hint}", name.escape_debug())
+        };
+        self.unknown_environment.iter().map(warning).collect()
+    }
+
     /// An error about a value, with the place it came from: the file's line, the variable, the flag. `key` is dotted
     /// and may count list entries: `broker.group[0].members[1].raft`.
     #[must_use]

@@ -42,6 +42,9 @@ impl Arguments {
     #[must_use]
     pub fn run(&self, server: &str, describe: &dyn Describe) -> ExitCode {
         let Self { data, group, from, max, no_frames, no_state, json } = self.clone();
+        if no_frames && (from != 0 || max != u64::MAX) {
+            eprintln!("warning: --from and --max select frames and have no effect with --no-frames");
+        }
         let wanted = Wanted { frames: !no_frames, state: !no_state, from: LogOffset(from), max };
         let folder = Folder { data, groups: group, wanted };
         let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);

@@ -71,8 +71,10 @@ impl Folder {
             .map(|name| (name.clone(), self.data.join(name)))
             .filter(|(_, path)| is_group(path))
             .collect();
-        if found.is_empty() {
-            return Err(DumpError::Nothing { data: self.data.clone(), named: self.groups.clone() });
+        let mut missing = self.groups.clone();
+        missing.retain(|wanted| found.iter().all(|(name, _)| name != wanted));
+        if found.is_empty() || !missing.is_empty() {
+            return Err(DumpError::Nothing { data: self.data.clone(), named: missing });
         }
         Ok(found)
     }

@@ -1,0 +1,76 @@
+//! Settings that are valid but probably do not do what the operator intends.
+
+use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
+
+use super::{Config, DiskSection, GroupSection};
+use crate::Broker;
+
+impl Config {
+    /// Warnings to log at startup. `namesrv_addr` is the value of `NAMESRV_ADDR`, empty if it is unset.
+    #[must_use]
+    pub fn warnings(&self, namesrv_addr: &str) -> Vec<String> {
+        let malformed = self.name.members.iter().filter_map(|member| host_port::check(member).err());
+        let mut warnings: Vec<_> = malformed.map(|problem| format!("name.members: {problem}")).collect();
+        // The variable is often exported for mqadmin; obeying it would make a standalone broker join that cluster.
+        if host_port::split_list(namesrv_addr).iter().any(|address| !self.name.members.contains(address)) {
+            warnings.push(format!(
+                "{NAME_SERVER_VARIABLE}={namesrv_addr:?} has no effect on a broker, which uses name.members = {:?}; \
+                 change that setting or pass -n",
+                self.name.members
+            ));
+        }
+        let DiskSection { clean_percent, clean_forcibly_percent, refuse_percent, .. } = self.disk;
+        if refuse_percent < clean_percent.max(clean_forcibly_percent) {
+            warnings.push(format!(
+                "disk.refuse_percent ({refuse_percent}) is below disk.clean_percent ({clean_percent}) or \
+                 disk.clean_forcibly_percent ({clean_forcibly_percent}): sends are rejected before that cleanup starts"
+            ));
+        }
+        warnings.extend(self.broker.group.iter().flat_map(|group| self.group_warnings(group)));
+        warnings
+    }
+
+    /// Warns where this node's configured addresses differ from those in a group's stored membership, which wins.
+    #[must_use]
+    pub fn membership_warnings(&self, broker: &Broker) -> Vec<String> {
+        let warning = |GroupSection { name, members }: &GroupSection| {
+            let own = members.iter().find(|member| member.node == self.node)?;
+            let status = broker.groups().named(name)?.raft.status();
+            let stored = status.members.iter().rfind(|member| member.node == self.node)?;
+            let (configured, stored) = [
+                (&own.client, &stored.client_address),
+                (&own.api, &stored.api_address),
+                (&own.raft, &stored.raft_address),
+            ]
+            .into_iter()
+            .find(|(configured, stored)| configured != stored && !configured.ends_with(":0"))?;
+            Some(format!(
+                "{name} still has {stored} for this node instead of the configured {configured}; apply the change \
+                 with `mqadmin updateMemberAddress`"
+            ))
+        };
+        self.broker.group.iter().filter_map(warning).collect()
+    }
+
+    fn group_warnings(&self, GroupSection { name, members }: &GroupSection) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if members.len() == 2 && !self.join {
+            warnings
+                .push(format!("{name} lists two members and loses its quorum if either fails; use three"));
+        }
+        let own = members.iter().find(|member| member.node == self.node);
+        let Some((host, _)) = own.and_then(|member| member.client.rsplit_once(':')) else { return warnings };
+        if matches!(host, "0.0.0.0" | "[::]") {
+            warnings.push(format!(
+                "{name}: routes carry the client host {host}, which other machines cannot reach"
+            ));
+        }
+        if let Some(advertise) = self.advertise.as_ref().filter(|advertise| *advertise != host) {
+            warnings.push(format!(
+                "advertise = {advertise:?} does not change the routes of {name}, which carry the member's client \
+                 host {host}"
+            ));
+        }
+        warnings
+    }
+}
