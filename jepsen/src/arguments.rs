@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mq_jepsen::cluster::Options;
 use mq_jepsen::run;
 
@@ -59,11 +60,11 @@ pub(crate) struct Where {
     /// Folder of the binaries
     #[arg(long)]
     pub(crate) bin: Option<PathBuf>,
-    /// First of 60 ports, or `auto`
-    #[arg(long)]
+    /// First of 120 ports, or `auto`; a sandbox always chooses its own
+    #[arg(long, value_parser = port_base)]
     pub(crate) port_base: Option<String>,
-    /// Timers of the Raft groups: lan or test
-    #[arg(long)]
+    /// Timers of the Raft groups
+    #[arg(long, value_parser = ["lan", "wan", "test"])]
     pub(crate) timers: Option<String>,
 }
 
@@ -199,7 +200,7 @@ pub(crate) struct Test {
     #[arg(long)]
     pub(crate) sandbox: bool,
     /// Length of the main phase
-    #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "60s", value_parser = positive_duration)]
     pub(crate) time_limit: Duration,
     /// Sends per second
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -208,10 +209,10 @@ pub(crate) struct Test {
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Mean pause between two faults
-    #[arg(long, default_value = "2500ms", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
     pub(crate) interval: Duration,
     /// Workload queue: invisible time of every receive [default: 4s]; below 10 s the brokers' lower limit is moved
-    #[arg(long, value_parser = humantime::parse_duration)]
+    #[arg(long, value_parser = positive_duration)]
     pub(crate) invisible: Option<Duration>,
     /// Folder for history, results and the cluster; must not hold a run
     #[arg(long)]
@@ -221,7 +222,41 @@ pub(crate) struct Test {
     pub(crate) keep_data: bool,
 }
 
+fn port_base(text: &str) -> Result<String, &'static str> {
+    match text.parse::<u16>() {
+        Ok(port @ 1_024..=65_000) => Ok(port.to_string()),
+        _ if text == "auto" => Ok(text.to_owned()),
+        _ => Err("expected `auto` or a port from 1024 to 65000"),
+    }
+}
+
+fn positive_duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if duration.as_millis() == 0 { Err("must be at least 1ms".to_owned()) } else { Ok(duration) }
+}
+
+impl Cli {
+    /// Rejects combinations in which an option would have no effect.
+    pub(crate) fn validate(self) -> Result<Self, clap::Error> {
+        if let Command::Script(Script { at, .. })
+        | Command::PowerCuts(PowerCuts { at, .. })
+        | Command::Test(Test { at, sandbox: true, .. }) = &self.command
+            && let Some(port) = at.port_base.as_ref().filter(|port| *port != "auto")
+        {
+            let message =
+                format!("--port-base {port}: a sandbox has its own network and chooses its own ports");
+            return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
+        }
+        Ok(self)
+    }
+}
+
 impl Where {
+    /// The `--timers` option as it appears in the command that reproduces a run; empty if it was not given.
+    pub(crate) fn timers_option(&self) -> String {
+        self.timers.as_ref().map_or_else(String::new, |timers| format!(" --timers {timers}"))
+    }
+
     pub(crate) fn options(&self, dir: PathBuf, settings: Vec<String>) -> Options {
         Options {
             script: self.script.clone(),

@@ -22,7 +22,7 @@ mod printed;
 use arguments::{Cli, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test, Where};
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::try_parse().and_then(Cli::validate) {
         Ok(cli) => cli,
         Err(error) => {
             let shown = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
@@ -173,6 +173,7 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     if test.sandbox {
         command.push_str(" --sandbox");
     }
+    command.push_str(&test.at.timers_option());
     if receives {
         command.push_str(&format!(" --invisible {}", short(invisible)));
     }
@@ -218,7 +219,7 @@ fn script_settings(script: Script) -> Result<script::Settings, String> {
     let mut cluster = script.at.options(PathBuf::from(sandbox::RUN).join("cluster"), sandbox_settings());
     cluster.sandbox = true;
     cluster.timers.get_or_insert_with(|| "test".into());
-    let command = format!("mqjepsen script {} --seed {seed}", script.name);
+    let command = format!("mqjepsen script {} --seed {seed}{}", script.name, script.at.timers_option());
     Ok(script::Settings { name: script.name, text, cluster, out, seed, command, keep_data: script.keep_data })
 }
 
