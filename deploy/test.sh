@@ -7,12 +7,14 @@ work=$(mktemp -d)
 dir=$work/cluster
 passed=0
 decoys=()
+extra_brokers=()
 
 cluster() { "$script" "$@" --dir "$dir"; }
 finish() {
   local status=$?
   cluster down >/dev/null 2>&1 || true
   if [ ${#decoys[@]} -gt 0 ]; then kill "${decoys[@]}" 2>/dev/null || true; fi
+  if [ ${#extra_brokers[@]} -gt 0 ]; then kill -KILL "${extra_brokers[@]}" 2>/dev/null || true; fi
   if [ $status -ne 0 ]; then
     echo "FAILED after $passed checks; kept: $work" >&2
     tail -n 8 "$dir"/*/log >&2 2>/dev/null || true
@@ -71,6 +73,12 @@ ok "options that contradict an existing cluster are rejected"
 seq 8 | XDG_CACHE_HOME=$work xargs -P 8 -I{} "$script" prepare --dir "$work/range{}" --bin "$bin" --port-base auto
 [ "$(grep -h ^PORT_BASE= "$work"/range?/cluster.env | sort -u | wc -l)" -eq 8 ] || refuse "a port range was assigned twice"
 ok "concurrent callers get different port ranges"
+
+expect 64 "lan, wan, test" "$bin/mqjepsen" gaps --timers fast
+expect 64 "from 1024 to 65000" "$bin/mqjepsen" gaps --port-base 80
+expect 64 "chooses its own ports" "$bin/mqjepsen" power-cuts --timers wan --port-base 21000
+expect 64 "at least 1ms" "$bin/mqjepsen" test --workload queue --interval 0s
+ok "mqjepsen rejects options that it cannot honour"
 
 # ---- decoys: processes of the same name, one of them on a recorded pid ----
 cp "$(command -v sleep)" "$work/mqbroker"
@@ -182,6 +190,48 @@ ok "dump: a stopped name server's folder, and a broker's"
 expect 10 "dead" bash -c "'$script' status --dir '$dir'; s=\$?; [ \$s -eq 4 ] && exit 10; exit \$s"
 expect 0 "running" cluster up
 ok "up after down: the same data, leaders again"
+
+# ---- -c and -b, with a second broker group and a second cluster on unused ports of the range ----
+# start_broker CLUSTER PORT [OPTION...]: the single member of broker-b, with its API on PORT
+start_broker() {
+  local api=127.0.0.1:$2 raft=127.0.0.1:$(($2 + 1)) client=127.0.0.1:$(($2 + 2))
+  MQ_CLUSTER=$1 MQ_NODE=x1 MQ_DATA=$work/$1 MQ_API_LISTEN=$api MQ_RAFT_LISTEN=$raft MQ_CLIENT_LISTEN=$client \
+    MQ_METRICS_LISTEN=127.0.0.1:0 MQ_ADMIN_LISTEN=127.0.0.1:0 \
+    MQ_BROKER_GROUP="[{name='broker-b',members=[{node='x1',raft='$raft',api='$api',client='$client'}]}]" \
+    "$bin/mqbroker" "${@:3}" 2>"$work/$1.log" &
+  extra_brokers+=($!)
+  expect 0 "created" "$bin/mqadmin" --broker "$api" --timeout 30s topic create -t scoped --broker-group broker-b
+}
+base=$(sed -n 's/^PORT_BASE=//p' "$dir/cluster.env")
+second=127.0.0.1:$((base + 100)) staging=127.0.0.1:$((base + 110))
+start_broker local "${second#*:}" -n "$names"
+start_broker staging "${staging#*:}"
+for _ in $(seq 300); do [[ $(admin topicList) == *broker-b* ]] && break; sleep 0.1; done
+expect 0 "scoped in broker-b" admin updateTopic -c local -t scoped
+expect 0 "" admin updateSubGroup -c local -g scoped
+expect 2 'belongs to cluster "local"' admin deleteTopic -c staging -t scoped
+expect 2 'belongs to cluster "staging"' "$bin/mqadmin" deleteTopic -b "$staging" -c local -t scoped
+expect 2 'belongs to cluster "staging"' admin --broker "$staging" topic delete -t scoped
+expect 2 "broker-a, broker-b" admin queryMsgByOffset -t scoped -i 0 -o 0
+expect 0 "in broker-a" admin updateTopic -t fifo -a +message.type=FIFO --broker-group broker-a
+only_second_group() {
+  local output
+  output=$(admin "$@" -c local)
+  [[ $output == *broker-b* && $output != *broker-a* ]] || refuse "not limited to broker-b: $*"$'\n'"$output"
+}
+only_second_group getBrokerConfig -b "$second"
+only_second_group deleteExpiredCommitLog -b "$second"
+only_second_group resetOffsetByTime -b "$second" -g scoped -t scoped -s 0
+only_second_group deleteSubGroup -b "$second" -g scoped
+only_second_group topic delete --broker "$second" -t scoped
+expect 0 "deleted in broker-a" admin deleteTopic -c local -t scoped
+b2=$(cluster endpoints | sed -n 's/^BROKERS=//p' | cut -d, -f2)
+[ "$(admin getBrokerConfig -b "$b2" | grep '^# ')" = "# b2" ] || refuse "getBrokerConfig -b shows other brokers"
+kill "${extra_brokers[@]}"
+wait "${extra_brokers[@]}"
+extra_brokers=()
+ok "-c is checked against the cluster's name; -b limits a command to one broker's groups"
+
 expect 0 "" cluster down --purge
 [ ! -e "$dir" ] || refuse "down --purge left the folder"
 for decoy in "${decoys[@]}"; do kill -0 "$decoy" || refuse "a decoy of the same name was killed"; done

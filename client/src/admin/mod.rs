@@ -122,6 +122,28 @@ impl Admin {
         Ok(groups)
     }
 
+    /// The cluster name reported by each configured name server and broker that responds, as (address, name).
+    /// Fails only if none responds.
+    pub async fn cluster_names(&self) -> Result<Vec<(String, String)>, AdminError> {
+        let name_servers = self.core.name_servers();
+        let from_name_servers = futures::future::join_all(name_servers.iter().map(|address| async move {
+            let request = self.core.identity.request(cluster::GetClusterRequest {}, ANSWER_TIMEOUT);
+            let call = |channel| async move { RegistryClient::new(channel).get_cluster(request).await };
+            // The result code is not checked: a name server without a quorum still reports its cluster.
+            let response = self.core.call(address, ANSWER_TIMEOUT, call).await;
+            Ok((address.clone(), response.map_err(|error| unanswered(error, address))?.cluster))
+        }));
+        let from_brokers = futures::future::join_all(self.core.brokers.iter().map(|address| async move {
+            Ok((address.clone(), self.broker_status(address, "").await?.cluster))
+        }));
+        let (mut results, from_brokers) = tokio::join!(from_name_servers, from_brokers);
+        results.extend(from_brokers);
+        if results.iter().any(Result::is_ok) {
+            results.retain(Result::is_ok);
+        }
+        results.into_iter().collect()
+    }
+
     async fn groups_by_name_servers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
         let answer = self.ask_name_server(|mut registry, core| async move {
             let request = core.identity.request(cluster::GetClusterRequest {}, ANSWER_TIMEOUT);
@@ -246,7 +268,14 @@ impl Admin {
                 return Err(AdminError::Unavailable(said(0, "no broker group is registered")));
             }
             [] => return Err(AdminError::NotFound(said(0, &format!("broker group {group}")))),
-            _ => return Err(AdminError::Invalid("several broker groups: name one".to_owned())),
+            several => {
+                let names: Vec<_> = several.iter().map(|entry| entry.name.as_str()).collect();
+                let text = format!(
+                    "several broker groups: name one of {} (mqadmin: --brokerName)",
+                    names.join(", ")
+                );
+                return Err(AdminError::Invalid(text));
+            }
         };
         let mut members: Vec<_> =
             entry.members.iter().filter(|member| !member.api_address.is_empty()).collect();

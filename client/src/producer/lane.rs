@@ -106,7 +106,7 @@ pub(crate) struct Lane {
     pub(crate) topic: v2::Resource,
     pub(crate) group: Arc<BrokerGroup>,
     pub(crate) window: Arc<Window>,
-    /// Its messages have message groups.
+    /// Its messages must be stored in the order in which they were queued.
     pub(crate) ordered: bool,
     requests_max: usize,
     queue: Mutex<Queue>,

@@ -73,6 +73,7 @@ pub struct ProducerBuilder {
     epoch: u32,
     timeout: Duration,
     requests_in_flight: usize,
+    preserve_order: bool,
 }
 
 #[derive(Debug)]
@@ -82,6 +83,7 @@ pub(crate) struct Shared {
     epoch: u32,
     timeout: Duration,
     requests_in_flight: usize,
+    preserve_order: bool,
     waiting: Arc<Semaphore>,
     /// By topic. Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
     turns: Mutex<HashMap<(String, String), Arc<Turn>>>,
@@ -97,7 +99,14 @@ type LaneKey = (String, String, String, bool);
 
 impl ProducerBuilder {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, id: None, epoch: 0, timeout: Duration::from_secs(10), requests_in_flight: 4 }
+        Self {
+            client,
+            id: None,
+            epoch: 0,
+            timeout: Duration::from_secs(10),
+            requests_in_flight: 4,
+            preserve_order: false,
+        }
     }
 
     /// Continues a producer under its id. Needs a higher [`epoch`](Self::epoch) than the one before.
@@ -128,6 +137,14 @@ impl ProducerBuilder {
         self
     }
 
+    /// Stores the messages of each queue in the order in which their sends were first polled, even without a message
+    /// group. This limits a topic to one request in flight per broker group. Off by default.
+    #[must_use]
+    pub fn preserve_order(mut self, enabled: bool) -> Self {
+        self.preserve_order = enabled;
+        self
+    }
+
     /// Checks the settings.
     pub fn build(self) -> Result<Producer, ConfigError> {
         timeout_in_range("send timeout in ms", self.timeout)?;
@@ -141,6 +158,7 @@ impl ProducerBuilder {
                 epoch: self.epoch,
                 timeout: self.timeout,
                 requests_in_flight: self.requests_in_flight,
+                preserve_order: self.preserve_order,
                 waiting: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
                 turns: Mutex::default(),
                 lanes: Mutex::default(),
@@ -176,8 +194,9 @@ impl Producer {
         let not_stored = |why| SendError::NotStored { why, message_id: message_id.clone() };
 
         let message_group = message.message_group.as_deref();
+        let ordered = shared.preserve_order || message_group.is_some();
         // Unconstrained: it stands in line from the first poll on, whatever the task has done before.
-        let turn = message_group.map(|_| {
+        let turn = ordered.then(|| {
             tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.turn(&message).lock_owned()))
         });
         let turn = OptionFuture::from(turn).await.transpose();
@@ -199,7 +218,7 @@ impl Producer {
         let topic =
             v2::Resource { resource_namespace: message.namespace.clone(), name: message.topic.clone() };
         let (group, queue) = shared.queue_for(&topic, message_group, deadline).await.map_err(&not_stored)?;
-        let lane = shared.lane(&topic, &group, message_group.is_some());
+        let lane = shared.lane(&topic, &group, ordered);
         let wire = message.into_wire(
             queue,
             message_id.clone(),

@@ -13,6 +13,7 @@ fn run_with(standin: &Standin, arguments: &[&str], input: &str) -> Output {
         .args(["--broker", &addresses.join(","), "--timeout", "1s"])
         .args(arguments)
         .env_remove("NAMESRV_ADDR")
+        .env("TZ", "UTC0")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -193,7 +194,7 @@ fn tempfile_at(path: &std::path::Path) -> std::fs::File {
 #[test]
 fn commands_have_their_rocketmq_names() {
     let standin = Standin::start();
-    let update = ["updateTopic", "-t", "t1", "-r", "4", "-w", "4", "-a", "+message.type=FIFO", "-c", "any"];
+    let update = ["updateTopic", "-t", "t1", "-r", "4", "-w", "4", "-a", "+message.type=FIFO"];
     exits(&run(&standin, &update), 0);
     assert_eq!(standin.state.lock().topics[0].message_type, 2);
     exits(&run(&standin, &["updateTopic", "-t", "t1", "-r", "4", "-w", "8"]), 2);

@@ -3,6 +3,8 @@
 mod batching;
 #[cfg(feature = "cli")]
 mod cli;
+#[cfg(feature = "cli")]
+mod operator_input;
 mod receive;
 mod send;
 mod standin;

@@ -6,30 +6,33 @@ use std::time::Duration;
 use clap::Args;
 use mq_client::Client;
 use mq_client::admin::Admin;
+use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
-use crate::outcome::Outcome;
+use crate::outcome::{Failure, Outcome};
 
 const LOCAL_NAME_SERVER: &str = "127.0.0.1:9876";
 const LOCAL_BROKER: &str = "127.0.0.1:10911";
-/// RocketMQ's name for it.
-const NAME_SERVER_VARIABLE: &str = "NAMESRV_ADDR";
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// Whom to ask, and how to answer.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Connection {
     /// Name servers, host:port, several separated by `,` or `;` [environment: NAMESRV_ADDR] [default: the local
     /// ones, else a local broker]
-    #[arg(short = 'n', long, global = true, value_name = "ADDRESSES")]
+    #[arg(short = 'n', long, alias = "namesrvAddr", global = true, value_name = "ADDRESSES", value_parser = address_list)]
     pub(crate) namesrv: Option<String>,
     /// Brokers instead of name servers: their API addresses (10911)
-    #[arg(long, global = true, value_name = "ADDRESSES")]
+    #[arg(long, global = true, value_name = "ADDRESSES", value_parser = address_list)]
     pub(crate) broker: Option<String>,
+    /// Runs the command only if the servers belong to this cluster
+    #[arg(short = 'c', long = "clusterName", alias = "cluster", global = true, value_name = "NAME")]
+    pub(crate) cluster_name: Option<String>,
     /// One JSON value (or one per line) instead of text for people
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Time for a call, retries included
-    #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = humantime::parse_duration)]
-    pub(crate) timeout: Duration,
+    /// Time limit for a request, retries included [default: 5s; 10s for sends and acknowledgements]
+    #[arg(long, global = true, value_name = "TIME", value_parser = time_limit)]
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl Connection {
@@ -37,7 +40,7 @@ impl Connection {
         let mut name_servers = split(self.namesrv.as_deref());
         let mut brokers = split(self.broker.as_deref());
         if name_servers.is_empty() && brokers.is_empty() {
-            name_servers = split(std::env::var(NAME_SERVER_VARIABLE).ok().as_deref());
+            name_servers = name_servers_from_environment()?;
         }
         if name_servers.is_empty() && brokers.is_empty() {
             if listens(LOCAL_NAME_SERVER) {
@@ -50,27 +53,70 @@ impl Connection {
     }
 
     pub(crate) fn admin(&self) -> Outcome<Admin> {
-        Ok(self.client()?.admin().timeout(self.timeout))
+        Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
+    }
+
+    /// Time limit for a send or an acknowledgement.
+    pub(crate) fn message_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(10))
+    }
+
+    /// Fails if a server belongs to another cluster than `-c` names, or if name servers and brokers are both given
+    /// and belong to different clusters.
+    pub(crate) async fn check_cluster(&self) -> Outcome {
+        if self.cluster_name.is_none() && (self.namesrv.is_none() || self.broker.is_none()) {
+            return Ok(());
+        }
+        let reported = match self.admin()?.cluster_names().await {
+            Ok(reported) => reported,
+            Err(error) if self.cluster_name.is_some() => return Err(error.into()),
+            // There is nothing to compare; the command reports unreachable servers itself.
+            Err(_) => return Ok(()),
+        };
+        let (expected, source) = match (&self.cluster_name, reported.first()) {
+            (Some(name), _) => (name, "-c names".to_owned()),
+            (None, Some((address, name))) => (name, format!("{address} belongs to")),
+            (None, None) => return Ok(()),
+        };
+        match reported.iter().find(|(_, name)| name != expected) {
+            None => Ok(()),
+            Some((address, name)) => Err(Failure::wrong_use(format!(
+                "{source} cluster {expected:?}, but {address} belongs to cluster {name:?}; nothing was changed"
+            ))),
+        }
     }
 }
 
+/// Validates a list of addresses. An empty one, typically an unset shell variable, must not select the default servers.
+pub(crate) fn address_list(list: &str) -> Result<String, String> {
+    let addresses = host_port::split_list(list);
+    if addresses.is_empty() {
+        return Err("expected at least one host:port".to_owned());
+    }
+    addresses.iter().try_for_each(|address| host_port::check(address))?;
+    Ok(list.to_owned())
+}
+
+/// Parses a duration from 1 ms to 24 h.
+pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+    let limit = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let in_range = (Duration::from_millis(1)..=TIMEOUT_MAX).contains(&limit);
+    in_range.then_some(limit).ok_or_else(|| "must be between 1ms and 24h".to_owned())
+}
+
+fn name_servers_from_environment() -> Outcome<Vec<String>> {
+    let list = std::env::var_os(NAME_SERVER_VARIABLE).filter(|list| !list.is_empty());
+    let list = list.map(|list| address_list(&list.to_string_lossy())).transpose();
+    Ok(split(
+        list.map_err(|reason| Failure::wrong_use(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref(),
+    ))
+}
+
 fn split(addresses: Option<&str>) -> Vec<String> {
-    let parts = addresses.unwrap_or("").split([',', ';']).map(str::trim);
-    parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
+    host_port::split_list(addresses.unwrap_or(""))
 }
 
 fn listens(address: &str) -> bool {
     let address: Result<SocketAddr, _> = address.parse();
     address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_split_at_both_signs() {
-        assert_eq!(split(Some("a:1;b:2, c:3;")), ["a:1", "b:2", "c:3"]);
-        assert!(split(None).is_empty());
-    }
 }

@@ -34,7 +34,7 @@ pub(crate) struct BenchArguments {
           value_parser = clap::value_parser!(u32).range(1..=16_384))]
     in_flight: Vec<u32>,
     /// How long each is measured
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::arguments::time_limit)]
     duration: Duration,
     /// How long each runs before it is measured
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
@@ -69,9 +69,13 @@ pub(crate) async fn run(connection: &Connection, arguments: BenchArguments) -> O
     }
     let client = connection.client()?;
     if !arguments.no_create {
-        create(&client.admin(), &arguments.topic).await?;
+        create(&connection.admin()?, &arguments.topic).await?;
     }
-    let producer = client.producer().requests_in_flight(arguments.requests as usize).build()?;
+    let producer = client
+        .producer()
+        .timeout(connection.message_timeout())
+        .requests_in_flight(arguments.requests as usize)
+        .build()?;
     let mut rows = Vec::new();
     let mut failed = None;
     for in_flight in &arguments.in_flight {

@@ -9,12 +9,15 @@ use mq_protocol::{names, v2};
 use serde_json::json;
 
 use crate::arguments::Connection;
+use crate::compatible::Target;
 use crate::outcome::{Failure, Outcome};
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsumerConnection {
+    #[command(flatten)]
+    pub(crate) target: Target,
     /// Name of the subscription group
     #[arg(short = 'g', long = "consumerGroup")]
     group: String,
@@ -35,9 +38,13 @@ pub(crate) struct ProducerConnection {
 }
 
 pub(crate) async fn consumers(connection: &Connection, asked: ConsumerConnection) -> Outcome {
-    let ConsumerConnection { group, namespace } = asked;
+    let ConsumerConnection { target, group, namespace } = asked;
     let admin = connection.admin()?;
-    let found = admin.consumers(&namespace, &group).await?;
+    let mut found = admin.consumers(&namespace, &group).await?;
+    if let Some(nodes) = target.nodes(&admin).await? {
+        found.clients.retain(|client| client.connections.iter().any(|(node, _)| nodes.contains(node)));
+        found.silent.retain(|(node, _)| nodes.contains(node));
+    }
     let text = names::resource_key(&namespace, &group);
     if found.clients.is_empty() && !group_exists(&admin, &namespace, &group).await? {
         return Err(Failure::not_found(format!("subscription group {text}")));

@@ -1,14 +1,17 @@
 //! RocketMQ's own command names, with its options.
 
 use clap::{Args, Subcommand};
+use mq_client::admin::Admin;
+use mq_protocol::topic_type;
 
-use crate::arguments::Connection;
+use crate::arguments::{Connection, address_list};
 use crate::clients::{self, ConsumerConnection, ProducerConnection};
 use crate::find::{self, QueryById, QueryByKey};
 use crate::groups::{self, CreateGroup, NamedGroup};
 use crate::kv::{self, DeleteKv, PutKv};
 use crate::lookup::{self, QueryByOffset, TopicStatus};
 use crate::outcome::{Failure, Outcome};
+use crate::output;
 use crate::reset::{self, ResetOffset};
 use crate::retention::{self, DeleteExpired};
 use crate::topics::{self, CreateTopic, NamedTopic};
@@ -57,7 +60,7 @@ pub(crate) enum CompatibleCommand {
     ResetOffsetByTime(ResetOffset),
     /// The settings of every broker, as it uses them
     #[command(name = "getBrokerConfig")]
-    GetBrokerConfig,
+    GetBrokerConfig(Target),
     /// Gives up the files of the CommitLog that are old enough, whatever the hour
     #[command(name = "deleteExpiredCommitLog")]
     DeleteExpiredCommitLog(DeleteExpired),
@@ -75,20 +78,51 @@ pub(crate) enum CompatibleCommand {
 /// RocketMQ's way to name brokers.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// API address of a broker
-    #[arg(short = 'b', long = "brokerAddr")]
+    /// Only this broker and the broker groups that it hosts: its API address (10911); overrides --broker
+    #[arg(short = 'b', long = "brokerAddr", value_parser = address_list)]
     broker_addr: Option<String>,
-    /// Name of the cluster; there is one behind an address
-    #[arg(short = 'c', long = "clusterName")]
-    _cluster_name: Option<String>,
 }
 
 impl Target {
-    fn apply(&self, connection: &mut Connection) {
-        if self.broker_addr.is_some() {
-            connection.broker.clone_from(&self.broker_addr);
-            connection.namesrv = None;
+    /// Node names of the brokers given with `-b`; `None` selects all brokers.
+    pub(crate) async fn nodes(&self, admin: &Admin) -> Outcome<Option<Vec<String>>> {
+        let Some(list) = &self.broker_addr else { return Ok(None) };
+        let mut nodes = Vec::new();
+        for address in mq_runtime::host_port::split_list(list) {
+            nodes.push(admin.broker_status(&address, "").await?.node);
         }
+        Ok(Some(nodes))
+    }
+}
+
+impl CompatibleCommand {
+    /// The broker selected by the command's own option, `-b` or `--local`.
+    pub(crate) fn broker_address(&self) -> Option<&str> {
+        match self {
+            Self::UpdateTopic(UpdateTopic { target, .. })
+            | Self::TopicList(target)
+            | Self::TopicRoute(TopicTarget { target, .. })
+            | Self::DeleteTopic(TopicTarget { target, .. })
+            | Self::UpdateSubGroup(UpdateSubGroup { target, .. })
+            | Self::DeleteSubGroup(GroupTarget { target, .. })
+            | Self::ConsumerConnection(ConsumerConnection { target, .. })
+            | Self::ResetOffsetByTime(ResetOffset { target, .. })
+            | Self::GetBrokerConfig(target)
+            | Self::DeleteExpiredCommitLog(DeleteExpired { target, .. }) => target.broker_addr.as_deref(),
+            Self::QueryMsgByKey(QueryByKey { at, .. }) | Self::QueryMsgById(QueryById { at, .. }) => {
+                at.local.as_deref()
+            }
+            Self::TopicStatus(_)
+            | Self::QueryMsgByOffset(_)
+            | Self::ProducerConnection(_)
+            | Self::ListGivenUpTransactions(_)
+            | Self::UpdateKvConfig(_)
+            | Self::DeleteKvConfig(_) => None,
+        }
+    }
+
+    pub(crate) fn needs_name_servers(&self) -> bool {
+        matches!(self, Self::UpdateKvConfig(_) | Self::DeleteKvConfig(_))
     }
 }
 
@@ -111,9 +145,18 @@ pub(crate) struct UpdateTopic {
     /// Attributes: +message.type=FIFO
     #[arg(short = 'a', long = "attributes", allow_hyphen_values = true)]
     attributes: Option<String>,
-    /// Ordered topics are told by their type here
+    /// true is short for -a +message.type=FIFO
     #[arg(short = 'o', long = "order")]
     order: Option<bool>,
+    /// Broker groups to create the topic in; all by default
+    #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
+    broker_groups: Vec<String>,
+    /// Allows changing the queue count of a FIFO topic, which can reorder messages
+    #[arg(long)]
+    allow_reorder: bool,
+    /// Allows a FIFO topic in several broker groups, which can reorder messages from clients in different languages
+    #[arg(long)]
+    allow_several_broker_groups: bool,
 }
 
 #[derive(Debug, Args)]
@@ -155,18 +198,11 @@ pub(crate) struct UpdateSubGroup {
     broadcast_enable: Option<bool>,
 }
 
-pub(crate) async fn run(mut connection: Connection, command: CompatibleCommand) -> Outcome {
+pub(crate) async fn run(connection: Connection, command: CompatibleCommand) -> Outcome {
     match command {
-        CompatibleCommand::UpdateTopic(update) => {
-            update.target.apply(&mut connection);
-            topics::run_create(&connection, update.translate()?).await
-        }
-        CompatibleCommand::TopicList(target) => {
-            target.apply(&mut connection);
-            topics::list(&connection).await
-        }
+        CompatibleCommand::UpdateTopic(update) => topics::run_create(&connection, update.translate()?).await,
+        CompatibleCommand::TopicList(_) => topics::list(&connection).await,
         CompatibleCommand::TopicRoute(named) => {
-            named.target.apply(&mut connection);
             topics::route(&connection, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
         CompatibleCommand::TopicStatus(status) => lookup::topic_status(&connection, status).await,
@@ -174,17 +210,15 @@ pub(crate) async fn run(mut connection: Connection, command: CompatibleCommand) 
         CompatibleCommand::QueryMsgByKey(query) => find::by_key(&connection, query).await,
         CompatibleCommand::QueryMsgById(query) => find::by_id(&connection, query).await,
         CompatibleCommand::DeleteTopic(named) => {
-            named.target.apply(&mut connection);
             topics::delete(&connection, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
         CompatibleCommand::UpdateSubGroup(update) => {
-            update.target.apply(&mut connection);
             groups::run_create(&connection, update.translate()).await
         }
         CompatibleCommand::ConsumerConnection(asked) => clients::consumers(&connection, asked).await,
         CompatibleCommand::ProducerConnection(asked) => clients::producers(&connection, asked).await,
         CompatibleCommand::ResetOffsetByTime(asked) => reset::run(&connection, asked).await,
-        CompatibleCommand::GetBrokerConfig => retention::broker_configs(&connection).await,
+        CompatibleCommand::GetBrokerConfig(target) => retention::broker_configs(&connection, &target).await,
         CompatibleCommand::DeleteExpiredCommitLog(expired) => {
             retention::delete_expired(&connection, expired).await
         }
@@ -194,7 +228,6 @@ pub(crate) async fn run(mut connection: Connection, command: CompatibleCommand) 
         CompatibleCommand::UpdateKvConfig(put) => kv::put(&connection, &put).await,
         CompatibleCommand::DeleteKvConfig(delete) => kv::delete(&connection, &delete).await,
         CompatibleCommand::DeleteSubGroup(named) => {
-            named.target.apply(&mut connection);
             groups::delete(&connection, &NamedGroup { group: named.group, namespace: String::new() }).await
         }
     }
@@ -209,6 +242,20 @@ impl UpdateTopic {
             return Err(Failure::wrong_use(format!("-r {read} -w {write}: {text}")));
         }
         let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
+        match (self.order, message_type) {
+            (Some(true), Some(kind)) if !topic_type::takes_fifo(kind) => {
+                let name = topic_type::name(kind);
+                return Err(Failure::wrong_use(format!(
+                    "-o true means FIFO and contradicts +message.type={name}"
+                )));
+            }
+            (Some(false), None) => {
+                output::warning(
+                    "-o false does not change an existing topic's type; -a +message.type=NORMAL does",
+                );
+            }
+            _ => {}
+        }
         let ordered = (self.order == Some(true)).then_some(mq_protocol::v2::MessageType::Fifo as i32);
         Ok(CreateTopic {
             topic: Some(self.topic),
@@ -217,10 +264,10 @@ impl UpdateTopic {
             message_type: message_type.or(ordered.and_then(|ordered| u32::try_from(ordered).ok())),
             perm: self.perm,
             namespace: String::new(),
-            broker_groups: Vec::new(),
+            broker_groups: self.broker_groups,
             create_only: false,
-            allow_reorder: false,
-            allow_several_broker_groups: false,
+            allow_reorder: self.allow_reorder,
+            allow_several_broker_groups: self.allow_several_broker_groups,
         })
     }
 }
@@ -231,7 +278,10 @@ fn message_type(attributes: &str) -> Outcome<Option<u32>> {
     for attribute in attributes.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
         match attribute.strip_prefix('+').and_then(|attribute| attribute.split_once('=')) {
             Some(("message.type", name)) => {
-                found = Some(topics::message_type(name).map_err(Failure::wrong_use)?);
+                let kind = topics::message_type(name).map_err(Failure::wrong_use)?;
+                if found.replace(kind).is_some_and(|previous| previous != kind) {
+                    return Err(Failure::wrong_use("+message.type is given twice with different values"));
+                }
             }
             _ => {
                 return Err(Failure::wrong_use(format!(

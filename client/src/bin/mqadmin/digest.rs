@@ -12,7 +12,7 @@ use crate::topics::broker_groups;
 #[derive(Debug, Args)]
 pub(crate) struct DigestArguments {
     /// Broker groups; all by default
-    #[arg(long = "broker-group", value_delimiter = ',')]
+    #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     broker_groups: Vec<String>,
     /// Leaves the name servers out
     #[arg(long)]

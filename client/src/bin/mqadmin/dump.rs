@@ -27,6 +27,14 @@ fn server_of(data: &Path) -> &'static str {
 }
 
 pub(crate) fn run(connection: &Connection, arguments: &DumpArguments) -> Outcome {
+    if connection.cluster_name.is_some() {
+        return Err(Failure::wrong_use("dump reads a local directory and does not take -c"));
+    }
+    if connection.namesrv.is_some() || connection.broker.is_some() || connection.timeout.is_some() {
+        crate::output::warning(
+            "dump reads a local directory: --namesrv, --broker and --timeout have no effect",
+        );
+    }
     let name = server_of(&arguments.data);
     let beside = std::env::current_exe().ok().map(|program| program.with_file_name(name));
     let program = beside.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(name));

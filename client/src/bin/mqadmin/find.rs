@@ -11,17 +11,18 @@ use crate::arguments::Connection;
 use crate::lookup;
 use crate::outcome::{Failure, Outcome};
 use crate::output;
+use crate::time::TimeArgument;
 use crate::topics::broker_groups;
 
 /// Where a message is looked for.
 #[derive(Debug, Args)]
-struct Where {
+pub(crate) struct Where {
     /// Broker group; all by default
-    #[arg(long = "brokerName", default_value = "")]
+    #[arg(long = "brokerName", alias = "broker-group", default_value = "")]
     broker_group: String,
     /// Looks at what the member with this API address has by now, instead of asking the leader
     #[arg(long, value_name = "ADDRESS")]
-    local: Option<String>,
+    pub(crate) local: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -35,17 +36,17 @@ pub(crate) struct QueryByKey {
     /// The key
     #[arg(short = 'k', long = "msgKey")]
     key: String,
-    /// Stored at or behind this time, ms since 1970
-    #[arg(short = 'b', long = "beginTimestamp", default_value_t = 0)]
-    begin: u64,
-    /// Stored at or before this time, ms since 1970; no end by default
-    #[arg(short = 'e', long = "endTimestamp", default_value_t = 0)]
-    end: u64,
+    /// Stored at or after this time; same formats as `resetOffsetByTime -s`
+    #[arg(short = 'b', long = "beginTimestamp", value_parser = TimeArgument::parse_past)]
+    begin: Option<TimeArgument>,
+    /// Stored at or before this time; no limit by default or for 0
+    #[arg(short = 'e', long = "endTimestamp", value_parser = TimeArgument::parse)]
+    end: Option<TimeArgument>,
     /// Messages at most, 1 to 64
     #[arg(short = 'm', long = "maxNum", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=64))]
     max: u32,
     #[command(flatten)]
-    at: Where,
+    pub(crate) at: Where,
 }
 
 #[derive(Debug, Args)]
@@ -60,7 +61,7 @@ pub(crate) struct QueryById {
     #[arg(long, default_value = "")]
     namespace: String,
     #[command(flatten)]
-    at: Where,
+    pub(crate) at: Where,
 }
 
 /// A message with its broker group.
@@ -104,12 +105,20 @@ fn stored(message: &FoundMessage) -> u64 {
 }
 
 pub(crate) async fn by_key(connection: &Connection, arguments: QueryByKey) -> Outcome {
+    let begin = arguments.begin.unwrap_or(TimeArgument::Millis(0));
+    let end = arguments.end.filter(|end| end.as_millis() != 0).unwrap_or(TimeArgument::Now);
+    if begin.as_millis() > end.as_millis() {
+        return Err(Failure::wrong_use(format!("-b {begin} is after -e {end}")));
+    }
+    if arguments.begin.is_some() || arguments.end.is_some() {
+        eprintln!("searching from {begin} to {end}");
+    }
     let request = FindMessagesRequest {
         namespace: arguments.namespace,
         topic: arguments.topic,
         by: Some(By::Key(arguments.key)),
-        begin_ms: arguments.begin,
-        end_ms: arguments.end,
+        begin_ms: begin.as_millis(),
+        end_ms: arguments.end.map_or(0, TimeArgument::as_millis),
         max: arguments.max,
         ..FindMessagesRequest::default()
     };
@@ -140,6 +149,9 @@ pub(crate) async fn by_key(connection: &Connection, arguments: QueryByKey) -> Ou
 }
 
 pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outcome {
+    if arguments.topic.is_none() && !arguments.namespace.is_empty() {
+        output::warning("--namespace has no effect without --topic");
+    }
     let by = match (&arguments.topic, offset_of_message_id(&arguments.id)) {
         (Some(_), _) => By::MessageId(arguments.id.clone()),
         (None, Some(offset)) => By::LogOffset(offset),

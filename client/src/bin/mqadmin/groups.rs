@@ -4,19 +4,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use futures::{StreamExt, TryStreamExt};
-use mq_client::admin::AdminError;
-use mq_protocol::cluster;
+use mq_protocol::{cluster, names};
 use serde_json::json;
 
 use crate::arguments::Connection;
+use crate::creation;
 use crate::deletion;
-use crate::input::TableFile;
 use crate::outcome::Outcome;
 use crate::output;
+use crate::table;
 use crate::topics::{broker_groups, shown};
-
-const AT_ONCE: usize = 16;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -43,14 +40,14 @@ pub(crate) struct CreateGroup {
     /// Name of the subscription group
     #[arg(short = 'g', long = "group", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) group: Option<String>,
-    /// A file with the columns name, ordered and max_attempts, separated by tabs
+    /// A file with the columns name, ordered and max_attempts, separated by tabs; the other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
     /// Delivers in order
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) ordered: Option<bool>,
     /// Deliveries of a message including the first
-    #[arg(long)]
+    #[arg(long, value_parser = attempt_count)]
     pub(crate) max_attempts: Option<u32>,
     /// Pauses before repeated deliveries, for example 1s,5s,10s; the last one repeats
     #[arg(long, value_delimiter = ',', value_parser = humantime::parse_duration)]
@@ -71,7 +68,7 @@ pub(crate) struct CreateGroup {
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
     /// Broker groups that get it; all by default
-    #[arg(long = "broker-group", value_delimiter = ',')]
+    #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     pub(crate) broker_groups: Vec<String>,
     /// Fails when it exists
     #[arg(long)]
@@ -87,27 +84,38 @@ pub(crate) async fn run(connection: &Connection, command: GroupCommand) -> Outco
 }
 
 pub(crate) async fn run_create(connection: &Connection, create: CreateGroup) -> Outcome {
+    let wanted = wanted(&create)?;
     let admin = connection.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
-    let wanted = wanted(&create)?;
-    let puts = wanted.iter().flat_map(|wanted| groups.iter().map(move |group| (wanted, group)));
-    let done: Vec<_> = futures::stream::iter(puts.map(|(wanted, group)| {
-        let request = cluster::PutSubscriptionGroupRequest { group: group.clone(), ..wanted.clone() };
-        let admin = &admin;
-        async move { Ok::<_, AdminError>((wanted, group, admin.put_subscription_group(request).await?)) }
-    }))
-    .buffered(AT_ONCE)
-    .try_collect()
-    .await?;
-    for (wanted, group, changed) in done {
-        if connection.json {
-            output::json(&json!({ "group": wanted.name, "broker_group": group, "changed": changed }))?;
-        } else {
-            let what = if changed { "created or changed" } else { "unchanged" };
-            output::line(format!("subscription group {} in {group}: {what}", wanted.name))?;
+    for group in groups.iter().filter(|_| create.from_latest) {
+        for existing in admin.subscription_groups(group).await? {
+            let requested = existing.namespace == create.namespace
+                && wanted.iter().any(|request| request.name == existing.name);
+            if requested && !existing.from_latest {
+                output::warning(format!(
+                    "--from-latest has no effect on {}, which already exists in {group}; use resetOffsetByTime -s now",
+                    existing.name
+                ));
+            }
         }
     }
-    Ok(())
+    let requests = wanted.iter().map(|request| (request.name.as_str(), request));
+    creation::in_groups(
+        connection,
+        ("group", "subscription group"),
+        requests,
+        &groups,
+        async |request, group| {
+            admin
+                .put_subscription_group(cluster::PutSubscriptionGroupRequest { group, ..request.clone() })
+                .await
+        },
+    )
+    .await
+}
+
+fn attempt_count(text: &str) -> Result<u32, String> {
+    table::number(text, 1..=u32::MAX)
 }
 
 fn exponential(text: &str) -> Result<cluster::ExponentialPolicy, String> {
@@ -146,18 +154,15 @@ fn wanted(create: &CreateGroup) -> Outcome<Vec<cluster::PutSubscriptionGroupRequ
         from_latest: create.from_latest.then_some(true),
     };
     let Some(path) = &create.from else { return Ok(vec![base]) };
-    let file = TableFile::read(path)?;
-    let rows = file.rows().map(|row| {
-        let number = |cell: &str| cell.parse().map_err(|_| format!("`{cell}` is not a number"));
-        let truth = |cell: &str| cell.parse().map_err(|_| format!("`{cell}` is neither true nor false"));
+    table::read(path, &["name", "ordered", "max_attempts"], |row| {
+        row.parse("name", |name| names::group(name).map_err(|error| error.to_string()))?;
         Ok(cluster::PutSubscriptionGroupRequest {
-            name: row.required("name")?.to_owned(),
-            ordered: row.parsed("ordered", truth)?.or(base.ordered),
-            max_attempts: row.parsed("max_attempts", number)?.or(base.max_attempts),
+            name: row.name()?.to_owned(),
+            ordered: row.parse("ordered", table::boolean)?.or(base.ordered),
+            max_attempts: row.parse("max_attempts", attempt_count)?.or(base.max_attempts),
             ..base.clone()
         })
-    });
-    rows.collect()
+    })
 }
 
 async fn list(connection: &Connection) -> Outcome {

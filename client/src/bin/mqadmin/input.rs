@@ -1,151 +1,112 @@
-//! What commands read: tables of topics and groups, and messages by the line.
+//! Reads text input line by line: UTF-8, or UTF-16 with a byte order mark (BOM); LF or CRLF.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Lines, Read};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::path::Path;
 
 use crate::outcome::{Failure, Outcome};
+use crate::output;
 
-/// A table file: a heading with the columns' names, then rows, separated by tabs. Empty lines and lines that begin
-/// with `#` are skipped.
-#[derive(Debug)]
-pub(crate) struct TableFile {
-    columns: Vec<String>,
-    rows: Vec<(usize, Vec<String>)>,
+/// Bounds memory on input without line breaks. Larger than any valid message body in either encoding.
+const LINE_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Clone, Copy)]
+enum Encoding {
+    Utf8,
+    Utf16(fn([u8; 2]) -> u16),
+}
+
+/// The lines of one input, without their terminators. An error names the input and the line.
+pub(crate) struct Lines {
     name: String,
+    reader: Box<dyn BufRead>,
+    encoding: Encoding,
+    number: usize,
+    seen_text: bool,
 }
 
-/// One row of a table file.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Row<'a> {
-    file: &'a TableFile,
-    line: usize,
-    cells: &'a [String],
-}
-
-impl TableFile {
-    pub(crate) fn read(path: &Path) -> Outcome<Self> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| Failure::wrong_use(format!("{}: {error}", path.display())))?;
-        Self::parse(&path.display().to_string(), &text)
-    }
-
-    fn parse(name: &str, text: &str) -> Outcome<Self> {
-        let cells = |line: &str| line.split('\t').map(|cell| cell.trim().to_owned()).collect::<Vec<_>>();
-        let mut lines = text
-            .lines()
-            .enumerate()
-            .map(|(number, line)| (number + 1, line))
-            .filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
-        let Some((_, heading)) = lines.next() else {
-            return Err(Failure::wrong_use(format!("{name}: no heading")));
+impl Lines {
+    /// Opens a file, or standard input for `-`.
+    pub(crate) fn open(path: &Path) -> Outcome<Self> {
+        let opened = if path == Path::new("-") {
+            Self::new("standard input".to_owned(), io::stdin().lock())
+        } else {
+            File::open(path).and_then(|file| Self::new(path.display().to_string(), BufReader::new(file)))
         };
-        let rows = lines.map(|(number, line)| (number, cells(line))).collect();
-        Ok(Self { columns: cells(heading), rows, name: name.to_owned() })
+        opened.map_err(|error| Failure::wrong_use(format!("{}: {error}", path.display())))
     }
 
-    pub(crate) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.rows.iter().map(|(line, cells)| Row { file: self, line: *line, cells })
-    }
-}
-
-impl Row<'_> {
-    /// The cell of a column; `None` when there is no such column or the cell is empty.
-    pub(crate) fn cell(&self, column: &str) -> Option<&str> {
-        let place = self.file.columns.iter().position(|name| name == column)?;
-        self.cells.get(place).map(String::as_str).filter(|cell| !cell.is_empty())
-    }
-
-    pub(crate) fn required(&self, column: &str) -> Outcome<&str> {
-        self.cell(column).ok_or_else(|| self.wrong(column, "is missing"))
-    }
-
-    pub(crate) fn parsed<T>(
-        &self,
-        column: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Outcome<Option<T>> {
-        self.cell(column).map(|cell| parse(cell).map_err(|reason| self.wrong(column, &reason))).transpose()
+    fn new(name: String, mut reader: impl BufRead + 'static) -> io::Result<Self> {
+        let mut start = Vec::new();
+        reader.by_ref().take(2).read_to_end(&mut start)?;
+        let encoding = match start[..] {
+            [0xFF, 0xFE] => Encoding::Utf16(u16::from_le_bytes),
+            [0xFE, 0xFF] => Encoding::Utf16(u16::from_be_bytes),
+            _ => Encoding::Utf8,
+        };
+        Ok(Self {
+            name,
+            reader: Box::new(Cursor::new(start).chain(reader)),
+            encoding,
+            number: 0,
+            seen_text: false,
+        })
     }
 
-    fn wrong(&self, column: &str, reason: &str) -> Failure {
-        Failure::wrong_use(format!("{}:{}: {column}: {reason}", self.file.name, self.line))
-    }
-}
-
-type Input = BufReader<Box<dyn Read + Send>>;
-
-/// Lines of files, one after the other; of the standard input when there is no file or it is `-`.
-pub(crate) struct Messages {
-    files: std::vec::IntoIter<PathBuf>,
-    current: Option<(String, Lines<Input>)>,
-}
-
-impl Messages {
-    pub(crate) fn new(mut files: Vec<PathBuf>) -> Self {
-        if files.is_empty() {
-            files.push(PathBuf::from("-"));
+    /// Decodes the next line, including its terminator; empty at the end of the input.
+    fn decode_line(&mut self) -> io::Result<String> {
+        let mut reader = self.reader.by_ref().take(LINE_BYTES_MAX as u64);
+        let decoded = match self.encoding {
+            Encoding::Utf8 => {
+                let mut bytes = Vec::new();
+                reader.read_until(b'\n', &mut bytes)?;
+                String::from_utf8(bytes).map_err(|_| "invalid UTF-8; convert the input to UTF-8")
+            }
+            Encoding::Utf16(code_unit) => {
+                let mut units = Vec::new();
+                while units.last() != Some(&u16::from(b'\n')) && !reader.fill_buf()?.is_empty() {
+                    let mut pair = [0; 2];
+                    reader
+                        .read_exact(&mut pair)
+                        .map_err(|error| io::Error::other(format!("truncated UTF-16: {error}")))?;
+                    units.push(code_unit(pair));
+                }
+                String::from_utf16(&units).map_err(|_| "invalid UTF-16")
+            }
+        };
+        if reader.limit() == 0 {
+            return Err(io::Error::other(format!("the line exceeds the limit of {LINE_BYTES_MAX} bytes")));
         }
-        Self { files: files.into_iter(), current: None }
+        decoded.map_err(io::Error::other)
     }
 
-    fn open(path: &Path) -> Outcome<Input> {
-        if path == Path::new("-") {
-            return Ok(BufReader::new(Box::new(std::io::stdin())));
+    fn read_line(&mut self) -> io::Result<Option<String>> {
+        let decoded = self.decode_line()?;
+        let raw = decoded.strip_prefix('\u{FEFF}').filter(|_| self.number == 1).unwrap_or(&decoded);
+        let Some(line) = raw.lines().next() else { return Ok(None) };
+        if !self.seen_text && !line.is_empty() {
+            self.seen_text = true;
+            // Latin text in UTF-16 is also valid UTF-8, with a NUL in every other byte.
+            if line.matches('\0').count() * 2 >= line.len() {
+                return Err(io::Error::other(
+                    "this looks like UTF-32, or UTF-16 without a BOM; convert it to UTF-8",
+                ));
+            }
+            if line.contains('\r') && !raw.ends_with('\n') {
+                output::warning(format!("{}: a carriage return alone does not end a line", self.name));
+            }
         }
-        let file =
-            File::open(path).map_err(|error| Failure::wrong_use(format!("{}: {error}", path.display())))?;
-        Ok(BufReader::new(Box::new(file)))
+        Ok(Some(line.to_owned()))
     }
 }
 
-impl Iterator for Messages {
+impl Iterator for Lines {
     type Item = Outcome<String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            if let Some((name, lines)) = &mut self.current {
-                match lines.next() {
-                    Some(line) => {
-                        return Some(line.map_err(|error| Failure::failed(format!("{name}: {error}"))));
-                    }
-                    None => self.current = None,
-                }
-            }
-            let path = self.files.next()?;
-            match Self::open(&path) {
-                Ok(input) => self.current = Some((path.display().to_string(), input.lines())),
-                Err(failure) => return Some(Err(failure)),
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn columns_are_found_by_name() {
-        let file =
-            TableFile::parse("t.tsv", "name\ttype\tqueues\n# no\n\na\tFIFO\t4\nb\t\t\n").expect("a table");
-        let rows: Vec<_> = file.rows().collect();
-        assert_eq!(rows.len(), 2);
-        assert_eq!(rows[0].cell("queues"), Some("4"));
-        assert_eq!(rows[1].cell("type"), None);
-        assert_eq!(rows[1].cell("else"), None);
-        let wrong = rows[0].parsed("type", |_| Err::<(), _>("is unknown".into())).expect_err("refused");
-        assert_eq!(wrong.to_string(), "t.tsv:4: type: is unknown");
-    }
-
-    #[test]
-    fn a_file_without_a_heading_is_wrong_use() {
-        assert_eq!(TableFile::parse("t.tsv", "\n").expect_err("empty").exit_code(), 2);
-    }
-
-    #[test]
-    fn a_missing_file_is_wrong_use() {
-        let mut messages = Messages::new(vec!["/nowhere/at/all".into()]);
-        assert_eq!(messages.next().expect("an item").expect_err("no file").exit_code(), 2);
+        self.number += 1;
+        let line = self.read_line();
+        line.map_err(|error| Failure::failed(format!("{}: line {}: {error}", self.name, self.number)))
+            .transpose()
     }
 }

@@ -153,6 +153,9 @@ async fn watch(connection: &Connection, watch: WatchKv) -> Outcome {
                 if result.code == mq_protocol::v2::Code::NotFound as i32 {
                     return Err(Failure::not_found(result.message));
                 }
+                if (40_000..=40_099).contains(&result.code) {
+                    return Err(Failure::wrong_use(result.message));
+                }
                 break;
             }
             message.events.iter().try_for_each(|event| show(connection, event))?;

@@ -10,7 +10,7 @@ use crate::output;
 #[derive(Debug, Args)]
 pub(crate) struct TransferArguments {
     /// Broker group; the only one by default
-    #[arg(long = "broker-group", default_value = "")]
+    #[arg(long = "broker-group", alias = "brokerName", default_value = "")]
     broker_group: String,
     /// Name or id of the member that is to lead; any that is current by default
     #[arg(long)]
@@ -26,17 +26,27 @@ pub(crate) async fn run(connection: &Connection, arguments: TransferArguments) -
     let group = match (named.next(), named.next()) {
         (Some(group), None) => group,
         (Some(_), Some(_)) => {
-            return Err(Failure::wrong_use("several broker groups: name one by --broker-group"));
+            let names = groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>().join(", ");
+            return Err(Failure::wrong_use(format!(
+                "several broker groups: name one of {names} with --broker-group"
+            )));
         }
         (None, _) => return Err(Failure::not_found(format!("broker group {}", arguments.broker_group))),
     };
     let target = match &arguments.to {
         None => 0,
         Some(to) => {
-            let found =
-                group.members.iter().find(|member| member.node == *to || member.node_id.to_string() == *to);
-            let member =
-                found.ok_or_else(|| Failure::not_found(format!("{} has no member {to}", group.name)))?;
+            let mut found =
+                group.members.iter().filter(|member| member.node == *to || member.node_id.to_string() == *to);
+            let member = found
+                .next()
+                .ok_or_else(|| Failure::not_found(format!("{} has no member {to}", group.name)))?;
+            if let Some(other) = found.next() {
+                let (first, second) = (member.node_id, other.node_id);
+                return Err(Failure::wrong_use(format!(
+                    "--to {to} matches members {first} and {second}; use the id"
+                )));
+            }
             member.node_id
         }
     };

@@ -29,7 +29,7 @@ pub(crate) struct QueryByOffset {
     #[arg(long, default_value = "")]
     namespace: String,
     /// Broker group; the only one by default
-    #[arg(short = 'b', long = "brokerName", default_value = "")]
+    #[arg(short = 'b', long = "brokerName", alias = "broker-group", default_value = "")]
     broker_group: String,
     /// Number of the queue
     #[arg(short = 'i', long = "queueId")]

@@ -4,6 +4,7 @@ mod arguments;
 mod bench;
 mod clients;
 mod compatible;
+mod creation;
 mod deletion;
 mod digest;
 mod dump;
@@ -21,6 +22,8 @@ mod reset;
 mod retention;
 mod send;
 mod status;
+mod table;
+mod time;
 mod topics;
 mod transactions;
 
@@ -101,8 +104,34 @@ fn run(cli: Cli) -> Outcome {
     done
 }
 
+/// Decides which servers a command talks to, and checks that they belong to the intended cluster.
+async fn select_servers(mut connection: Connection, command: &Command) -> Outcome<Connection> {
+    let brokers_take_precedence = match command {
+        Command::Dump(_) => return Ok(connection),
+        Command::Compatible(command) => {
+            if let Some(address) = command.broker_address() {
+                connection.broker = Some(address.to_owned());
+            }
+            !command.needs_name_servers()
+        }
+        Command::Topic(_) | Command::Group(_) | Command::Transfer(_) => true,
+        _ => false,
+    };
+    connection.check_cluster().await?;
+    if connection.broker.is_some() && connection.namesrv.is_some() {
+        if brokers_take_precedence {
+            connection.namesrv = None;
+            // The first check may have reached only the name servers.
+            connection.check_cluster().await?;
+        } else {
+            output::warning("--namesrv takes precedence over --broker for this command");
+        }
+    }
+    Ok(connection)
+}
+
 async fn dispatch(cli: Cli) -> Outcome {
-    let connection = cli.connection;
+    let connection = select_servers(cli.connection, &cli.command).await?;
     match cli.command {
         Command::Status => status::run(&connection).await,
         Command::Topic(command) => topics::run(&connection, command).await,

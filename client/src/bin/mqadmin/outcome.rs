@@ -45,6 +45,11 @@ impl Failure {
         Self { kind: Kind::Unhealthy, text: text.to_string() }
     }
 
+    /// Appends to the message and keeps the exit code.
+    pub(crate) fn with_note(self, note: &str) -> Self {
+        Self { text: format!("{}; {note}", self.text), ..self }
+    }
+
     pub(crate) fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::Failed => 1,

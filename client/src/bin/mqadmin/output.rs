@@ -13,6 +13,11 @@ pub(crate) fn line(text: impl AsRef<[u8]>) -> Outcome {
     written.map_err(Failure::failed)
 }
 
+/// Writes a warning to standard error.
+pub(crate) fn warning(text: impl std::fmt::Display) {
+    eprintln!("warning: {text}");
+}
+
 pub(crate) fn json(value: &serde_json::Value) -> Outcome {
     line(value.to_string())
 }

@@ -22,7 +22,7 @@ pub(crate) struct ReceiveArguments {
     #[arg(long, default_value = "")]
     namespace: String,
     /// Tags, for example `a || b`
-    #[arg(long, default_value = "*")]
+    #[arg(long, default_value = "*", value_parser = tag_filter)]
     filter: String,
     /// Ends after this many messages
     #[arg(long)]
@@ -41,12 +41,22 @@ pub(crate) struct ReceiveArguments {
     no_ack: bool,
 }
 
+/// Rejects `a | b`: no tag contains `|`, so that filter would make the group skip its whole backlog.
+fn tag_filter(text: &str) -> Result<String, &'static str> {
+    if text.split("||").any(|tag| tag.contains('|')) {
+        Err("separate tags with `||`")
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
 pub(crate) async fn run(connection: &Connection, arguments: ReceiveArguments) -> Outcome {
     let consumer = connection
         .client()?
         .simple_consumer(arguments.group.clone())
         .namespace(arguments.namespace.clone())
         .subscribe(arguments.topic.clone(), FilterExpression::tag(arguments.filter.clone()))
+        .timeout(connection.message_timeout())
         .build()?;
     let outcome = receive(connection, &consumer, &arguments).await;
     consumer.close().await;

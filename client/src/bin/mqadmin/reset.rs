@@ -1,7 +1,5 @@
 //! `resetOffsetByTime`: a subscription group goes on elsewhere in a topic.
 
-use std::time::UNIX_EPOCH;
-
 use clap::Args;
 use mq_client::admin::AdminError;
 use mq_protocol::cluster::ResetOffsetRequest;
@@ -9,12 +7,16 @@ use mq_protocol::cluster::reset_offset_request::To;
 use serde_json::json;
 
 use crate::arguments::Connection;
+use crate::compatible::Target;
 use crate::outcome::{Failure, Outcome};
 use crate::output;
+use crate::time::TimeArgument;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct ResetOffset {
+    #[command(flatten)]
+    pub(crate) target: Target,
     /// Name of the subscription group
     #[arg(short = 'g', long = "group")]
     group: String,
@@ -24,9 +26,10 @@ pub(crate) struct ResetOffset {
     /// Namespace of both
     #[arg(long, default_value = "")]
     namespace: String,
-    /// `now`, ms since 1970, or a time in UTC: 2026-11-29#21:03:11:146, 2026-11-29T21:03:11Z
-    #[arg(short = 's', long = "timestamp", value_parser = store_time, required_unless_present = "offset")]
-    timestamp: Option<u64>,
+    /// `now`, local time (2026-11-29#21:03:11:146), time with an offset (2026-11-29T21:03:11+08:00), or milliseconds or
+    /// seconds since 1970; 0 rewinds to the oldest message
+    #[arg(short = 's', long = "timestamp", value_parser = TimeArgument::parse_past, required_unless_present = "offset")]
+    timestamp: Option<TimeArgument>,
     /// This queue only
     #[arg(short = 'q', long = "queue")]
     queue: Option<u32>,
@@ -34,32 +37,17 @@ pub(crate) struct ResetOffset {
     #[arg(short = 'o', long = "offset", requires = "queue", conflicts_with = "timestamp")]
     offset: Option<u64>,
     /// Broker group; all that have the topic by default
-    #[arg(long = "brokerName")]
+    #[arg(long = "brokerName", alias = "broker-group")]
     broker_group: Option<String>,
-}
-
-/// Ms since 1970; `now` is later than anything that is stored.
-fn store_time(text: &str) -> Result<u64, String> {
-    if text == "now" {
-        return Ok(u64::MAX);
-    }
-    if let Ok(ms) = text.parse() {
-        return Ok(ms);
-    }
-    // RocketMQ's form has a colon before the milliseconds.
-    let written = match text.split_once('#').map(|(day, time)| (day, time.rsplit_once(':'))) {
-        Some((day, Some((time, ms)))) => format!("{day}T{time}.{ms}Z"),
-        _ => text.to_owned(),
-    };
-    let time = humantime::parse_rfc3339_weak(&written).map_err(|error| format!("`{text}`: {error}"))?;
-    let since = time.duration_since(UNIX_EPOCH).map_err(|_| format!("`{text}` is before 1970"))?;
-    u64::try_from(since.as_millis()).map_err(|_| format!("`{text}` is too far away"))
 }
 
 pub(crate) async fn run(connection: &Connection, asked: ResetOffset) -> Outcome {
     let admin = connection.admin()?;
     let named: Vec<String> = asked.broker_group.into_iter().collect();
-    let to = asked.timestamp.map(To::StoreTime).or(asked.offset.map(To::Offset));
+    if let Some(time) = asked.timestamp {
+        eprintln!("resetting to {time}");
+    }
+    let to = asked.timestamp.map(|time| To::StoreTime(time.as_millis())).or(asked.offset.map(To::Offset));
     let (mut rows, mut values, mut failed, mut missing) = (Vec::new(), Vec::new(), None, None);
     for broker_group in broker_groups(&admin, &named).await? {
         let request = ResetOffsetRequest {
@@ -100,20 +88,4 @@ pub(crate) async fn run(connection: &Connection, asked: ResetOffset) -> Outcome 
         output::table(&["BROKER GROUP", "QUEUE", "BEFORE", "AFTER"], rows)?;
     }
     failed.or(nowhere).map_or(Ok(()), |error| Err(Failure::from(error)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_read_in_the_forms_that_rocketmq_knows() {
-        assert_eq!(store_time("now"), Ok(u64::MAX));
-        assert_eq!(store_time("1764450191146"), Ok(1_764_450_191_146));
-        assert_eq!(store_time("2025-11-29#21:03:11:146"), Ok(1_764_450_191_146));
-        assert_eq!(store_time("2025-11-29T21:03:11.146Z"), Ok(1_764_450_191_146));
-        for wrong in ["", "yesterday", "2025-13-01#00:00:00:000", "-5", "1969-01-01T00:00:00Z"] {
-            assert!(store_time(wrong).is_err(), "{wrong}");
-        }
-    }
 }

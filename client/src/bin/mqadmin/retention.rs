@@ -5,14 +5,17 @@ use mq_protocol::cluster::DeleteExpiredCommitLogRequest;
 use serde_json::json;
 
 use crate::arguments::Connection;
-use crate::outcome::Outcome;
+use crate::compatible::Target;
+use crate::outcome::{Failure, Outcome};
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteExpired {
+    #[command(flatten)]
+    pub(crate) target: Target,
     /// Broker group; all of them by default
-    #[arg(long = "broker-group")]
+    #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
     /// Also what a member that is behind still needs: it gets a snapshot when it comes back
     #[arg(long = "past-members")]
@@ -39,8 +42,17 @@ pub(crate) async fn delete_expired(connection: &Connection, arguments: DeleteExp
     output::table(&["BROKER GROUP", "FILES GIVEN UP", "LOG BEGINS AT", "LAST INDEX BELOW"], rows)
 }
 
-pub(crate) async fn broker_configs(connection: &Connection) -> Outcome {
-    let all = connection.admin()?.broker_configs().await?;
+pub(crate) async fn broker_configs(connection: &Connection, target: &Target) -> Outcome {
+    let admin = connection.admin()?;
+    let mut all = admin.broker_configs().await?;
+    if let Some(nodes) = target.nodes(&admin).await? {
+        all.retain(|(node, _)| nodes.contains(node));
+        if let Some(missing) = nodes.iter().find(|wanted| all.iter().all(|(node, _)| node != *wanted)) {
+            return Err(Failure::unavailable(format!(
+                "{missing} does not respond at its address in the member list"
+            )));
+        }
+    }
     let silent = all.iter().find_map(|(_, settings)| settings.as_ref().err().cloned());
     if connection.json {
         let nodes = all.iter().map(|(node, settings)| match settings {

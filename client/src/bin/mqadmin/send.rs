@@ -1,19 +1,25 @@
 //! `send`: each line of the input as a message, several on their way at the same time.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mq_client::{Message, Producer, SendError, SendReceipt};
+use mq_client::{Cause, Message, NotStored, Producer, SendError, SendReceipt};
 use serde_json::json;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::arguments::Connection;
-use crate::input::Messages;
+use crate::input::Lines;
 use crate::outcome::{Failure, Outcome};
 use crate::output;
+
+/// Lines buffered between the reader thread and the sender.
+const READ_AHEAD: usize = 16;
+/// How much lost time `--rate` makes up for: enough for timer jitter, too little for a burst after idle input.
+const CATCH_UP_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub(crate) struct SendArguments {
@@ -23,7 +29,7 @@ pub(crate) struct SendArguments {
     /// Files; the standard input when there is none or for `-`
     files: Vec<PathBuf>,
     /// Sends this text instead of a file's lines
-    #[arg(long, conflicts_with = "files")]
+    #[arg(long, conflicts_with = "files", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     body: Option<String>,
     /// Namespace of the topic
     #[arg(long, default_value = "")]
@@ -46,9 +52,9 @@ pub(crate) struct SendArguments {
     /// Messages a second at most
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Time for one message, retries included
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
-    send_timeout: Duration,
+    /// Time for one message, retries included; overrides --timeout [default: 10s]
+    #[arg(long, value_name = "TIME", value_parser = crate::arguments::time_limit)]
+    send_timeout: Option<Duration>,
 }
 
 fn property(text: &str) -> Result<(String, String), String> {
@@ -66,42 +72,84 @@ struct Summary {
 }
 
 pub(crate) async fn run(connection: &Connection, arguments: SendArguments) -> Outcome {
-    let producer = connection.client()?.producer().timeout(arguments.send_timeout).build()?;
+    arguments.validate()?;
+    let timeout = arguments.send_timeout.unwrap_or(connection.message_timeout());
+    let producer = connection.client()?.producer().timeout(timeout).preserve_order(true).build()?;
     let started = Instant::now();
     let mut summary = Summary::default();
-    let lines: Box<dyn Iterator<Item = Outcome<String>>> = match &arguments.body {
-        Some(body) => Box::new(std::iter::once(Ok(body.clone()))),
-        None => Box::new(Messages::new(arguments.files.clone())),
-    };
+    let mut lines = spawn_reader(&arguments);
     let mut running = FuturesUnordered::new();
-    for (number, line) in lines.enumerate() {
-        let line = line?;
-        if line.is_empty() {
-            summary.empty += 1;
-            continue;
-        }
-        if running.len() >= arguments.in_flight as usize
-            && let Some((number, outcome)) = running.next().await
-        {
-            summary.count(connection, number, outcome)?;
-        }
-        if let Some(rate) = arguments.rate {
-            let due = started + Duration::from_secs_f64(number as f64 / f64::from(rate));
-            while let Ok(Some((number, outcome))) = tokio::time::timeout_at(due, running.next()).await {
-                summary.count(connection, number, outcome)?;
+    let (mut number, mut due, mut input_error) = (0, started, None);
+    loop {
+        let next_line = async {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
             }
-            tokio::time::sleep_until(due).await;
-        }
-        running.push(send(producer.clone(), number, message(&arguments, line)));
-        // What is ready is counted beside, so that the oldest ones do not wait for their turn.
-        while let Some(Some((number, outcome))) = futures::FutureExt::now_or_never(running.next()) {
-            summary.count(connection, number, outcome)?;
+            lines.recv().await
+        };
+        let accepts_input = running.len() < arguments.in_flight as usize && !summary.topic_is_missing();
+        tokio::select! {
+            Some((number, outcome)) = running.next() => summary.count(connection, number, outcome)?,
+            Some(line) = next_line, if accepts_input => {
+                match line {
+                    Ok(line) if line.is_empty() => summary.empty += 1,
+                    Ok(line) => {
+                        running.push(send(producer.clone(), number, message(&arguments, line)));
+                        if let Some(rate) = arguments.rate {
+                            due += due.elapsed().saturating_sub(CATCH_UP_MAX) + Duration::from_secs(1) / rate;
+                        }
+                    }
+                    Err(error) => input_error = Some(error),
+                }
+                number += 1;
+            }
+            else => break,
         }
     }
-    while let Some((number, outcome)) = running.next().await {
-        summary.count(connection, number, outcome)?;
+    let note = format!("{} messages before it were sent, none after it", summary.confirmed);
+    let outcome = summary.finish(connection, started.elapsed());
+    input_error.map_or(outcome, |error| Err(error.with_note(&note)))
+}
+
+impl SendArguments {
+    /// Finds the mistakes that can be found before the first message is sent.
+    fn validate(&self) -> Outcome {
+        for (name, value) in &self.properties {
+            if self.properties.iter().any(|other| other.0 == *name && other.1 != *value) {
+                return Err(Failure::wrong_use(format!(
+                    "--property {name} is given twice with different values"
+                )));
+            }
+        }
+        for path in self.files.iter().filter(|path| *path != Path::new("-")) {
+            let reason = match path.metadata() {
+                Ok(metadata) if metadata.is_dir() => "is a directory".to_owned(),
+                Ok(_) => continue,
+                Err(error) => error.to_string(),
+            };
+            return Err(Failure::wrong_use(format!("{}: {reason}", path.display())));
+        }
+        Ok(())
     }
-    summary.finish(connection, started.elapsed())
+}
+
+/// Reads the input on its own thread, so that an idle pipe does not stall the sends in flight. Stops at the first error.
+fn spawn_reader(arguments: &SendArguments) -> mpsc::Receiver<Outcome<String>> {
+    let (sender, receiver) = mpsc::channel(READ_AHEAD);
+    let body = arguments.body.clone();
+    let files = if arguments.files.is_empty() { vec![PathBuf::from("-")] } else { arguments.files.clone() };
+    tokio::task::spawn_blocking(move || {
+        let forward = |line: Outcome<String>| sender.blocking_send(Ok(line?)).map_err(Failure::failed);
+        let result = match body {
+            Some(body) => forward(Ok(body)),
+            None => files.iter().try_for_each(|path| Lines::open(path)?.try_for_each(forward)),
+        };
+        if let Err(error) = result {
+            // Fails only if the command has already ended.
+            let _ = sender.blocking_send(Err(error));
+        }
+    });
+    receiver
 }
 
 async fn send(
@@ -130,6 +178,14 @@ fn message(arguments: &SendArguments, body: String) -> Message {
 }
 
 impl Summary {
+    /// Every further line would fail too, each after its own route lookup.
+    fn topic_is_missing(&self) -> bool {
+        let Some(SendError::NotStored { why: NotStored::Refused(cause), .. }) = &self.first_failure else {
+            return false;
+        };
+        self.confirmed == 0 && cause.code() == Some(mq_protocol::v2::Code::TopicNotFound as i32)
+    }
+
     fn count(
         &mut self,
         connection: &Connection,
@@ -181,6 +237,10 @@ impl Summary {
         }
         match first_failure {
             None => Ok(()),
+            Some(error @ SendError::Unknown { cause: Cause::Transport { .. }, .. }) if confirmed == 0 => {
+                Err(Failure::from(error)
+                    .with_note("note that mqadmin cannot send to brokers that require TLS"))
+            }
             Some(error) if confirmed == 0 => Err(error.into()),
             Some(_) => {
                 Err(Failure::failed(format!("{not_stored} not stored, {unknown} with an unknown outcome")))

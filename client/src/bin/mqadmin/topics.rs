@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use futures::{StreamExt, TryStreamExt};
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::{cluster, topic_type};
+use mq_protocol::{cluster, names, topic_type, v2};
 use serde_json::json;
 
 use crate::arguments::Connection;
+use crate::creation;
 use crate::deletion;
-use crate::input::TableFile;
 use crate::outcome::{Failure, Outcome};
 use crate::output;
+use crate::table;
 
-/// Rows of a table file that are created at the same time.
-const AT_ONCE: usize = 16;
+/// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
+const QUEUES_MAX: u32 = 1_024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {
@@ -45,11 +45,11 @@ pub(crate) struct CreateTopic {
     /// Name of the topic
     #[arg(short = 't', long = "topic", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) topic: Option<String>,
-    /// A file with the columns name, type and queues, separated by tabs
+    /// A file with the columns name, type and queues, separated by tabs; the other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
     /// Number of queues; 8 for a new topic
-    #[arg(long)]
+    #[arg(long, value_parser = queue_count)]
     pub(crate) queues: Option<u32>,
     /// NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
     #[arg(long = "type", value_parser = message_type)]
@@ -61,7 +61,7 @@ pub(crate) struct CreateTopic {
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
     /// Broker groups that get it; all by default
-    #[arg(long = "broker-group", value_delimiter = ',')]
+    #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     pub(crate) broker_groups: Vec<String>,
     /// Fails when it exists
     #[arg(long)]
@@ -77,7 +77,7 @@ pub(crate) struct CreateTopic {
 
 pub(crate) fn message_type(name: &str) -> Result<u32, String> {
     topic_type::parse(name).ok_or_else(|| {
-        format!("`{name}` is not one of NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, MIXED")
+        format!("{name:?} is not one of NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, MIXED")
     })
 }
 
@@ -91,9 +91,9 @@ pub(crate) async fn run(connection: &Connection, command: TopicCommand) -> Outco
 }
 
 pub(crate) async fn run_create(connection: &Connection, create: CreateTopic) -> Outcome {
+    let wanted = wanted(&create)?;
     let admin = connection.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
-    let wanted = wanted(&create)?;
     let ordered = |topic: &cluster::PutTopicRequest| topic.message_type.is_some_and(topic_type::takes_fifo);
     if groups.len() > 1
         && !create.allow_several_broker_groups
@@ -102,24 +102,28 @@ pub(crate) async fn run_create(connection: &Connection, create: CreateTopic) -> 
         let text = "a FIFO topic lives in one broker group: name it by --broker-group, or --allow-several-broker-groups";
         return Err(Failure::wrong_use(format!("topic {}: {text}", topic.name)));
     }
-    let puts = wanted.iter().flat_map(|topic| groups.iter().map(move |group| (topic, group)));
-    let done: Vec<_> = futures::stream::iter(puts.map(|(topic, group)| {
-        let request = cluster::PutTopicRequest { group: group.clone(), ..topic.clone() };
-        let admin = &admin;
-        async move { Ok::<_, AdminError>((topic, group, admin.put_topic(request).await?)) }
-    }))
-    .buffered(AT_ONCE)
-    .try_collect()
-    .await?;
-    for (topic, group, changed) in done {
-        if connection.json {
-            output::json(&json!({ "topic": topic.name, "broker_group": group, "changed": changed }))?;
-        } else {
-            let what = if changed { "created or changed" } else { "unchanged" };
-            output::line(format!("topic {} in {group}: {what}", topic.name))?;
-        }
+    for topic in wanted.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32)) {
+        output::warning(format!(
+            "topic {}: LITE messages are not supported; every send will be rejected",
+            topic.name
+        ));
     }
-    Ok(())
+    let requests = wanted.iter().map(|request| (request.name.as_str(), request));
+    creation::in_groups(connection, ("topic", "topic"), requests, &groups, async |request, group| {
+        admin.put_topic(cluster::PutTopicRequest { group, ..request.clone() }).await
+    })
+    .await
+}
+
+fn queue_count(text: &str) -> Result<u32, String> {
+    table::number(text, 1..=QUEUES_MAX)
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    if name.starts_with(names::RETRY_PREFIX) || name.starts_with(names::DEAD_LETTER_PREFIX) {
+        return Err(format!("{name:?} is reserved for retry and dead-letter topics"));
+    }
+    names::topic(name).map_err(|error| error.to_string())
 }
 
 fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
@@ -135,26 +139,29 @@ fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
         allow_several_broker_groups: create.allow_several_broker_groups,
     };
     let Some(path) = &create.from else { return Ok(vec![base]) };
-    let file = TableFile::read(path)?;
-    let rows = file.rows().map(|row| {
-        let number = |cell: &str| cell.parse().map_err(|_| format!("`{cell}` is not a number"));
+    table::read(path, &["name", "type", "queues"], |row| {
+        row.parse("name", check_name)?;
         Ok(cluster::PutTopicRequest {
-            name: row.required("name")?.to_owned(),
-            queues: row.parsed("queues", number)?.or(base.queues),
-            message_type: row.parsed("type", message_type)?.or(base.message_type),
+            name: row.name()?.to_owned(),
+            queues: row.parse("queues", queue_count)?.or(base.queues),
+            message_type: row.parse("type", message_type)?.or(base.message_type),
             ..base.clone()
         })
-    });
-    rows.collect()
+    })
 }
 
 /// The named broker groups, or all there are.
 pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> Outcome<Vec<String>> {
-    if !named.is_empty() {
+    // A single name is checked by the request that uses it; a list must be checked before its first entry is used.
+    if named.len() == 1 {
         return Ok(named.to_vec());
     }
     let groups: Vec<_> = admin.broker_groups().await?.into_iter().map(|group| group.name).collect();
-    if groups.is_empty() {
+    if let Some(unknown) = named.iter().find(|name| !groups.contains(name)) {
+        Err(Failure::not_found(format!("unknown broker group {unknown:?}; found: {}", groups.join(", "))))
+    } else if !named.is_empty() {
+        Ok(named.to_vec())
+    } else if groups.is_empty() {
         Err(Failure::unavailable("no broker group is registered yet"))
     } else {
         Ok(groups)

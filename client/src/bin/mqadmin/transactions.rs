@@ -12,7 +12,7 @@ use crate::topics::broker_groups;
 #[derive(Debug, Args)]
 pub(crate) struct ListGivenUp {
     /// Broker group; all of them by default
-    #[arg(long = "broker-group")]
+    #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
     /// Most transactions of a broker group; the oldest are shown
     #[arg(long = "max", default_value_t = 32)]

@@ -1,0 +1,125 @@
+//! The tab-separated tables of `topic create --from` and `group create --from`.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use crate::input::Lines;
+use crate::outcome::{Failure, Outcome};
+use crate::output;
+
+/// Columns that hold free text for human readers, like any column whose heading starts with `#`.
+const COMMENT_COLUMNS: [&str; 6] = ["comment", "description", "note", "notes", "owner", "used_by"];
+const ROWS_MAX: usize = 1_000_000;
+
+/// The non-empty cells of one row, by column.
+pub(crate) struct Row<'a>(HashMap<&'a str, &'a str>);
+
+impl Row<'_> {
+    pub(crate) fn name(&self) -> Result<&str, String> {
+        self.0.get("name").copied().ok_or_else(|| "name: is missing".to_owned())
+    }
+
+    /// Parses a cell; `None` if it is empty or the table has no such column.
+    pub(crate) fn parse<T>(
+        &self,
+        column: &str,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, String> {
+        self.0.get(column).map(|cell| parse(cell).map_err(|reason| format!("{column}: {reason}"))).transpose()
+    }
+}
+
+/// Reads and validates a whole table with the `known` columns. Skips empty rows and lines that start with `#`.
+pub(crate) fn read<T: PartialEq>(
+    path: &Path,
+    known: &[&str],
+    parse_row: impl Fn(&Row<'_>) -> Result<T, String>,
+) -> Outcome<Vec<T>> {
+    let mut heading = None;
+    let mut rows = Vec::new();
+    let mut first_use = HashMap::new();
+    for (number, line) in (1_usize..).zip(Lines::open(path)?) {
+        let invalid = |reason: String| Failure::wrong_use(format!("{}:{number}: {reason}", path.display()));
+        let line = line.map_err(Failure::wrong_use)?;
+        let cells: Vec<_> = line.split('\t').map(unquote).collect();
+        if line.starts_with('#') || cells.iter().all(|cell| cell.is_empty()) {
+            continue;
+        }
+        let Some(columns) = &heading else {
+            heading = Some(parse_heading(&cells, known).map_err(invalid)?);
+            continue;
+        };
+        if rows.len() == ROWS_MAX {
+            return Err(invalid(format!("a table is limited to {ROWS_MAX} rows")));
+        }
+        let row = label_cells(columns, &cells).map_err(invalid)?;
+        let name = row.name().map_err(invalid)?;
+        let parsed = parse_row(&row).map_err(invalid)?;
+        let (index, first_line) = *first_use.entry(name.to_owned()).or_insert((rows.len(), number));
+        match rows.get(index) {
+            None => rows.push(parsed),
+            Some(first) if *first == parsed => {}
+            Some(_) => {
+                return Err(invalid(format!("{name:?} is already on line {first_line} with other values")));
+            }
+        }
+    }
+    if heading.is_none() {
+        return Err(Failure::wrong_use(format!("{}: no heading", path.display())));
+    }
+    if rows.is_empty() {
+        output::warning(format!("{}: the table has no rows", path.display()));
+    }
+    Ok(rows)
+}
+
+/// No valid value contains a quote, tab or line break, so enclosing quotes can simply be removed.
+fn unquote(cell: &str) -> &str {
+    let cell = cell.trim();
+    cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell).trim()
+}
+
+fn parse_heading(cells: &[&str], known: &[&str]) -> Result<Vec<String>, String> {
+    let mut columns = Vec::new();
+    for cell in cells {
+        let column = cell.to_lowercase().replace([' ', '-'], "_");
+        if known.contains(&column.as_str()) {
+            if columns.contains(&column) {
+                return Err(format!("duplicate column {cell:?}"));
+            }
+        } else if !(column.is_empty()
+            || column.starts_with('#')
+            || COMMENT_COLUMNS.contains(&column.as_str()))
+        {
+            let shown: String = cell.chars().take(80).collect();
+            return Err(format!(
+                "unknown column {shown:?}; expected {}, separated by tabs (start a comment line or column with #)",
+                known.join(", ")
+            ));
+        }
+        columns.push(column);
+    }
+    Ok(columns)
+}
+
+fn label_cells<'a>(columns: &'a [String], cells: &[&'a str]) -> Result<Row<'a>, String> {
+    let mut row = HashMap::new();
+    for (index, cell) in cells.iter().enumerate().filter(|(_, cell)| !cell.is_empty()) {
+        match columns.get(index).filter(|column| !column.is_empty()) {
+            Some(column) => row.insert(column.as_str(), *cell),
+            None if cell.starts_with('#') => continue,
+            None => return Err(format!("{cell:?} is in column {}, which has no heading", index + 1)),
+        };
+    }
+    Ok(Row(row))
+}
+
+pub(crate) fn number(cell: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
+    let number = cell.parse().ok().filter(|number| range.contains(number));
+    number.ok_or_else(|| format!("{cell:?} is not a whole number from {} to {}", range.start(), range.end()))
+}
+
+pub(crate) fn boolean(cell: &str) -> Result<bool, String> {
+    cell.to_lowercase().parse().map_err(|_| format!("{cell:?} is neither true nor false"))
+}

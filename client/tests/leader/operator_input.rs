@@ -1,0 +1,250 @@
+//! `mqadmin` honours or rejects every flag, environment variable and input file.
+
+use std::io::{Seek, Write};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::standin::{Standin, Step};
+
+// POSIX rules, so that the tests need no time zone database.
+const SHANGHAI: &str = "CST-8";
+const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
+
+fn mqadmin(standin: &Standin, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_mqadmin"));
+    command.args(["--broker", &standin.address(0)]).args(arguments.split(' ')).env_remove("NAMESRV_ADDR");
+    command
+}
+
+fn input(bytes: impl AsRef<[u8]>) -> std::fs::File {
+    let mut file = tempfile::tempfile().expect("a temporary file");
+    file.write_all(bytes.as_ref()).and_then(|()| file.rewind()).expect("writable");
+    file
+}
+
+fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(to_bytes).collect()
+}
+
+/// Asserts the exit code and that `text` is in the output, which it returns.
+#[track_caller]
+fn expect(command: &mut Command, code: i32, text: &str) -> String {
+    let output = command.output().expect("mqadmin runs");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(
+        output.status.code() == Some(code) && printed.contains(text),
+        "{command:?}: {}\n{printed}",
+        output.status
+    );
+    printed
+}
+
+#[test]
+fn commands_for_another_cluster_change_nothing() {
+    let standin = Standin::with_nodes(1);
+    expect(&mut mqadmin(&standin, "updateTopic -t t"), 0, "created");
+    expect(&mut mqadmin(&standin, "updateSubGroup -g g"), 0, "created");
+    for command in [
+        "deleteTopic -t t",
+        "topic delete -t t",
+        "updateTopic -t new",
+        "deleteSubGroup -g g",
+        "updateSubGroup -g new",
+        "resetOffsetByTime -g g -t t -s now",
+        "send -t demo --body x",
+        "topicList",
+        "clusterList",
+    ] {
+        expect(mqadmin(&standin, command).args(["-c", "staging"]), 2, "-c names cluster \"staging\"");
+    }
+    let state = standin.state.lock();
+    assert_eq!((state.topics.len(), state.groups.len(), state.log.len()), (1, 1, 0));
+}
+
+#[test]
+fn every_time_format_resolves_to_the_same_instant() {
+    let standin = Standin::with_nodes(1);
+    let reset = || mqadmin(&standin, "resetOffsetByTime --json -g g -t demo -s");
+    for time in [
+        "2025-11-30#05:03:11:000",
+        "2025-11-30#05:03:11",
+        "2025-11-30T05:03:11+08:00",
+        "2025-11-29T21:03:11Z",
+        "2025-11-29 16:03:11-05:00",
+        "1764450191000",
+        "1764450191",
+    ] {
+        // The stand-in returns the requested time as the new offset.
+        let printed = expect(reset().arg(time).env("TZ", SHANGHAI), 0, "\"after\":1764450191000,");
+        assert!(printed.contains("2025-11-30T05:03:11.000+08:00 (2025-11-29T21:03:11.000Z"), "{printed}");
+    }
+    for (time, millis) in [
+        ("2025-11-29#21:03:11:5", 1_764_450_191_005),
+        ("2025-11-29 21:03:11", 1_764_450_191_000),
+        ("0", 0),
+        ("now", u64::MAX),
+    ] {
+        expect(reset().arg(time).env("TZ", "UTC0"), 0, &format!("\"after\":{millis},"));
+    }
+    let query = "queryMsgByKey -t demo -k k -b 1764450191 -e 9223372036854775807";
+    expect(&mut mqadmin(&standin, query), 0, "1764450191000 ms");
+}
+
+#[test]
+fn ambiguous_and_future_times_are_rejected() {
+    let standin = Standin::with_nodes(1);
+    for (zone, time, reason) in [
+        (SHANGHAI, "2999-01-01#00:00:00:000", "in the future"),
+        (SHANGHAI, "1764450191000000", "in the future"),
+        (SHANGHAI, "20251129", "expected `now`"),
+        (SHANGHAI, "2025-13-01#00:00:00:000", "expected `now`"),
+        (SHANGHAI, "2025-11-29#21:03:11:1000", "expected `now`"),
+        (SHANGHAI, "1969-01-01T00:00:00Z", "before 1970"),
+        (SHANGHAI, "2025-11-29 21:03:11", "write 2025-11-29T21:03:11+08:00"),
+        (BERLIN, "2025-10-26#02:30:00:000", "skips or repeats"),
+        (BERLIN, "2025-03-30#02:30:00:000", "skips or repeats"),
+        ("Asia/Shangai", "2025-11-29#21:03:11:000", "not a time zone"),
+    ] {
+        expect(mqadmin(&standin, "resetOffsetByTime -g g -t demo -s").arg(time).env("TZ", zone), 2, reason);
+    }
+}
+
+#[test]
+fn contradictory_and_empty_options_are_rejected() {
+    let standin = Standin::with_nodes(1);
+    for (arguments, reason) in [
+        ("topicList --namesrv=", "at least one host:port"),
+        ("topicList --namesrvAddr localhost", "the port is missing"),
+        ("topicList --timeout 0s", "between 1ms and 24h"),
+        ("updateTopic -t t -o true -a +message.type=DELAY", "contradicts"),
+        ("updateTopic -t t -a +message.type=DELAY,+message.type=FIFO", "twice"),
+        ("queryMsgByKey -t demo -k k -b 1764450192 -e 1764450191", "is after -e"),
+        ("send -t demo --body x --property a=1 --property a=2", "twice"),
+        ("send -t demo --body=", "--body"),
+        ("send -t demo Cargo.toml missing.txt", "missing.txt"),
+        ("receive -t demo -g g --filter a|b", "separate tags"),
+        ("bench --duration 0s", "between 1ms and 24h"),
+    ] {
+        expect(&mut mqadmin(&standin, arguments), 2, reason);
+    }
+    expect(&mut mqadmin(&standin, "updateTopic -t t --broker-group broker-a,typo"), 3, "\"typo\"");
+    assert!(standin.log().is_empty());
+    assert!(standin.state.lock().topics.is_empty());
+}
+
+#[test]
+fn options_without_effect_cause_a_warning() {
+    let standin = Standin::with_nodes(1);
+    expect(&mut mqadmin(&standin, "topic create -t t --type LITE"), 0, "not supported");
+    expect(&mut mqadmin(&standin, "updateTopic -t t -o false"), 0, "does not change");
+    expect(&mut mqadmin(&standin, "group create -g g"), 0, "created");
+    expect(&mut mqadmin(&standin, "group create -g g --from-latest"), 0, "has no effect");
+}
+
+#[test]
+fn tables_saved_by_spreadsheets_are_read() {
+    let standin = Standin::with_nodes(1);
+    let table = "\u{FEFF}Name\tType\t\"QUEUES\"\t#team\t\r\n\t\t\r\n\r\n\"t1\"\tfifo\t 2\tbilling\t\r\n";
+    for bytes in [table.as_bytes().to_vec(), utf16(table, u16::to_le_bytes)] {
+        expect(mqadmin(&standin, "topic create --from -").stdin(input(bytes)), 0, "created");
+        let topic = standin.state.lock().topics.pop().expect("created");
+        assert_eq!((topic.name.as_str(), topic.message_type, topic.queues), ("t1", 2, 2));
+    }
+    let table = input("name\tOrdered\tMax Attempts\ng\tTRUE\t3\n");
+    expect(mqadmin(&standin, "group create --from -").stdin(table), 0, "created");
+    let group = standin.state.lock().groups.pop().expect("created");
+    assert_eq!((group.ordered, group.max_attempts), (true, 3));
+}
+
+#[test]
+fn an_invalid_table_creates_nothing() {
+    let standin = Standin::with_nodes(1);
+    for (kind, table, reason) in [
+        ("topic", "\n", "no heading"),
+        ("topic", "name\ttyp\na\tFIFO\n", ":1: unknown column \"typ\""),
+        ("topic", "name,type\na,FIFO\n", "separated by tabs"),
+        ("topic", "name\ttype\tType\na\tFIFO\tDELAY\n", ":1: duplicate column"),
+        ("topic", "name\na\nb\tFIFO\n", ":3: \"FIFO\" is in column 2"),
+        ("topic", "name\na\n# comment\nb c\n", ":4: name"),
+        ("topic", "name\na\n%DLQ%g\n", ":3: name"),
+        ("topic", "name\tqueues\na\t1\nb\t1025\n", ":3: queues"),
+        ("topic", "name\tqueues\na\t1\na\t2\n", "already on line 2"),
+        ("group", "name\tmax_attempts\na\t1\nb\t0\n", ":3: max_attempts"),
+        ("group", "name\na\nb c\n", ":3: name"),
+    ] {
+        expect(mqadmin(&standin, &format!("{kind} create --from -")).stdin(input(table)), 2, reason);
+    }
+    let state = standin.state.lock();
+    assert!(state.topics.is_empty() && state.groups.is_empty());
+}
+
+#[test]
+fn rows_created_before_a_server_error_are_reported() {
+    let standin = Standin::with_nodes(1);
+    standin.state.lock().admin.extend([20_000, 40_300]);
+    expect(mqadmin(&standin, "topic create --from -").stdin(input("name\na\nb\n")), 5, "created or changed");
+}
+
+#[test]
+fn send_decodes_input_with_a_byte_order_mark() {
+    // In UTF-16, U+4E0A contains the byte of a line feed.
+    let text = "\u{FEFF}café\r\n\u{4E0A}\u{1F600}";
+    for bytes in [text.as_bytes().to_vec(), utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)] {
+        let standin = Standin::with_nodes(1);
+        expect(mqadmin(&standin, "send -t demo").stdin(input(bytes)), 0, "2 confirmed");
+        assert_eq!(standin.log(), ["café", "\u{4E0A}\u{1F600}"]);
+    }
+}
+
+#[test]
+fn send_rejects_utf16_without_a_byte_order_mark() {
+    let standin = Standin::with_nodes(1);
+    for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+        expect(mqadmin(&standin, "send -t demo").stdin(input(utf16("a\nb\n", to_bytes))), 1, "without a BOM");
+    }
+    assert!(standin.log().is_empty());
+}
+
+#[test]
+fn send_stores_every_line_before_an_invalid_one_in_order() {
+    let standin = Standin::with_nodes(1);
+    // Concurrent requests would overtake this one.
+    standin.script([Step::Slow(Duration::from_millis(100))]);
+    let lines: Vec<_> = (1..=200).map(|number| number.to_string()).collect();
+    let bytes = [lines.join("\n").as_bytes(), b"\ncaf\xe9\nlater\n"].concat();
+    let mut send = mqadmin(&standin, "send -t demo --rate 2000");
+    let printed = expect(send.stdin(input(bytes)), 1, "line 201: invalid UTF-8");
+    assert!(printed.contains("200 messages before it were sent"), "{printed}");
+    assert_eq!(standin.log(), lines);
+}
+
+#[test]
+fn send_does_not_wait_for_the_next_line_of_a_pipe() {
+    let standin = Standin::with_nodes(1);
+    let mut child =
+        mqadmin(&standin, "send -t demo").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
+    child.stdin.as_mut().expect("piped").write_all(b"first\n").expect("writable");
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while standin.log().is_empty() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    let stored_while_open = standin.log();
+    assert!(child.wait().expect("exits").success());
+    assert_eq!(stored_while_open, ["first"]);
+}
+
+#[test]
+fn send_honours_the_global_timeout() {
+    let standin = Standin::with_nodes(1);
+    standin.script(vec![Step::Hang; 100]);
+    let started = Instant::now();
+    let output = mqadmin(&standin, "send -t demo --body x --timeout 200ms").output().expect("runs");
+    assert!(String::from_utf8_lossy(&output.stdout).starts_with("0 confirmed"), "{output:?}");
+    assert!(started.elapsed() < Duration::from_secs(9), "the default of 10 s was used");
+}
+
+#[test]
+fn send_stops_reading_if_the_topic_does_not_exist() {
+    let standin = Standin::with_nodes(1);
+    expect(mqadmin(&standin, "send -t unknown --in-flight 1").stdin(input("a\nb\nc\n")), 3, ", 1 not stored");
+}
