@@ -5,6 +5,7 @@
 //! group receives and settles everything, and the replicas are compared.
 
 pub mod faults;
+mod input;
 pub mod judge;
 pub mod receive;
 pub mod report;
@@ -15,12 +16,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::bail;
 use mq_client::Client;
 
 use crate::cluster::{Cluster, Observer, Options};
 use crate::setup;
 use faults::Killed;
+use input::Input;
 use judge::judge;
 use report::Printer;
 use send::Sender;
@@ -28,8 +30,6 @@ use send::Sender;
 const TOPIC: &str = "demo";
 const QUEUES: u32 = 8;
 const CONSUMER_GROUP: &str = "demo-readers";
-/// Fewer lines are sent before the first kill could hit anything in flight.
-const LINES_MIN: usize = 300;
 const WHOLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// What to do.
@@ -50,7 +50,11 @@ pub struct Settings {
 /// Runs to the verdict. `Err` is an error of the suite or of the machine, not a verdict.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let printer = Printer::new(settings.json);
-    let lines = read_lines(&settings.file)?;
+    let input = Input::read(&settings.file)?;
+    if input.copies > 1 {
+        printer.repeated(&settings.file, input.copies);
+    }
+    let lines = Arc::new(input.messages);
     clear(&settings.cluster).await?;
 
     let began = Instant::now();
@@ -127,19 +131,6 @@ async fn work(
     let equal = digest.difference.is_empty() && digest.members as usize == cluster.brokers.len();
     let aimed = killed.iter().all(|kill| kill.objection().is_none());
     Ok(judgement.good() && equal && aimed && received.unsettled == 0)
-}
-
-/// The messages: line number, tab, line.
-fn read_lines(file: &std::path::Path) -> anyhow::Result<Arc<Vec<Vec<u8>>>> {
-    let bytes = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let text = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
-    let lines: Vec<Vec<u8>> = (1u64..)
-        .zip(text.split(|byte| *byte == b'\n'))
-        .map(|(number, line)| [format!("{number}\t").as_bytes(), line].concat())
-        .collect();
-    let count = lines.len();
-    ensure!(count >= LINES_MIN, "{} has {count} lines; at least {LINES_MIN} are needed", file.display());
-    Ok(Arc::new(lines))
 }
 
 /// Removes the folder of an older demonstration; anything else in its place is an error of the script.

@@ -77,6 +77,12 @@ impl Printer {
         self.line("send", &text, value);
     }
 
+    /// A short file is sent several times.
+    pub fn repeated(self, file: &Path, copies: usize) {
+        let text = format!("{} is short, so it is sent {copies} times", file.display());
+        self.line("input", &text, json!({ "copies": copies }));
+    }
+
     /// A leader was killed.
     pub fn killed(self, kill: &Killed) {
         let text = format!(
