@@ -23,8 +23,10 @@ impl SlowDisks {
             Path::new(ROOT).join("cgroup.procs").exists(),
             "there is no control group for block devices at {ROOT}"
         );
-        let folder = Path::new(ROOT).join(format!("mqjepsen-{}", std::process::id()));
-        std::fs::create_dir(&folder).with_context(|| folder.display().to_string())?;
+        // The pid alone is not unique: it is 1 in every sandbox. A group left by a killed run is reused.
+        let namespace = std::fs::metadata("/proc/self/ns/pid").context("/proc/self/ns/pid")?.ino();
+        let folder = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut slow = Self { folder, processes: Vec::new() };
         for (pid, disk) in disks {
             let device = std::fs::metadata(disk).with_context(|| disk.display().to_string())?.dev();
