@@ -1,71 +1,121 @@
 #!/usr/bin/env bash
-# Checks what a build and the tests need; as root it installs what is missing, else it prints the one line to type.
-#   deploy/setup.sh [--check]     --check: never installs
+# Installs what the build and the tests need. Debian packages are installed only as root; otherwise the command is printed.
+#   deploy/setup.sh [--build] [--check]     --build: only what the build and the demo need     --check: never installs
 set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-check_only=false
-case ${1:-} in
-  "") ;;
-  --check) check_only=true ;;
-  *) echo "wrong use: deploy/setup.sh [--check]" >&2; exit 2 ;;
-esac
+check_only=false build_only=false
+for argument in "$@"; do
+  case $argument in
+    --check) check_only=true ;;
+    --build) build_only=true ;;
+    *) echo "error: unknown argument '$argument'; usage: deploy/setup.sh [--build] [--check]" >&2; exit 2 ;;
+  esac
+done
+. deploy/build-env.sh
 
+fail() { echo "error: $*" >&2; exit 1; }
+# Some tools are in sbin, which not every PATH has.
+have() { PATH=$PATH:/usr/sbin:/sbin command -v "$1" >/dev/null; }
+have_venv() { python3 -c 'import venv, ensurepip' 2>/dev/null; }
 missing=()
 need() { missing+=("$1"); }
 
-command -v g++ >/dev/null || need g++
-command -v ccache >/dev/null || need ccache
-command -v mold >/dev/null || need mold
-# The fault suite's sandbox: namespaces, cuts, file systems that lose power. These lie in sbin, which not every PATH has.
-sandbox_tool() { command -v "$1" >/dev/null || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || need "$2"; }
-command -v ss >/dev/null || need iproute2
-sandbox_tool nft nftables
-sandbox_tool mkfs.ext4 e2fsprogs
-sandbox_tool nsenter util-linux
-sandbox_tool losetup mount
-command -v strace >/dev/null || need strace
-# bindgen, for RocksDB's wrapper, loads libclang at build time and needs clang's own headers; libclang-cpp is another library.
-if ! compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null && [ -z "${LIBCLANG_PATH:-}" ]; then
-  need libclang1-14
-fi
-compgen -G '/usr/lib/llvm-*/lib/clang/*/include/stddef.h' >/dev/null || need libclang-common-14-dev
-python3 -c 'import venv, ensurepip' 2>/dev/null || need python3-venv
-# The official clients of five languages. Go is looked for below: Debian's is older than what its client needs.
-command -v node >/dev/null || need nodejs
-command -v npm >/dev/null || need npm
-command -v javac >/dev/null || need default-jdk-headless
-command -v mvn >/dev/null || need maven
-command -v protoc >/dev/null || need protobuf-compiler
-
-if [ ${#missing[@]} -gt 0 ]; then
-  line="apt-get install --yes --no-install-recommends ${missing[*]}"
-  if $check_only || [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
+install_missing() {
+  [ ${#missing[@]} -gt 0 ] || return 0
+  local line="apt-get install --yes --no-install-recommends ${missing[*]}" log
+  if $check_only || [ "$(id -u)" -ne 0 ] || ! have apt-get; then
     printf 'missing packages; type:\n\n    sudo %s\n\n' "$line" >&2
     exit 1
   fi
-  log=$(mktemp)
-  trap 'rm -f "$log"' EXIT
   echo "setup    installing ${missing[*]}"
   export DEBIAN_FRONTEND=noninteractive
-  if ! { $line || { apt-get update && $line; }; } >"$log" 2>&1; then
-    tail -n 15 "$log" >&2
+  if ! log=$({ $line || { apt-get update && $line; }; } 2>&1); then
+    tail -n 15 <<<"$log" >&2
     printf 'error: the packages could not be installed; type:\n\n    %s\n\n' "$line" >&2
     exit 1
   fi
-fi
+  missing=()
+}
 
-if ! command -v go >/dev/null; then
-  echo "error: no go; the official Go client needs Go 1.25 or newer, from https://go.dev/dl" >&2
-  exit 1
-fi
-if ! command -v cargo >/dev/null; then
-  echo "error: no cargo; install Rust 1.95 or newer from https://rustup.rs" >&2
-  exit 1
-fi
-# The newest of two versions comes last.
-version=$(rustc --version | cut -d' ' -f2)
-if [ "$(printf '%s\n' 1.95.0 "$version" | sort -V | tail -n 1)" != "$version" ]; then
-  echo "error: rust $version is older than 1.95" >&2
-  exit 1
-fi
-printf 'setup    g++ %s  ccache %s  rust %s%25s\n' "$(g++ -dumpversion)" "$(ccache --version | sed -n '1s/.* //p')" "$version" ok
+# install_prebuilt NAME PREFIX: false if the package is unavailable; exits on any other failure
+install_prebuilt() {
+  bash deploy/conda/install.sh "$RAFTMQ_LOCKS/$1.lock" "$2" || { [ $? -eq 3 ] || exit 1; return 1; }
+}
+
+find_build_packages() {
+  have g++ || need g++
+  # bindgen, for RocksDB's wrapper, loads libclang at build time and needs clang's own headers; libclang-cpp is another library.
+  if ! compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null && [ -z "${LIBCLANG_PATH:-}" ]; then
+    need libclang1-14
+  fi
+  compgen -G '/usr/lib/llvm-*/lib/clang/*/include/stddef.h' >/dev/null || need libclang-common-14-dev
+  # The build needs Python only to download RocksDB without a conda client.
+  if ! $build_only || ! { have micromamba || have mamba || have conda; }; then have_venv || need python3-venv; fi
+}
+
+find_test_packages() {
+  have jq || need jq
+  have shellcheck || need shellcheck
+  # The fault suite's sandbox.
+  have ss || need iproute2
+  have nft || need nftables
+  have mkfs.ext4 || need e2fsprogs
+  have nsenter || need util-linux
+  have losetup || need mount
+  have strace || need strace
+  # The official clients. Debian's Go is too old for the Go client.
+  have go || fail "no go; the official Go client needs Go 1.25 or newer, from https://go.dev/dl"
+  have node || need nodejs
+  have npm || need npm
+  have javac || need default-jdk-headless
+  have mvn || need maven
+  have protoc || need protobuf-compiler
+}
+
+set_up_rocksdb() {
+  local version=${RAFTMQ_ROCKSDB##*-} problem
+  # The bindings are generated from the crate's own headers, so the library must have the same version.
+  [[ $(grep -A 1 '^name = "librocksdb-sys"' Cargo.lock) == *"+$version\"" ]] ||
+    fail "$RAFTMQ_LOCKS/rocksdb.lock pins RocksDB $version, but librocksdb-sys in Cargo.lock has another version"
+  if ! rocksdb_source_requested; then
+    if [ "${ROCKSDB_LIB_DIR:-$RAFTMQ_ROCKSDB/lib}" != "$RAFTMQ_ROCKSDB/lib" ]; then
+      rocksdb="from $ROCKSDB_LIB_DIR"
+      return
+    fi
+    $check_only || install_prebuilt rocksdb "$RAFTMQ_ROCKSDB" || true
+  fi
+  rocksdb="$version (prebuilt)"
+  problem=$(prebuilt_rocksdb_problem)
+  if [ -n "$problem" ]; then
+    echo "setup    RocksDB will be compiled from source (10 to 16 minutes on two cores, once) because $problem"
+    rocksdb="$version (source)"
+    have ccache || need ccache
+    install_missing
+  fi
+}
+
+set_up_test_tools() {
+  # .crates.toml is the mark of `cargo install`.
+  if ! cmp -s "$RAFTMQ_LOCKS/cargo-nextest.lock" "$RAFTMQ_NEXTEST/verified.lock" && [ ! -s "$RAFTMQ_NEXTEST/.crates.toml" ]; then
+    if $check_only; then fail "cargo-nextest is missing; run make setup"; fi
+    install_prebuilt cargo-nextest "$RAFTMQ_NEXTEST" ||
+      cargo install cargo-nextest --locked --version "${RAFTMQ_NEXTEST##*-}" --root "$RAFTMQ_NEXTEST"
+  fi
+  if [ ! -x "$RAFTMQ_RUFF/bin/ruff" ]; then
+    if $check_only; then fail "ruff is missing; run make setup"; fi
+    echo "setup    installing ruff"
+    python3 -m venv "$RAFTMQ_RUFF"
+    "$RAFTMQ_RUFF/bin/pip" install --quiet --disable-pip-version-check "ruff==${RAFTMQ_RUFF##*-}"
+  fi
+}
+
+have cargo || fail "no cargo; install Rust 1.95 or newer from https://rustup.rs"
+rust=$(rustc --version | cut -d' ' -f2)
+printf '%s\n' 1.95.0 "$rust" | sort -V -C || fail "rust $rust is older than 1.95"
+find_build_packages
+$build_only || find_test_packages
+install_missing
+set_up_rocksdb
+$build_only || set_up_test_tools
+echo "setup    g++ $(g++ -dumpversion)  rust $rust  RocksDB $rocksdb   ok"
