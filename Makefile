@@ -1,51 +1,59 @@
-# Thin: what each target does is in deploy/setup.sh, deploy/cluster.sh and .ci/stages.
+# The work is done by deploy/setup.sh, deploy/cluster.sh and .ci/stages.
 
-export CARGO_TARGET_DIR ?= $(if $(XDG_CACHE_HOME),$(XDG_CACHE_HOME),$(HOME)/.cache)/raftmq/target
-# RocksDB's C++ takes most of a cold build; through ccache it is paid once per machine (docs/adr/0002).
-ifneq ($(shell command -v ccache 2>/dev/null),)
-ifeq ($(origin CC),default)
-export CC := ccache cc
-endif
-ifeq ($(origin CXX),default)
-export CXX := ccache c++
-endif
-endif
+SHELL := bash
+# Sourced by each recipe, because it depends on what setup has installed.
+WITH_ENV := . deploy/build-env.sh &&
 
 FILE ?= Cargo.lock
 STAGES ?= all
 
-.PHONY: help setup build demo test check fix long down
+.PHONY: help setup setup-build build release demo test check fix long matrices down
 
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
+	@echo "make release            optimised binaries (make build: debug binaries)"
 	@echo "make test [STAGES=...]  everything that CI runs (stages: $$(bash .ci/stages --list))"
-	@echo "make check              formatting, clippy, unit tests: reads only"
+	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats, and applies what clippy can"
 	@echo "make long               full inputs, piece by piece; goes on where it was interrupted"
-	@echo "make setup              installs or names the packages that are missing"
+	@echo "make matrices           runs the official clients and rewrites docs/compatibility*.md"
+	@echo "make setup              installs or names what the tests need"
 	@echo "make down               stops what 'make demo' or deploy/cluster.sh left running here"
 
 setup:
 	@bash deploy/setup.sh
 
-build: setup
-	@bash .ci/stages build
+setup-build:
+	@bash deploy/setup.sh --build
 
-demo: build
-	@bash deploy/cluster.sh demo "$(FILE)" $(DEMO_ARGS)
+build: setup-build
+	@$(WITH_ENV) cargo build --workspace --bins --examples --locked
+
+release: setup-build
+	@$(WITH_ENV) cargo build --release --workspace --bins --locked
+
+# The file is checked first so that a mistake does not cost a build.
+demo:
+	@[ -r "$(FILE)" ] && [ ! -d "$(FILE)" ] || { echo "error: $(FILE) is not a readable file" >&2; exit 2; }
+	@[ -s "$(FILE)" ] || [ ! -f "$(FILE)" ] || { echo "error: $(FILE) is empty; the demo needs at least one line" >&2; exit 2; }
+	@$(MAKE) --no-print-directory release
+	@$(WITH_ENV) bash deploy/cluster.sh demo "$(FILE)" --bin "$$CARGO_TARGET_DIR/release" $(DEMO_ARGS)
 
 test: setup
 	@bash .ci/stages $(STAGES)
 
-check:
-	@bash .ci/stages fmt clippy unit
+check: setup
+	@bash .ci/stages fmt lint clippy doc unit
 
-fix:
+fix: setup-build
 	cargo fmt --all
-	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
+	$(WITH_ENV) cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
 
-long: build
+long: setup
 	@bash .ci/stages long
+
+matrices: setup build
+	@bash .ci/job matrices
 
 down:
 	@bash deploy/cluster.sh down --dir ./demo-data

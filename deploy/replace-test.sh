@@ -50,7 +50,7 @@ for _ in $(seq 50); do if admin topic route --topic later >/dev/null 2>&1; then 
 check "the brokers report to them: the route of a new topic" test -n "$(admin topic route --topic later)"
 
 # No name server, and the leading broker dies; the untouched one does not lead.
-admin transferLeader --member b4 >/dev/null
+[ "$(leader)" = b4 ] || admin transferLeader --member b4 >/dev/null
 for name in n4 n5 n6; do cluster kill $name >/dev/null; done
 leading=$(admin --broker "$(cluster endpoints | sed -n 's/^BROKERS=//p')" memberList | awk 'NR > 1 && $4 == "yes" { print $2 }')
 check "b4 leads" test "$leading" = b4

@@ -5,7 +5,7 @@
 # clients come through a node that lives on. A cell counts when it passed and the leader died in its middle: cells that no kill
 # met run again, at most COMPAT_ROUNDS times (default 50). Prints what failed; kills.py judges.
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
-#              MATRIX          file for the matrix of a run of all clients and cells (make long: docs/compatibility-kills.md)
+#              MATRIX          file for the matrix of a run of all clients and cells (make matrices: docs/compatibility-kills.md)
 set -euo pipefail
 bin=${1:?usage: client/compat/kills-test.sh BINARIES [CELLS]}
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

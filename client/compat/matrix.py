@@ -176,7 +176,7 @@ def document(cells, results_and_tls, leader, everything, golden_file):
     golden = {(c["client"], c["cell"]): c["result"] for c in golden_file["cells"]}
     theirs = {row["client"]: row for row in golden_file["failover"]}
     text = ["# Compatibility of the official RocketMQ 5 clients", ""]
-    text += ["Written by `make test` (`client/compat/test.sh`); what each cell must show: `client/compat/README.md`. *lacks*: the client has no such",
+    text += ["Written by `make matrices` (`client/compat/test.sh`); what each cell must show: `client/compat/README.md`. *lacks*: the client has no such",
              "feature. RocketMQ's own results are from the same programs (`client/compat/golden/`).", ""]
     text += table(cells, results, golden)
     secure = [MARKS[tls[client]] if client in tls else "lacks" if client == "rust" else "green, see above" for client in CLIENTS]

@@ -5,7 +5,7 @@
 #    each client starts anew through a node that lives, sends and receives (RB-51);
 # 2. all clients at once with a producer, a simple and a push consumer each; the leader is killed with SIGKILL meanwhile;
 # 3. the same, and all six processes are killed at once and started again.
-# Prints what failed; writes the matrix to MATRIX when that is set (make test: docs/compatibility.md).
+# Prints what failed; writes the matrix to MATRIX when that is set (make matrices: docs/compatibility.md).
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
 #              COMPAT_KILLS=N  part 2 N times, each with the leader of the time (default 1)
