@@ -1,4 +1,4 @@
-//! The machines of a sandbox: site i is a network namespace that carries name server n<i> and broker b<i>, each on a
+//! The machines of a sandbox: site i is a network namespace that carries name server `n<i>` and broker `b<i>`, each on a
 //! disk of its own. The suite itself stands beside them on the bridge and is never cut off.
 
 use std::collections::BTreeMap;

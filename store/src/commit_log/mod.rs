@@ -5,12 +5,12 @@
 //! ```
 //!
 //! What always holds:
-//! - A frame's place is a function of the end of the one before and of its own size ([`frame`]), so offsets are equal on all
+//! - A frame's place is a function of the end of the one before and of its own size (`frame.rs`), so offsets are equal on all
 //!   replicas; the chain of checksums proves it. Frames never change after append.
 //! - Appends, votes, truncations and purges reach the disk in the order of the calls, and their callbacks come in that order,
 //!   each after the fdatasync that covers it.
 //! - One write batch never spans two segments and has at most 16 MiB; the one before it is synced first. So at most one
-//!   unsynced batch is on the way, which is what recovery relies on ([`recover`]).
+//!   unsynced batch is on the way, which is what recovery relies on (`recover.rs`).
 //! - Appended ones that are not flushed are read from memory only; flushed ones from the files, if they left the ring.
 //! - A failed write or sync is final: everything pending and everything later gets that error, until the process restarts.
 

@@ -13,7 +13,7 @@
 //! * Bytes of a file behind the published units are unread, and after a restart untrusted: everything behind the next
 //!   offsets of the state's checkpoint is cut ([`QueueTable::cut`]) and made again from the log.
 //! * What lies before a checkpoint's next offsets was synced before that checkpoint became valid, so a queue that is
-//!   shorter has lost bytes. What is missing, short or different is made again from the log before it is read ([`proof`]).
+//!   shorter has lost bytes. What is missing, short or different is made again from the log before it is read (`proof.rs`).
 //! * Files of a removed topic incarnation, and those below a raised minimum, stay as long as a kept checkpoint needs
 //!   them: a restart from the older one finds its queues as it left them.
 
