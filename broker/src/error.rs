@@ -209,6 +209,9 @@ impl From<ProposeError> for BrokerError {
                 Self::Unknown { reason: "leadership was lost before the entry was applied" }
             }
             ProposeError::Unknown(Lost::Stopped) => Self::Unknown { reason: "the node stopped" },
+            ProposeError::FeatureLevel { .. } | ProposeError::UnknownCommand { .. } => {
+                Self::Unsupported { detail: error.to_string() }
+            }
             ProposeError::Stopped => Self::Stopped,
         }
     }

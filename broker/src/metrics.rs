@@ -118,6 +118,8 @@ pub struct Metrics {
     tasks: Gauge,
     uncommitted_bytes_max: Family<BrokerGroupLabel, Gauge>,
     term: Family<BrokerGroupLabel, Gauge>,
+    feature_level: Family<BrokerGroupLabel, Gauge>,
+    max_feature_level: Gauge,
     leader: Family<BrokerGroupLabel, Gauge>,
     last_index: Family<BrokerGroupLabel, Gauge>,
     committed_index: Family<BrokerGroupLabel, Gauge>,
@@ -170,6 +172,8 @@ impl Default for Metrics {
             tasks: Gauge::default(),
             uncommitted_bytes_max: Family::default(),
             term: Family::default(),
+            feature_level: Family::default(),
+            max_feature_level: Gauge::default(),
             leader: Family::default(),
             last_index: Family::default(),
             committed_index: Family::default(),
@@ -291,6 +295,12 @@ impl Metrics {
 
     /// Figures of what is in the logs, and of who has it.
     fn register_logs(&self, registry: &mut Registry) {
+        registry.register("raftmq_feature_level", "Feature level of the group", self.feature_level.clone());
+        registry.register(
+            "raftmq_feature_level_max",
+            "Highest feature level this node supports",
+            self.max_feature_level.clone(),
+        );
         registry.register("raftmq_term", "Newest term seen", self.term.clone());
         registry.register("raftmq_leader", "1 while this member leads", self.leader.clone());
         registry.register("raftmq_last_index", "Last log index here", self.last_index.clone());

@@ -6,6 +6,7 @@ mod kv;
 mod kv_watch;
 mod listener;
 mod registry;
+mod registry_admin;
 mod report;
 mod rocketmq;
 mod status;
@@ -13,6 +14,7 @@ mod status;
 use std::sync::Arc;
 
 use mq_protocol::cluster::kv_server::KvServer;
+use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio::sync::Semaphore;
@@ -41,5 +43,6 @@ pub(crate) fn routes(node: &Arc<Node>) -> Routes {
     Routes::new(registry.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(kv.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(members)
+        .add_service(RegistryAdminServer::new(registry::RegistryApi { node: node.clone() }))
         .add_service(messaging.max_decoding_message_size(REQUEST_BYTES_MAX))
 }

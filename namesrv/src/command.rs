@@ -3,7 +3,8 @@
 //! The number stands in the header of every persisted item: it is never changed and never reused. The body is the
 //! protobuf message of `proto/cluster/v1/name_command.proto` that is named here.
 
-use mq_protocol::cluster::{NameDigestMark, NameKv, NameLost, NameReport};
+use mq_protocol::cluster::{NameDigestMark, NameForget, NameKv, NameLost, NameReport};
+use mq_protocol::feature_level;
 use mq_store::{EncodedItem, ItemView};
 use prost::Message;
 
@@ -13,10 +14,22 @@ pub const REPORT: u8 = 1;
 pub const LOST: u8 = 2;
 /// `NameKv`: a setting is put or deleted.
 pub const KV: u8 = 3;
+/// `NameForget`: the registration of a broker group is deleted.
+pub const FORGET: u8 = 4;
 /// `NameDigestMark`: every member takes digests here.
 pub const DIGEST_MARK: u8 = 30;
 
 const VERSION: u16 = 1;
+
+/// The feature level that introduced this kind and version; `None` if this build does not know them.
+#[must_use]
+pub fn required_level(kind: u8, version: u16) -> Option<u32> {
+    match (kind, version) {
+        (REPORT | LOST | KV | DIGEST_MARK, 1) => Some(feature_level::BASE),
+        (FORGET, 1) => Some(feature_level::FORGET_BROKER_GROUP),
+        _ => None,
+    }
+}
 
 /// A replicated command.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,6 +38,8 @@ pub enum Command {
     Report(NameReport),
     /// Expiry of a broker group.
     Lost(NameLost),
+    /// Deletion of a broker group's registration.
+    Forget(NameForget),
     /// Change of a setting.
     Kv(NameKv),
     /// Digests are wanted.
@@ -38,14 +53,14 @@ impl Command {
         let (kind, body) = match self {
             Self::Report(report) => (REPORT, report.encode_to_vec()),
             Self::Lost(lost) => (LOST, lost.encode_to_vec()),
+            Self::Forget(forget) => (FORGET, forget.encode_to_vec()),
             Self::Kv(kv) => (KV, kv.encode_to_vec()),
             Self::DigestMark(mark) => (DIGEST_MARK, mark.encode_to_vec()),
         };
         EncodedItem::new(kind, 0, VERSION, &[&body])
     }
 
-    /// Reads an item of the log; `None` for a kind, a version or bytes that this program does not know. The log holds
-    /// such an item for ever, so it is answered and not an error.
+    /// Reads an item of the log; `None` for a kind, a version or bytes that this program does not know.
     #[must_use]
     pub fn decode(item: &ItemView) -> Option<Self> {
         if item.version != VERSION {
@@ -54,6 +69,7 @@ impl Command {
         match item.kind {
             REPORT => NameReport::decode(item.body.clone()).ok().map(Self::Report),
             LOST => NameLost::decode(item.body.clone()).ok().map(Self::Lost),
+            FORGET => NameForget::decode(item.body.clone()).ok().map(Self::Forget),
             KV => NameKv::decode(item.body.clone()).ok().map(Self::Kv),
             DIGEST_MARK => NameDigestMark::decode(item.body.clone()).ok().map(Self::DigestMark),
             _ => None,

@@ -21,6 +21,7 @@ impl Describe for Names {
         let kind = match item.kind {
             command::REPORT => "report",
             command::LOST => "lost",
+            command::FORGET => "forget",
             command::KV => "kv",
             command::DIGEST_MARK => "digest_mark",
             _ => "unknown",
@@ -29,6 +30,7 @@ impl Describe for Names {
         match Command::decode(item) {
             Some(Command::Report(report)) => line.with("command", format!("{report:?}")),
             Some(Command::Lost(lost)) => line.with("command", format!("{lost:?}")),
+            Some(Command::Forget(forget)) => line.with("command", format!("{forget:?}")),
             Some(Command::Kv(kv)) => line.with("command", format!("{kv:?}")),
             Some(Command::DigestMark(mark)) => line.with("command", format!("{mark:?}")),
             None => line.with("bytes", hex(&item.body)),

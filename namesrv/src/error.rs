@@ -94,6 +94,9 @@ impl From<ProposeError> for NameError {
             ProposeError::Unknown(Lost::Deadline) => Self::Unknown("no majority confirmed it in time"),
             ProposeError::Unknown(Lost::Discarded) => Self::Unknown("the leader changed"),
             ProposeError::Unknown(Lost::Stopped) => Self::Unknown("the name server stopped"),
+            ProposeError::FeatureLevel { .. } | ProposeError::UnknownCommand { .. } => {
+                Self::Refused(error.to_string())
+            }
             ProposeError::Stopped => Self::Stopped,
         }
     }

@@ -49,6 +49,11 @@ impl Liveness {
         }
     }
 
+    /// The group was deleted from the table.
+    pub fn forget(&self, group: &str) {
+        self.heard.lock().at_ms.remove(group);
+    }
+
     /// Milliseconds since a group was heard of in the present term; `None` = never.
     #[must_use]
     pub fn silent_ms(&self, group: &str, now_ms: u64) -> Option<u64> {

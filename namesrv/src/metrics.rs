@@ -19,6 +19,8 @@ pub struct NameMetrics {
     reports: Family<Code, Counter>,
     route_queries: Family<Code, Counter>,
     term: Gauge,
+    feature_level: Gauge,
+    max_feature_level: Gauge,
     leads: Gauge,
     applied: Gauge,
     committed: Gauge,
@@ -35,6 +37,8 @@ impl NameMetrics {
             reports,
             route_queries,
             term,
+            feature_level,
+            max_feature_level,
             leads,
             applied,
             committed,
@@ -49,6 +53,16 @@ impl NameMetrics {
             reports,
         );
         registry.register("raftmq_name_route_queries", "Route queries answered here, by code", route_queries);
+        registry.register(
+            "raftmq_name_feature_level",
+            "Feature level of the name server group",
+            feature_level,
+        );
+        registry.register(
+            "raftmq_name_feature_level_max",
+            "Highest feature level this node supports",
+            max_feature_level,
+        );
         registry.register("raftmq_name_term", "Newest Raft term seen", term);
         registry.register("raftmq_name_leads", "1 while this node leads the name group", leads);
         registry.register("raftmq_name_applied_index", "Newest applied log index", applied);
@@ -78,6 +92,8 @@ impl NameMetrics {
     pub(crate) fn show(&self, node: &Node) {
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let status = node.raft.status();
+        self.feature_level.set(status.feature_level.into());
+        self.max_feature_level.set(status.max_feature_level.into());
         self.term.set(number(status.term.0));
         self.leads.set(i64::from(status.leader_ready));
         self.applied.set(number(status.applied.map_or(0, |index| index.0)));

@@ -39,7 +39,9 @@ impl RouteChanges {
         let key = |change: &Change| match change {
             Change::Topic { topic, .. } => Some(topic_key(&topic.namespace, &topic.name)),
             Change::TopicGone { key, .. } => Some(key.clone()),
-            Change::Group(_) | Change::Staged { .. } | Change::StagedGone { .. } => None,
+            Change::Group(_) | Change::GroupGone(_) | Change::Staged { .. } | Change::StagedGone { .. } => {
+                None
+            }
         };
         let keys: BTreeSet<String> = changes.iter().filter_map(key).collect();
         if leads_changed || self.count + keys.len() > CHANGES_MAX {

@@ -3,7 +3,7 @@
 //! Pure: commands in, outcome and changes out; no I/O, no clock. What always holds:
 //! * Of one group UUID, (term, applied index) never falls, and an equal term never gets another leader: an older
 //!   leader never replaces a newer one (P10).
-//! * A name never changes its group UUID.
+//! * A name keeps its group UUID and its fence until an operator has it forgotten.
 //! * The topics of a group are its log's topics at `view_index`, all of them: an increment that does not begin there
 //!   changes nothing, a full report replaces them only when all its parts are there.
 //! * The outcome is a function of the commands applied so far. [`RouteTable::load`] of what the changes wrote gives an
@@ -53,6 +53,8 @@ pub fn resource(namespace: &str, name: &str) -> String {
 pub enum Change {
     /// The record of a broker group.
     Group(NameGroupRecord),
+    /// A broker group was forgotten.
+    GroupGone(String),
     /// A topic of a broker group.
     Topic {
         /// The broker group.
@@ -98,7 +100,7 @@ impl Applied {
     }
 }
 
-/// The table. Only [`RouteTable::apply_report`] and [`RouteTable::apply_lost`] change it.
+/// The table. Only the `apply_*` methods change it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RouteTable {
     groups: BTreeMap<String, Group>,
@@ -178,6 +180,16 @@ impl RouteTable {
         Applied { outcome: Outcome::Applied, changes: vec![Change::Group(record.clone())] }
     }
 
+    /// Deletes everything known about a broker group, so that its next report is accepted as its first.
+    pub fn apply_forget(&mut self, name: &str) -> Applied {
+        let Some(group) = self.groups.remove(name) else { return Applied::nothing(Outcome::Unchanged) };
+        let topics = group.topics.into_keys().map(|key| Change::TopicGone { group: name.to_owned(), key });
+        let staged = group.staged.into_keys().map(|part| Change::StagedGone { group: name.to_owned(), part });
+        let changes: Vec<_> = topics.chain(staged).chain([Change::GroupGone(name.to_owned())]).collect();
+        self.index_topics(&changes);
+        Applied { outcome: Outcome::Applied, changes }
+    }
+
     fn index_topics(&mut self, changes: &[Change]) {
         for change in changes {
             match change {
@@ -192,7 +204,10 @@ impl RouteTable {
                         self.holders.remove(key);
                     }
                 }
-                Change::Group(_) | Change::Staged { .. } | Change::StagedGone { .. } => {}
+                Change::Group(_)
+                | Change::GroupGone(_)
+                | Change::Staged { .. }
+                | Change::StagedGone { .. } => {}
             }
         }
     }

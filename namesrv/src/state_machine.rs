@@ -22,16 +22,17 @@ use mq_protocol::cluster::name_result::Outcome;
 use mq_protocol::cluster::{
     NameFull, NameGroupRecord, NameKv, NameKvCounter, NameKvRecord, NameKvResult, NameResult, NameTopic,
 };
+use mq_protocol::feature_level;
 use mq_raft::{
     Apply, ApplyDeps, ApplyError, CommittedFrame, FrameResults, RetentionFloor, encode_membership,
 };
 use mq_store::{
     Backend, CheckpointPolicy, CheckpointRecord, CommitLog, DigestSource, EntryId, FRAME_HEADER_LEN,
-    FrameKind, GroupFiles, LogIndex, LogOffset, State, StateStore, StoreError, WriteBatch, items,
+    FrameKind, GroupFiles, ItemView, LogIndex, LogOffset, State, StateStore, StoreError, WriteBatch, items,
 };
 use prost::Message;
 
-use crate::command::Command;
+use crate::command::{Command, required_level};
 use crate::kv::{self, KvTable};
 use crate::name_state::{NameState, Shown};
 use crate::route_changes::RouteChanges;
@@ -99,8 +100,8 @@ impl NameApply {
         match frame.kind {
             FrameKind::Items => {
                 for item in items(&frame.body) {
-                    let item = item?;
-                    results.push(apply_item(shown, Command::decode(&item), frame.id, batch, marks));
+                    let command = decode(&item?, frame.feature_level, frame.id)?;
+                    results.push(apply_item(shown, command, frame.id, batch, marks));
                 }
             }
             FrameKind::Membership => batch.set_membership(&encode_membership(frame)),
@@ -186,6 +187,10 @@ impl Apply for NameApply {
         self.checkpoint_when_due()
     }
 
+    fn required_level(&self) -> mq_raft::RequiredLevel {
+        required_level
+    }
+
     fn checkpoints(&self) -> Option<Arc<StateStore>> {
         Some(Arc::clone(&self.store))
     }
@@ -196,6 +201,18 @@ impl Apply for NameApply {
 
     fn stop(&mut self) -> Result<(), ApplyError> {
         self.checkpoint()
+    }
+}
+
+/// Decodes a command that exists at `level`. Anything else is skipped (`None`) at the base level and fatal above it.
+fn decode(item: &ItemView, level: u32, id: EntryId) -> Result<Option<Command>, ApplyError> {
+    let exists = required_level(item.kind, item.version).is_some_and(|required| required <= level);
+    match Command::decode(item).filter(|_| exists) {
+        None if level >= feature_level::STRICT_COMMANDS => Err(ApplyError::Other(format!(
+            "cannot apply log entry {}: unknown or undecodable command: kind {}, version {}",
+            id.index, item.kind, item.version
+        ))),
+        command => Ok(command),
     }
 }
 
@@ -218,6 +235,11 @@ fn apply_item(
             let outcome =
                 change_routes(shown, &lost.broker_group, id, batch, |table| table.apply_lost(&lost));
             (lost.broker_group, outcome)
+        }
+        Some(Command::Forget(forget)) => {
+            let group = forget.broker_group;
+            let outcome = change_routes(shown, &group, id, batch, |table| table.apply_forget(&group));
+            (group, outcome)
         }
         Some(Command::DigestMark(mark)) => {
             marks.push(mark.mark);
@@ -299,6 +321,7 @@ fn key(group: &str, rest: &[u8]) -> Vec<u8> {
 fn keep(change: &Change, batch: &mut WriteBatch) {
     match change {
         Change::Group(record) => batch.put(GROUPS, record.broker_group.as_bytes(), &record.encode_to_vec()),
+        Change::GroupGone(group) => batch.delete(GROUPS, group.as_bytes()),
         Change::Topic { group, topic } => {
             let topic_key = topic_key(&topic.namespace, &topic.name);
             batch.put(TOPICS, &key(group, topic_key.as_bytes()), &topic.encode_to_vec());

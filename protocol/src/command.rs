@@ -2,8 +2,10 @@
 //!
 //! The number stands in the header of every persisted item: it is never changed and never reused. A message and a
 //! pointer have binary bodies ([`crate::message`]); every other body is the protobuf message of
-//! `proto/cluster/v1/command.proto` that is named here. A kind that not all voters know is refused until the
-//! group's feature level allows it.
+//! `proto/cluster/v1/command.proto` that is named here. [`required_level`] says from which feature level
+//! a kind may be proposed.
+
+use crate::feature_level;
 
 /// A message: record and trailer.
 pub const MESSAGE: u8 = 1;
@@ -44,13 +46,24 @@ pub const RESCUE: u8 = 24;
 
 /// `DigestMarkCommand`: every member computes its digests here.
 pub const DIGEST_MARK: u8 = 30;
-/// `FeatureLevelCommand`: what all voters understand.
+/// `FeatureLevelCommand`: has no effect. The level is part of the membership.
 pub const FEATURE_LEVEL: u8 = 31;
 /// `TimeCommand`: the due time rises.
 pub const TIME: u8 = 32;
 
 /// Version of every kind's body so far.
 pub const VERSION: u16 = 1;
+
+/// The feature level that introduced this kind and version; `None` if this build does not know them.
+#[must_use]
+pub fn required_level(kind: u8, version: u16) -> Option<u32> {
+    match (kind, version) {
+        (MESSAGE | PLACE | DELIVER..=COMMIT_OFFSET | END_TRANSACTION..=RESCUE | DIGEST_MARK..=TIME, 1) => {
+            Some(feature_level::BASE)
+        }
+        _ => None,
+    }
+}
 
 /// Name of a kind, for people and metrics.
 #[must_use]

@@ -7,6 +7,7 @@
 pub mod command;
 pub mod convert;
 mod error;
+pub mod feature_level;
 pub mod headers;
 pub mod message;
 pub mod names;

@@ -31,7 +31,12 @@ pub struct CommittedFrame {
     pub body: Bytes,
     /// Its value in the chain.
     pub head_crc: u32,
+    /// The group's feature level at this position in the log.
+    pub feature_level: u32,
 }
+
+/// Maps a command's kind and version to the feature level that introduced it; `None` for an unknown command.
+pub type RequiredLevel = fn(u8, u16) -> Option<u32>;
 
 /// Answers of one frame, one per item, in order. They go to the proposer; on other replicas they are dropped.
 pub type FrameResults = Vec<Bytes>;
@@ -66,6 +71,11 @@ pub trait Apply: Send + 'static {
     /// The state cannot go on; the group stops. A command that is rejected is a result, not an error.
     fn apply(&mut self, frames: &[CommittedFrame], results: &mut Vec<FrameResults>)
     -> Result<(), ApplyError>;
+
+    /// Which commands may be proposed at which feature level. By default all of them, at any level.
+    fn required_level(&self) -> RequiredLevel {
+        |_, _| Some(mq_protocol::feature_level::BASE)
+    }
 
     /// Called about once a second, for what is done by time.
     ///

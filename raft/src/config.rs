@@ -173,6 +173,8 @@ pub struct Limits {
     pub snapshot_bytes_per_second: u64,
     /// A damaged range of the log that is longer comes from another member in pieces of about this size. Default 64 MiB.
     pub repair_bytes: u64,
+    /// Highest feature level this member supports. Tests change it to act as an older or newer release.
+    pub max_feature_level: u32,
 }
 
 impl Default for Limits {
@@ -192,6 +194,7 @@ impl Default for Limits {
             write_batch_bytes: 4 << 20,
             snapshot_bytes_per_second: 64 << 20,
             repair_bytes: 64 << 20,
+            max_feature_level: mq_protocol::feature_level::LATEST,
         }
     }
 }

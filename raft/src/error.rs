@@ -51,7 +51,9 @@ impl StartError {
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Config(_) | Self::Transport(_) => Exit::Config,
+            Self::Config(_) | Self::Transport(_) | Self::Apply(ApplyError::FeatureLevel { .. }) => {
+                Exit::Config
+            }
             Self::Identity(_) => Exit::Identity,
             Self::Store(error) | Self::Apply(ApplyError::Store(error)) => exit_of_store(error),
             Self::Apply(ApplyError::Other(_)) => Exit::Damage,
@@ -80,6 +82,16 @@ pub enum ApplyError {
     /// Its files.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The group is at a feature level that this build does not support.
+    #[error(
+        "the group is at feature level {level}, but this build supports only {supported}: upgrade this node"
+    )]
+    FeatureLevel {
+        /// The group's level.
+        level: u32,
+        /// The highest level this build supports.
+        supported: u32,
+    },
     /// Anything else; always a defect or damage, never a rejected command.
     #[error("{0}")]
     Other(String),
@@ -120,6 +132,14 @@ pub enum Fatal {
         /// What differs.
         error: String,
     },
+    /// This build is too old for the group. The data is intact.
+    #[error("group {group}: {error}")]
+    Unsupported {
+        /// Name of the group.
+        group: String,
+        /// The required and the supported level.
+        error: String,
+    },
     /// A defect: something that cannot happen did.
     #[error("group {group}: {error}")]
     Internal {
@@ -138,6 +158,7 @@ impl Fatal {
             Self::Disk { .. } | Self::Internal { .. } => Exit::Disk,
             Self::Damage { .. } | Self::Divergence { .. } => Exit::Damage,
             Self::Identity { .. } => Exit::Identity,
+            Self::Unsupported { .. } => Exit::Config,
         }
     }
 
@@ -149,6 +170,7 @@ impl Fatal {
             | Self::Damage { group, .. }
             | Self::Divergence { group, .. }
             | Self::Identity { group, .. }
+            | Self::Unsupported { group, .. }
             | Self::Internal { group, .. } => group,
         }
     }
@@ -170,6 +192,9 @@ impl Fatal {
     pub(crate) fn of_apply(group: &str, error: &ApplyError) -> Self {
         match error {
             ApplyError::Store(e) => Self::of_store(group, e),
+            ApplyError::FeatureLevel { .. } => {
+                Self::Unsupported { group: group.to_owned(), error: error.to_string() }
+            }
             ApplyError::Other(text) => Self::Damage { group: group.to_owned(), error: text.clone() },
         }
     }
@@ -219,6 +244,24 @@ pub enum ProposeError {
         /// Largest frame body.
         limit: u64,
     },
+    /// The command needs a higher feature level: nothing was proposed.
+    #[error(
+        "this requires feature level {required}, the group is at {level}: run `mqadmin feature-level raise`"
+    )]
+    FeatureLevel {
+        /// The level that introduced the command.
+        required: u32,
+        /// The group's level.
+        level: u32,
+    },
+    /// No feature level declares the command: nothing was proposed.
+    #[error("unknown command: kind {kind}, version {version}")]
+    UnknownCommand {
+        /// Item kind.
+        kind: u8,
+        /// Item version.
+        version: u16,
+    },
     /// It was proposed, and may still be stored.
     #[error("{0}, outcome unknown")]
     Unknown(Lost),
@@ -236,6 +279,8 @@ impl ProposeError {
             | Self::NoQuorum
             | Self::Busy { .. }
             | Self::TooLarge { .. }
+            | Self::FeatureLevel { .. }
+            | Self::UnknownCommand { .. }
             | Self::Stopped => true,
             Self::Unknown(_) => false,
         }

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::apply::{MakeApply, RetentionFloor};
+use crate::apply::{MakeApply, RequiredLevel, RetentionFloor};
 use crate::bootstrap::{Formation, Start};
 use crate::clock::GroupClock;
 use crate::config::{Deps, GroupConfig, MemberConfig, NodeId};
@@ -95,6 +95,7 @@ pub(crate) struct Running {
     pub calls: mpsc::Sender<Call>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
+    pub required_level: RequiredLevel,
 }
 
 impl Inner {
@@ -192,8 +193,14 @@ impl RaftGroup {
         let (files, formation, known) = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
         let meta = formation.meta();
         let clock = GroupClock::new(deps.clock.clone());
-        let local =
-            Local::new(&config.cluster, &config.group, meta.node_id, &meta.store_id, &meta.group_uuid);
+        let local = Local::new(
+            &config.cluster,
+            &config.group,
+            meta.node_id,
+            &meta.store_id,
+            &meta.group_uuid,
+            config.limits.max_feature_level,
+        );
         let endpoint = Arc::new(Endpoint::new(Parts {
             local: Arc::new(local),
             clock: clock.clone(),
@@ -210,6 +217,11 @@ impl RaftGroup {
             ),
         }));
         endpoint.local.set_members(known);
+        // Before the state is opened: a newer format could be mistaken for corruption.
+        crate::feature_level::check_supported(
+            endpoint.local.feature_level(),
+            config.limits.max_feature_level,
+        )?;
         let uncommitted = Uncommitted::new(config.limits.uncommitted_bytes as u64);
         let inner = Arc::new(Inner {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),

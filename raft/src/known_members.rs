@@ -25,8 +25,8 @@ const BYTES_MAX: u64 = 1 << 20;
 /// The members of a membership, as messages are checked against them.
 pub(crate) fn known(members: &Members) -> BTreeMap<NodeId, Known> {
     let known = members.nodes().map(|(id, node)| {
-        let Node { node, raft_address, store_id, .. } = node.clone();
-        (*id, Known { node, raft_address, store_id })
+        let Node { node, raft_address, store_id, feature_level, .. } = node.clone();
+        (*id, Known { node, raft_address, store_id, feature_level })
     });
     known.collect()
 }

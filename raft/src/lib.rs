@@ -12,6 +12,7 @@ mod damage;
 mod election;
 mod error;
 mod fatal;
+mod feature_level;
 mod group;
 mod hot_window;
 mod known_members;
@@ -40,7 +41,8 @@ mod vote;
 mod watchdog;
 
 pub use apply::{
-    Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RetentionFloor, encode_membership,
+    Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RequiredLevel, RetentionFloor,
+    encode_membership,
 };
 pub use config::{
     Deps, GroupConfig, LATER_IDS, Limits, MAX_FRAME, MemberConfig, NodeId, Role, TimerProfile, Timers,

@@ -8,11 +8,13 @@
 mod add;
 mod address;
 pub(crate) mod api;
+mod raise;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_protocol::feature_level::from_wire;
 use mq_store::LogIndex;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -22,6 +24,7 @@ use openraft::raft::Precondition;
 
 use crate::config::NodeId;
 use crate::error::{Lost, MemberError};
+use crate::feature_level;
 use crate::group::{RaftGroup, Running};
 use crate::types::{Members, Node, Payload, Raft};
 use crate::view::MemberView;
@@ -99,6 +102,10 @@ impl Sight {
         match step {
             Step::Add(_, node) => {
                 self.check_addition(&node.node)?;
+                // The level was raised after the node's support was checked.
+                if from_wire(node.feature_level) != feature_level::of(&self.members) {
+                    return Err(MemberError::ChangeInProgress);
+                }
                 nodes.insert(id, node);
             }
             Step::Promote(_) if !voters.insert(id) => return Err(MemberError::IsVoter { id }),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mq_protocol::cluster as wire;
+use mq_protocol::feature_level::BASE;
 use prost::Message;
 use thiserror::Error;
 
@@ -37,15 +38,26 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Members, Malformed> {
     Members::new(configs, nodes).map_err(|e| Malformed(format!("membership: {e}")))
 }
 
+/// The first release ignores `feature_level` but rejects a role it does not know. Offsetting the roles keeps it from
+/// storing or opening a log above the base level.
+fn role_offset(feature_level: u32) -> u32 {
+    if feature_level > BASE { 1000 } else { 0 }
+}
+
 pub(crate) fn to_wire(id: NodeId, node: &Node) -> wire::Member {
-    let Node { node, raft_address, api_address, client_address, role, store_id } = node.clone();
-    wire::Member { id, node, raft_address, api_address, client_address, role: role_to_wire(role), store_id }
+    let Node { node, raft_address, api_address, client_address, role, store_id, feature_level } =
+        node.clone();
+    let role = role_to_wire(role) + role_offset(feature_level);
+    // At the base level the bytes are those that the first release writes.
+    let feature_level = if feature_level > BASE { feature_level } else { 0 };
+    wire::Member { id, node, raft_address, api_address, client_address, role, store_id, feature_level }
 }
 
 fn from_wire(member: wire::Member) -> Result<(NodeId, Node), Malformed> {
-    let wire::Member { id, node, raft_address, api_address, client_address, role, store_id } = member;
-    let role = role_from_wire(role)?;
-    Ok((id, Node { node, raft_address, api_address, client_address, role, store_id }))
+    let wire::Member { id, node, raft_address, api_address, client_address, role, store_id, feature_level } =
+        member;
+    let role = role_from_wire(role.saturating_sub(role_offset(feature_level)))?;
+    Ok((id, Node { node, raft_address, api_address, client_address, role, store_id, feature_level }))
 }
 
 pub(crate) fn role_to_wire(role: Role) -> u32 {
@@ -92,6 +104,15 @@ mod tests {
         let decoded = decode(&bytes).expect("own bytes");
         assert_eq!(decoded, members());
         assert_eq!(encode(&decoded), bytes);
+    }
+
+    #[test]
+    fn the_first_release_can_read_only_base_level_records() {
+        let at = |feature_level| Node { feature_level, ..Node::default() };
+        assert_eq!(to_wire(1, &at(1)), wire::Member { id: 1, role: 1, ..wire::Member::default() });
+        let raised = to_wire(1, &at(2));
+        assert!(role_from_wire(raised.role).is_err());
+        assert_eq!(from_wire(raised), Ok((1, at(2))));
     }
 
     #[test]

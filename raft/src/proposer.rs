@@ -243,7 +243,7 @@ fn refusal(error: ClientWriteError<TypeConfig>) -> ProposeError {
 }
 
 pub(crate) fn leader_info(id: NodeId, node: &Node) -> LeaderInfo {
-    let Node { node, raft_address: _, api_address, client_address, role: _, store_id: _ } = node.clone();
+    let Node { node, raft_address: _, api_address, client_address, role: _, .. } = node.clone();
     LeaderInfo { id, node, api_address, client_address }
 }
 

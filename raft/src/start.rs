@@ -13,6 +13,7 @@ use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
+use crate::feature_level::AppliedLevel;
 use crate::group::{Inner, Running};
 use crate::log_storage::LogStorage;
 use crate::network::client::Network;
@@ -40,7 +41,7 @@ pub(crate) async fn form_and_start(inner: Arc<Inner>) {
             let first = inner.config.members.first();
             first.map_or_else(String::new, |member| format!("{} (to form the group)", member.node))
         }
-        Start::Initialise(_) => String::new(),
+        Start::Initialise(..) => String::new(),
     };
     inner.endpoint.formation.set_waiting_for(waiting);
     if let Err(error) = start_raft(&inner, start).await {
@@ -75,8 +76,8 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
     inner.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
-    if let Start::Initialise(stores) = start {
-        let nodes = initial_nodes(&inner.config, &stores);
+    if let Start::Initialise(stores, level) = start {
+        let nodes = initial_nodes(&inner.config, &stores, level);
         match raft.initialize(nodes).await {
             // It was already: a restart in the middle of forming.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -109,7 +110,15 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     inner.spawn_running(damage::mend(inner.clone(), Some(raft.clone())));
     inner.spawn_running(election::watch(inner.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
-    inner.run(Running { raft, log, calls, apply: tokio::sync::Mutex::new(apply), body_limit });
+    let required_level = apply.required_level;
+    inner.run(Running {
+        raft,
+        log,
+        calls,
+        apply: tokio::sync::Mutex::new(apply),
+        body_limit,
+        required_level,
+    });
     Ok(())
 }
 
@@ -183,7 +192,8 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
     };
     let state = (inner.make_apply)(deps)?;
     let group = &inner.config.group;
-    let (apply, machine) = ApplyThread::start(group, state, log.watermark(), inner.fatal.clone())
+    let level = AppliedLevel::load(&*state, limits.max_feature_level)?;
+    let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.fatal.clone())
         .map_err(|e| StartError::Raft(format!("apply thread: {e}")))?;
     let storage = LogStorage::new(
         log.clone(),
@@ -210,13 +220,18 @@ fn check_unjoined(inner: &Inner, meta: &GroupMeta, log: &CommitLog) -> Result<()
     }
 }
 
-fn initial_nodes(config: &GroupConfig, stores: &BTreeMap<NodeId, String>) -> BTreeMap<NodeId, Node> {
+fn initial_nodes(
+    config: &GroupConfig,
+    stores: &BTreeMap<NodeId, String>,
+    feature_level: u32,
+) -> BTreeMap<NodeId, Node> {
     let node = |m: &crate::config::MemberConfig| Node {
         node: m.node.clone(),
         raft_address: m.raft_address.clone(),
         api_address: m.api_address.clone(),
         client_address: m.client_address.clone(),
         role: m.role,
+        feature_level,
         store_id: stores.get(&m.id).cloned().unwrap_or_default(),
     };
     config.members.iter().map(|m| (m.id, node(m))).collect()

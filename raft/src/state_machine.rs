@@ -19,8 +19,9 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use tokio::sync::oneshot;
 
-use crate::apply::{Apply, ApplyError, CommittedFrame, FrameResults};
+use crate::apply::{Apply, ApplyError, CommittedFrame, FrameResults, RequiredLevel};
 use crate::fatal::FatalCell;
+use crate::feature_level::AppliedLevel;
 use crate::snapshot::pin::{self, Builder, Pinned};
 use crate::types::{
     EncodedMembers, Entry, FrameAnswer, LogId, Payload, Place, Proposal, StoredMembers, TypeConfig, entry_id,
@@ -60,6 +61,7 @@ pub(crate) struct StateMachine {
 pub(crate) struct ApplyThread {
     jobs: SyncSender<Job>,
     thread: Option<JoinHandle<()>>,
+    pub required_level: RequiredLevel,
 }
 
 impl ApplyThread {
@@ -67,15 +69,20 @@ impl ApplyThread {
     pub(crate) fn start(
         group: &str,
         apply: Box<dyn Apply>,
+        level: AppliedLevel,
         watermark: Arc<dyn FlushedWatermark>,
         fatal: FatalCell,
     ) -> Result<(Self, StateMachine), io::Error> {
         let (jobs, queue) = sync_channel(QUEUED_BATCHES);
         let checkpoints = apply.checkpoints();
-        let worker = Worker { apply, watermark, fatal, failed: None };
+        let required_level = apply.required_level();
+        let worker = Worker { apply, level, watermark, fatal, failed: None };
         let thread =
             std::thread::Builder::new().name(format!("apply-{group}")).spawn(move || worker.run(&queue))?;
-        Ok((Self { jobs: jobs.clone(), thread: Some(thread) }, StateMachine { jobs, checkpoints }))
+        Ok((
+            Self { jobs: jobs.clone(), thread: Some(thread), required_level },
+            StateMachine { jobs, checkpoints },
+        ))
     }
 
     /// Ends the thread; with `checkpoint` its last call is [`Apply::stop`].
@@ -95,6 +102,7 @@ impl ApplyThread {
 }
 
 struct Worker {
+    level: AppliedLevel,
     apply: Box<dyn Apply>,
     watermark: Arc<dyn FlushedWatermark>,
     fatal: FatalCell,
@@ -112,8 +120,8 @@ impl Worker {
             };
             match job {
                 Some(Job::State(answer)) => drop(answer.send(self.state())),
-                Some(Job::Apply { frames, responders, done }) => {
-                    drop(done.send(self.apply(&frames, responders)));
+                Some(Job::Apply { mut frames, responders, done }) => {
+                    drop(done.send(self.apply(&mut frames, responders)));
                 }
                 Some(Job::Stop { checkpoint, done }) => {
                     let clean = checkpoint && self.failed.is_none();
@@ -147,7 +155,7 @@ impl Worker {
         Ok((applied, pin::stored_members(&stored).map_err(ApplyError::Other)?))
     }
 
-    fn apply(&mut self, frames: &[CommittedFrame], responders: Responders) -> Result<(), ApplyError> {
+    fn apply(&mut self, frames: &mut [CommittedFrame], responders: Responders) -> Result<(), ApplyError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -155,7 +163,7 @@ impl Worker {
         // The writer's end is the reason in `fatal` already, or a shutdown: not a failure of apply.
         self.watermark.wait(last.id.index).map_err(ApplyError::Store)?;
         let mut results = Vec::with_capacity(frames.len());
-        let applied = self.apply.apply(frames, &mut results);
+        let applied = self.level.assign(frames).and_then(|()| self.apply.apply(frames, &mut results));
         self.keep(applied)?;
         if results.len() != frames.len() {
             let text = format!("{} results for {} frames", results.len(), frames.len());
@@ -216,6 +224,8 @@ fn committed_frame(entry: Entry) -> CommittedFrame {
         Place::Peer { head_crc } => (LogOffset(0), head_crc),
         Place::New => (LogOffset(0), 0),
     };
+    // Assigned on the apply thread.
+    let feature_level = 0;
     match entry.payload {
         Payload::Blank => CommittedFrame {
             kind: FrameKind::Blank,
@@ -226,9 +236,10 @@ fn committed_frame(entry: Entry) -> CommittedFrame {
             count: 0,
             body: bytes::Bytes::new(),
             head_crc,
+            feature_level,
         },
         Payload::Items(Proposal { kind, flags: _, count, store_time, lease_time, body, body_crc: _ }) => {
-            CommittedFrame { kind, id, offset, store_time, lease_time, count, body, head_crc }
+            CommittedFrame { kind, id, offset, store_time, lease_time, count, body, head_crc, feature_level }
         }
         Payload::Membership(EncodedMembers { members: _, bytes, crc: _ }) => CommittedFrame {
             kind: FrameKind::Membership,
@@ -239,6 +250,7 @@ fn committed_frame(entry: Entry) -> CommittedFrame {
             count: 0,
             body: bytes,
             head_crc,
+            feature_level,
         },
     }
 }

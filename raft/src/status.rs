@@ -32,6 +32,8 @@ pub(crate) fn waiting(config: &GroupConfig, endpoint: &Endpoint) -> GroupStatusV
         state: GroupState::Waiting,
         waiting_for: endpoint.formation.waiting_for(),
         members: members.collect(),
+        feature_level: endpoint.local.feature_level(),
+        max_feature_level: endpoint.local.max_feature_level,
         ..GroupStatusView::default()
     }
 }
@@ -59,7 +61,7 @@ pub(crate) fn running(
     };
     let voters: Vec<_> = membership.voter_ids().collect();
     let members = membership.nodes().map(|(id, node)| {
-        let Node { node, raft_address, api_address, client_address, role, store_id: _ } = node.clone();
+        let Node { node, raft_address, api_address, client_address, role, .. } = node.clone();
         let matched = metrics.replication.as_ref().and_then(|r| r.get(id)).and_then(|m| m.as_ref());
         let voter = voters.contains(id);
         let id = *id;
@@ -90,6 +92,7 @@ pub(crate) fn running(
         flushed: log.watermark().flushed().map(|id| id.index),
         log_start: log.physical_start(),
         log_end: log.end(),
+        feature_level: crate::feature_level::committed(raft),
         ..empty
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Node {
     pub client_address: String,
     pub role: Role,
     pub store_id: String,
+    /// The group's feature level, equal in all records of a membership; 0 stands for the base level.
+    pub feature_level: u32,
 }
 
 /// One batch of items as the leader's proposer made it.

@@ -130,6 +130,10 @@ pub struct GroupStatusView {
     pub transfers: Vec<TransferView>,
     /// Bytes appended here that the disk does not have yet.
     pub unflushed_bytes: u64,
+    /// The group's committed feature level.
+    pub feature_level: u32,
+    /// The highest feature level this node supports.
+    pub max_feature_level: u32,
 }
 
 /// A snapshot on its way.
@@ -194,6 +198,9 @@ impl GroupStatusView {
             log_start: self.log_start.0,
             log_end: self.log_end.0,
             leader_ready: self.leader_ready,
+            feature_level: self.feature_level,
+            max_feature_level: self.max_feature_level,
+            ..wire::GroupStatus::default()
         }
     }
 }

@@ -88,6 +88,8 @@ impl Metrics {
     fn refresh_log(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
         let status = group.raft.status();
         let index = |found: Option<mq_store::LogIndex>| found.map_or(0, |index| index.0);
+        self.feature_level.get_or_create(label).set(status.feature_level.into());
+        self.max_feature_level.set(status.max_feature_level.into());
         self.term.get_or_create(label).set(signed(status.term.0));
         self.leader.get_or_create(label).set(i64::from(status.leader_ready));
         self.last_index.get_or_create(label).set(signed(index(status.last)));

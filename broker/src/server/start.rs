@@ -177,6 +177,7 @@ fn stopped(event: &Fatal, left: &AtomicUsize, shutdown: &Shutdown) {
     let exit = match event {
         Fatal::Disk { .. } | Fatal::Internal { .. } => Exit::Disk,
         Fatal::Identity { .. } => Exit::Identity,
+        Fatal::Unsupported { .. } => Exit::Config,
         Fatal::Damage { .. } | Fatal::Divergence { .. } if left == 0 => Exit::Damage,
         Fatal::Damage { .. } | Fatal::Divergence { .. } => {
             tracing::error!(group = event.group(), "stopped, {left} other groups go on: {event}");

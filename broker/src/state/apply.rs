@@ -182,6 +182,7 @@ fn open_parts(
 fn failed(error: MachineError) -> ApplyError {
     match error {
         MachineError::Store(error) => ApplyError::Store(error),
+        MachineError::BadCommand { detail, .. } => ApplyError::Other(detail),
         MachineError::State(error) => ApplyError::Other(error.to_string()),
     }
 }
@@ -200,6 +201,7 @@ impl BrokerApply {
             offset: frame.offset,
             store_time: frame.store_time,
             lease_time: frame.lease_time,
+            feature_level: frame.feature_level,
         };
         self.machine.begin_frame(head, &mut self.batch);
         match frame.kind {
@@ -366,6 +368,10 @@ impl Apply for BrokerApply {
             self.commit(last.id, &mut effects)?;
         }
         self.checkpoint_when_due()
+    }
+
+    fn required_level(&self) -> mq_raft::RequiredLevel {
+        mq_protocol::command::required_level
     }
 
     fn checkpoints(&self) -> Option<Arc<StateStore>> {

@@ -16,7 +16,6 @@
 //! producers         producer id u64                                            see `producers::Producer`
 //! producer_results  producer id u64, log index u64                             {sequence u64, place 48 bytes}*
 //! repeats           log index u64                                              see `repeats`
-//! meta              "feature_level"                                            u32
 //! meta              "segment"                                                  where the present segment begins u64
 //! rolls             queue (12 bytes), segment u64                              see `rolls`
 //! unplaced          item offset u64                                            nothing
@@ -105,7 +104,6 @@ pub(crate) const GIVEN_UP_TIMES: usize = 20;
 pub(crate) const NEEDED: usize = 21;
 pub(crate) const MOVED: usize = 22;
 
-pub(crate) const FEATURE_LEVEL: &[u8] = b"feature_level";
 pub(crate) const SEGMENT: &[u8] = b"segment";
 pub(crate) const DUE_TIME: &[u8] = b"due_time";
 pub(crate) const STORE_TIME: &[u8] = b"store_time";

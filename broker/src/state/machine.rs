@@ -4,6 +4,7 @@
 //! * The outcome is a function of the frames applied so far: no clock, no randomness, no settings, no hash-map order,
 //!   and no dependence on how frames are grouped into calls.
 //! * Every item gets one answer. A command that makes no sense is answered, never an error: the log holds it for ever.
+//!   The exception, from feature level 2, is an unknown or undecodable command: another member may understand it.
 
 mod answers;
 mod effects;
@@ -14,23 +15,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use mq_protocol::cluster::{
-    DigestMarkCommand, FeatureLevelCommand, ItemResult, TimeCommand, item_result::Code,
-};
-use mq_protocol::command;
+use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TimeCommand, item_result::Code};
 use mq_protocol::message::{Origin, Release};
+use mq_protocol::{command, feature_level};
 use mq_store::item::{ItemView, items};
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun, State, StoreError, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-pub(super) use self::answers::{code_only, refused, stored};
-use self::answers::{decoded, try_decoded};
+pub(super) use self::answers::{code_only, refused, stored, undecodable};
+use self::answers::{decoded, legacy_feature_level, try_decoded, unknown};
 pub(crate) use self::effects::{Effects, Skipped};
 use super::catalog::Catalog;
 use super::delivery::{At, Deliveries};
 use super::groups::Groups;
-use super::keys::{BadState, FEATURE_LEVEL, META, Numbers, Place};
+use super::keys::{BadState, Place};
 use super::message::{self, Facts};
 use super::pins::Needs;
 use super::places::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
@@ -42,12 +41,6 @@ use super::schedule::{ItemAt, Schedule};
 use super::topics::Topics;
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
 
-/// The highest feature level that this program knows.
-pub const KNOWN_FEATURE_LEVEL: u32 = 1;
-
-/// The feature level of a state that says nothing of it. Never changes: members of different versions agree on it.
-const BIRTH_FEATURE_LEVEL: u32 = 1;
-
 /// What a frame says of itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameHead {
@@ -55,6 +48,8 @@ pub(crate) struct FrameHead {
     pub offset: LogOffset,
     pub store_time: u64,
     pub lease_time: u64,
+    /// Selects the rules by which the frame is applied: see [`feature_level`].
+    pub feature_level: u32,
 }
 
 impl FrameHead {
@@ -87,6 +82,9 @@ pub(crate) enum MachineError {
     Store(#[from] StoreError),
     #[error(transparent)]
     State(#[from] BadState),
+    /// An unknown or undecodable command. It has changed nothing; `code` is its result at the base level.
+    #[error("{detail}")]
+    BadCommand { code: Code, detail: String },
 }
 
 /// The state machine. Only [`Machine::apply_frame`] changes it.
@@ -102,7 +100,6 @@ pub(crate) struct Machine {
     producers: Producers,
     repeats: Repeats,
     rolls: Rolls,
-    feature_level: u32,
     pub(super) max_outcomes: u64,
     /// Shared with readers; written here only.
     pub retained: Arc<RwLock<Retained>>,
@@ -118,10 +115,6 @@ impl Machine {
         let state = &**shared;
         let topics = Topics::load(state)??;
         let groups = Groups::load(state)??;
-        let feature_level = match state.get(META, FEATURE_LEVEL)? {
-            Some(value) => Numbers(&value).u32().ok_or_else(|| BadState::of(META))?,
-            None => BIRTH_FEATURE_LEVEL,
-        };
         let mut catalog = Catalog::default();
         topics.all_living().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
         groups.all_living().for_each(|group| catalog.put_group(Arc::clone(group)));
@@ -136,7 +129,6 @@ impl Machine {
             producers: Producers::load(state, windows.producers)??,
             repeats: Repeats::load(state, windows.repeats)??,
             rolls: Rolls::load(state, windows.segment_size)??,
-            feature_level,
             max_outcomes: windows.outcomes,
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
             catalog: Arc::new(RwLock::new(catalog)),
@@ -169,7 +161,17 @@ impl Machine {
         let mut answers = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
-            let mut result = self.apply_item((head, number), &item?, batch, effects)?;
+            let mut result = match self.apply_item((head, number), &item?, batch, effects) {
+                Err(MachineError::BadCommand { code, detail }) => {
+                    if head.feature_level >= feature_level::STRICT_COMMANDS {
+                        let detail =
+                            format!("cannot apply item {number} of log entry {}: {detail}", head.index);
+                        return Err(MachineError::BadCommand { code, detail });
+                    }
+                    refused(code, detail)
+                }
+                result => result?,
+            };
             result.index = head.index;
             result.lease_time = head.lease_time;
             let len = result.encoded_len();
@@ -245,16 +247,18 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
-        if item.version != command::VERSION {
-            let detail = format!("version {} of kind {}", item.version, command::kind_name(item.kind));
-            return Ok(refused(Code::UnsupportedKind, detail));
+        if command::required_level(item.kind, item.version).is_none_or(|level| level > head.feature_level) {
+            return Err(unknown(item));
         }
         let at = head.at();
-        Ok(match item.kind {
-            command::MESSAGE => self.message((head, number), item, batch, effects),
-            command::PLACE => self.place((head, number), item, batch, effects)?,
-            command::RESCUE => self.rescue(head, item, batch)?,
-            command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch))?,
+        match item.kind {
+            command::MESSAGE => {
+                let facts = message::read(item).map_err(|error| undecodable(item, error))?;
+                Ok(self.message((head, number), item, facts, batch, effects))
+            }
+            command::PLACE => self.place((head, number), item, batch, effects),
+            command::RESCUE => self.rescue(head, item, batch),
+            command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch)),
             command::DELIVER => {
                 decoded(item, |command| self.deliver(&command, at, batch, effects).unwrap_or_else(code_only))
             }
@@ -266,10 +270,10 @@ impl Machine {
             }
             command::CLIENT_GONE => decoded(item, |command| self.client_gone(&command, at, batch, effects)),
             command::END_TRANSACTION => {
-                try_decoded(item, |command| self.end_transaction(&command, at, batch))?
+                try_decoded(item, |command| self.end_transaction(&command, at, batch))
             }
             command::CHECK_TRANSACTION => {
-                try_decoded(item, |command| self.check_transaction(&command, at, batch, effects))?
+                try_decoded(item, |command| self.check_transaction(&command, at, batch, effects))
             }
             command::TOPIC => decoded(item, |command| self.topic(&command, at, batch, effects)),
             command::COMMIT_OFFSET => decoded(item, |command| {
@@ -281,27 +285,24 @@ impl Machine {
                 effects.marks.push(command);
                 ItemResult::default()
             }),
-            command::RETENTION => try_decoded(item, |command| self.retention(&command, batch, effects))?,
+            command::RETENTION => try_decoded(item, |command| self.retention(&command, batch, effects)),
             command::TIME => decoded(item, |command: TimeCommand| {
                 self.retained.write().time(command.due_time, batch);
                 ItemResult::default()
             }),
-            command::FEATURE_LEVEL => decoded(item, |command| self.raise_level(command, batch)),
-            kind => refused(Code::UnsupportedKind, format!("kind {kind} ({})", command::kind_name(kind))),
-        })
+            command::FEATURE_LEVEL => decoded(item, legacy_feature_level),
+            _ => Err(unknown(item)),
+        }
     }
 
     fn message(
         &mut self,
         (head, number): (FrameHead, u32),
         item: &ItemView,
+        facts: Facts,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> ItemResult {
-        let facts = match message::read(item) {
-            Ok(facts) => facts,
-            Err(reason) => return refused(Code::Invalid, reason),
-        };
         let unit = facts.unit(head.offset, item);
         let at_once = facts.release == Release::AtOnce;
         if let Some(answer) = self.repeated(&facts, batch) {
@@ -358,17 +359,5 @@ impl Machine {
             // The key covers the topic's life, so that what it finds lies in this one.
             Origin::SendKey(key) => self.repeats.find(&key).map(|place| stored(place, true)),
         }
-    }
-
-    fn raise_level(&mut self, command: FeatureLevelCommand, batch: &mut WriteBatch) -> ItemResult {
-        if command.level > KNOWN_FEATURE_LEVEL {
-            let detail = format!("feature level {}, known is {KNOWN_FEATURE_LEVEL}", command.level);
-            return refused(Code::UnsupportedKind, detail);
-        }
-        if command.level > self.feature_level {
-            self.feature_level = command.level;
-            batch.put(META, FEATURE_LEVEL, &command.level.to_be_bytes());
-        }
-        ItemResult::default()
     }
 }

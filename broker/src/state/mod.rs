@@ -34,7 +34,7 @@ pub use delivery::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE};
 pub(crate) use describe::describe_row;
 pub use groups::{DEFAULT_MAX_ATTEMPTS, MAX_RETRY_PAUSES};
 pub use keys::{BadState, FAMILIES};
-pub use machine::KNOWN_FEATURE_LEVEL;
+pub use mq_protocol::feature_level::LATEST as KNOWN_FEATURE_LEVEL;
 pub(crate) use pins::Need;
 pub use producers::{MAX_PRODUCERS, PRODUCER_AGE_MS, PRODUCER_WINDOW};
 pub(crate) use records::Records;

@@ -27,7 +27,7 @@ use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, State, StoreError, WriteBatch};
 
 use super::keys::{BadState, MOVED, NEEDED, Numbers};
-use super::machine::{FrameHead, Machine, MachineError, code_only, refused};
+use super::machine::{FrameHead, Machine, MachineError, code_only, undecodable};
 use super::schedule::ItemAt;
 
 const KEY_LEN: usize = 16;
@@ -310,10 +310,8 @@ impl Machine {
         item: &ItemView,
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
-        let Rescue { name, from, .. } = match Rescue::parse(&item.body) {
-            Ok(rescue) => rescue,
-            Err(error) => return Ok(refused(Code::Invalid, error.to_string())),
-        };
+        let Rescue { name, from, .. } =
+            Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
         let bound = self.retained.read().floor().offset;
         if !self.needs.moves((LogOffset(name), LogOffset(from), to), bound, batch)? {

@@ -24,7 +24,7 @@ use super::keys::{
     BadState, DELAYED, DELAYED_COUNT, Numbers, OUTCOME_TIMES, OUTCOMES, OUTCOMES_COUNT, Place, TIMERS,
     queue_key,
 };
-use super::machine::{Effects, FrameHead, Machine, MachineError, code_only, refused, stored};
+use super::machine::{Effects, FrameHead, Machine, MachineError, code_only, stored, undecodable};
 use super::message::Facts;
 use super::rolls;
 use super::schedule::{Entry, Families, ItemAt, decode_time_key};
@@ -160,10 +160,7 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
-        let pointer = match Pointer::parse(&item.body) {
-            Ok(pointer) => pointer,
-            Err(error) => return Ok(refused(Code::Invalid, error.to_string())),
-        };
+        let pointer = Pointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let (queue, unit) = unit_of(head.offset, item, &pointer);
         let there = self.topics.range(queue).is_some();
         let name = LogOffset(pointer.target_offset);

@@ -3,6 +3,9 @@
 //! Changes are decided by the group's leader and never repeated here after an unknown outcome: look at the list first.
 //! Replacing is a row of such steps, each on what the list says then, so that it can be broken off and called again.
 
+mod feature_level;
+mod forget;
+
 use std::ops::ControlFlow;
 use std::time::Duration;
 

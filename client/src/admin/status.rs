@@ -112,7 +112,7 @@ impl Admin {
         Ok(ClusterStatus { name_group, broker_groups: futures::future::join_all(asked).await })
     }
 
-    async fn group_view(&self, name: &str, members: &[cluster::MemberStatus]) -> GroupView {
+    pub(super) async fn group_view(&self, name: &str, members: &[cluster::MemberStatus]) -> GroupView {
         let asked = members.iter().map(|member| async {
             let answer =
                 tokio::time::timeout(MEMBER_TIMEOUT, self.broker_status(&member.api_address, name)).await;

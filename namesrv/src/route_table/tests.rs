@@ -88,6 +88,7 @@ impl Kept {
                 Change::Staged { group, full } => {
                     self.staged.insert((group, full.part), full);
                 }
+                Change::GroupGone(group) => unreachable!("{group} is not forgotten in these tests"),
                 Change::StagedGone { group, part } => {
                     self.staged.remove(&(group, part));
                 }

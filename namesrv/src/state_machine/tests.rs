@@ -82,6 +82,40 @@ fn the_same_commands_give_the_same_bytes() {
 }
 
 #[test]
+fn a_bad_command_is_skipped_at_level_1_and_an_error_from_level_2() {
+    let item = |kind, version, body: &'static [u8]| ItemView {
+        kind,
+        flags: 0,
+        version,
+        position: 0,
+        body: body.into(),
+    };
+    let id = EntryId::new(1, 7);
+    for bad in [item(99, 1, &[]), item(1, 2, &[]), item(1, 1, &[0xff; 3])] {
+        assert_eq!(decode(&bad, 1, id).expect("skipped"), None);
+        let error = decode(&bad, 2, id).expect_err("fatal").to_string();
+        assert!(error.contains("log entry 7"), "{error}");
+    }
+    let forget = item(crate::command::FORGET, 1, &[]);
+    assert_eq!(decode(&forget, 1, id).expect("skipped, as by the first release"), None);
+    assert!(decode(&forget, 2, id).expect("known").is_some());
+}
+
+#[test]
+fn a_forgotten_group_leaves_no_rows_and_can_register_an_older_term() {
+    let state = MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES);
+    let mut shown = Shown::default();
+    apply(&state, &mut shown, report(5, 0, 1, &["a"]));
+    apply(&state, &mut shown, report(6, 0, 2, &["b"]));
+    let forget = Command::Forget(mq_protocol::cluster::NameForget { broker_group: "broker-a".into() });
+    let mut batch = WriteBatch::new();
+    apply_item(&mut shown, Some(forget), EntryId::new(3, 5), &mut batch, &mut Vec::new());
+    state.write(&batch).expect("write");
+    assert_eq!((dump(&state).len(), &shown.table), (0, &RouteTable::default()));
+    assert_eq!(apply(&state, &mut shown, report(1, 0, 1, &["c"])).outcome(), Outcome::Applied);
+}
+
+#[test]
 fn damaged_rows_are_named() {
     let state = MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES);
     let mut batch = WriteBatch::new();
@@ -123,6 +157,7 @@ fn used_log(fs: &CrashingFs) -> (CommitLog, Arc<GroupFiles>, Vec<CommittedFrame>
             count: 0,
             body: Bytes::new(),
             head_crc: placed.head_crc,
+            feature_level: feature_level::LATEST,
         }
     });
     let frames = frames.collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::cluster as wire;
+use mq_protocol::feature_level::from_wire;
 use mq_runtime::random::Random;
 use mq_store::seeded::{self, Bug};
 
@@ -21,8 +22,8 @@ const ROUND: Duration = Duration::from_millis(100);
 pub(crate) enum Start {
     /// With what the log has, or with what the first member will send.
     Join,
-    /// As the first member: with these store ids.
-    Initialise(BTreeMap<NodeId, String>),
+    /// As the first member: with these store ids, at the highest feature level that all members support.
+    Initialise(BTreeMap<NodeId, String>, u32),
 }
 
 /// What the members said in one round.
@@ -124,7 +125,7 @@ pub(crate) async fn form(
             Decision::Propose(uuid) => {
                 let uuid = uuid.unwrap_or_else(|| random.uuid());
                 match propose(endpoint, config, uuid).await {
-                    Ok(stores) => return Ok(Start::Initialise(stores)),
+                    Ok(start) => return Ok(start),
                     Err(waiting) => waiting,
                 }
             }
@@ -174,12 +175,8 @@ fn no_answer(status: &tonic::Status) -> String {
     }
 }
 
-/// Own identity first, then everybody's. All members' store ids, or for whom to wait.
-async fn propose(
-    endpoint: &Arc<Endpoint>,
-    config: &GroupConfig,
-    uuid: String,
-) -> Result<BTreeMap<NodeId, String>, String> {
+/// Own identity first, then everybody's. How to initialise the group, or for whom to wait.
+async fn propose(endpoint: &Arc<Endpoint>, config: &GroupConfig, uuid: String) -> Result<Start, String> {
     let formation = &endpoint.formation;
     let identity = formation.identity().unwrap_or_else(|| wire::GroupIdentity {
         cluster: config.cluster.clone(),
@@ -192,21 +189,25 @@ async fn propose(
     if let Some(refused) = formation.accept(identity.clone(), &endpoint.local).await {
         return Err(format!("itself ({refused})"));
     }
+    let mut level = endpoint.local.max_feature_level;
     let mut stores = BTreeMap::from([(endpoint.local.me(), endpoint.local.store_id.clone())]);
     for member in formation.members.iter().filter(|m| m.id != endpoint.local.me()) {
         match propose_to(endpoint, member, &identity).await {
-            Ok(store_id) => stores.insert(member.id, store_id),
+            Ok(header) => {
+                level = level.min(from_wire(header.max_feature_level));
+                stores.insert(member.id, header.store_id)
+            }
             Err(error) => return Err(format!("{} ({error})", member.node)),
         };
     }
-    Ok(stores)
+    Ok(Start::Initialise(stores, level))
 }
 
 async fn propose_to(
     endpoint: &Endpoint,
     member: &wire::Member,
     identity: &wire::GroupIdentity,
-) -> Result<String, String> {
+) -> Result<wire::RaftHeader, String> {
     let header = Some(endpoint.local.header(member.id));
     let request = wire::ProposeIdentityRequest { header, identity: Some(identity.clone()) };
     let call = async {
@@ -218,7 +219,7 @@ async fn propose_to(
     let wire::ProposeIdentityResponse { header, ready, refused } = answer.into_inner();
     endpoint.local.check_answer(header.as_ref(), member.id, Uuid::Any).map_err(|e| e.to_string())?;
     match (ready, header) {
-        (true, Some(header)) => Ok(header.store_id),
+        (true, Some(header)) => Ok(header),
         _ => Err(refused),
     }
 }

@@ -176,6 +176,7 @@ impl Formation {
             empty: !joined,
             identity: self.identity(),
             member: Some(self.own_record()),
+            health: None,
         }
     }
 
@@ -259,6 +260,7 @@ fn own_record(own: &MemberConfig) -> wire::Member {
         client_address,
         role: role_to_wire(role),
         store_id: String::new(),
+        feature_level: 0,
     }
 }
 

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster as wire;
+use mq_protocol::feature_level::from_wire;
 use mq_store::LogIndex;
 
 use super::{Leading, Step};
@@ -43,17 +44,17 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Added, MemberError> {
         let Leading { running, sight, .. } = self.leading()?;
-        let mut found = self.invite(name, raft_address, None, deadline).await?;
+        let feature_level = crate::feature_level::of(&sight.members);
+        let mut found = self.invite(name, raft_address, None, feature_level, deadline).await?;
         if sight.members.get_node(&found.id).is_none() {
             sight.check_addition(name)?;
         }
         if found.id == 0 {
             let blank = self.written(deadline, running.raft.write_blank()).await?;
             let id = LATER_IDS + blank.0;
-            found = self.invite(name, raft_address, Some(id), deadline).await?;
+            found = self.invite(name, raft_address, Some(id), feature_level, deadline).await?;
         }
-        let wire::Member { id, node, raft_address: _, api_address, client_address, role: _, store_id } =
-            found;
+        let wire::Member { id, node, api_address, client_address, store_id, .. } = found;
         let record = Node {
             node,
             raft_address: raft_address.to_owned(),
@@ -61,6 +62,7 @@ impl RaftGroup {
             client_address,
             role: Role::Data,
             store_id,
+            feature_level,
         };
         let index = self.step(Step::Add(id, record), deadline).await?;
         Ok(Added { id, index })
@@ -72,6 +74,7 @@ impl RaftGroup {
         name: &str,
         address: &str,
         id: Option<NodeId>,
+        level: u32,
         deadline: Instant,
     ) -> Result<wire::Member, MemberError> {
         let endpoint = &self.inner.endpoint;
@@ -91,6 +94,12 @@ impl RaftGroup {
         let answer = answer.map_err(|status| refused(status.message().to_owned()))?.into_inner();
         let wire::InviteResponse { header, ready, refused: why, member } = answer;
         endpoint.local.check(header.as_ref(), Uuid::Any).map_err(|mismatch| refused(mismatch.to_string()))?;
+        let supported = from_wire(header.as_ref().map_or(0, |header| header.max_feature_level));
+        if supported < level {
+            return Err(refused(format!(
+                "it supports only feature level {supported}, the group is at {level}"
+            )));
+        }
         let member = member.filter(|_| ready).ok_or_else(|| refused(why))?;
         let answered = member.id == header.map_or(0, |header| header.from);
         let expected = id.is_none_or(|id| member.id == id);

@@ -217,6 +217,15 @@ impl MemberAdmin for MemberAdminApi {
         answer(changed.await)
     }
 
+    async fn raise_feature_level(
+        &self,
+        request: Request<wire::RaiseFeatureLevelRequest>,
+    ) -> Answer<wire::MemberResponse> {
+        let until = deadline(request.metadata());
+        let wire::RaiseFeatureLevelRequest { group, level } = request.into_inner();
+        answer(async { Ok((0, self.group(&group)?.raise_feature_level(level, until?).await?)) }.await)
+    }
+
     async fn transfer_leader(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
         let until = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mq_protocol::cluster as wire;
+use mq_protocol::feature_level::{BASE, from_wire};
 use mq_store::seeded::{self, Bug};
 use parking_lot::RwLock;
 use tonic::Status;
@@ -20,6 +21,7 @@ pub(crate) struct Local {
     /// 0: a node that waits to be added has no id yet.
     me: AtomicU64,
     pub store_id: String,
+    pub max_feature_level: u32,
     uuid: RwLock<Arc<str>>,
     members: RwLock<BTreeMap<NodeId, Known>>,
 }
@@ -30,6 +32,7 @@ pub(crate) struct Known {
     pub node: String,
     pub raft_address: String,
     pub store_id: String,
+    pub feature_level: u32,
 }
 
 /// How strictly the group UUID is compared.
@@ -41,12 +44,20 @@ pub(crate) enum Uuid {
 }
 
 impl Local {
-    pub(crate) fn new(cluster: &str, group: &str, me: NodeId, store_id: &str, uuid: &str) -> Self {
+    pub(crate) fn new(
+        cluster: &str,
+        group: &str,
+        me: NodeId,
+        store_id: &str,
+        uuid: &str,
+        max_feature_level: u32,
+    ) -> Self {
         Self {
             cluster: cluster.into(),
             group: group.into(),
             me: AtomicU64::new(me),
             store_id: store_id.into(),
+            max_feature_level,
             uuid: RwLock::new(uuid.into()),
             members: RwLock::default(),
         }
@@ -86,6 +97,11 @@ impl Local {
         self.members.read().get(&member).map(|known| known.raft_address.clone())
     }
 
+    /// The feature level of the newest membership, committed or not.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.members.read().values().map(|known| known.feature_level).fold(BASE, u32::max)
+    }
+
     pub(crate) fn header(&self, to: NodeId) -> wire::RaftHeader {
         wire::RaftHeader {
             cluster: self.cluster.clone(),
@@ -94,6 +110,8 @@ impl Local {
             from: self.me(),
             to,
             store_id: self.store_id.clone(),
+            max_feature_level: self.max_feature_level,
+            feature_level: self.feature_level(),
         }
     }
 
@@ -113,7 +131,8 @@ impl Local {
         uuid: Uuid,
     ) -> Result<NodeId, IdentityMismatch> {
         let empty = wire::RaftHeader::default();
-        let wire::RaftHeader { cluster, group, group_uuid, from, to, store_id } = header.unwrap_or(&empty);
+        let wire::RaftHeader { cluster, group, group_uuid, from, to, store_id, max_feature_level, .. } =
+            header.unwrap_or(&empty);
         let place = || format!("message from node {from} to group {}", self.group);
         let differ = |what, expected: &str, found: &str| {
             let (expected, found) = (expected.to_owned(), found.to_owned());
@@ -141,6 +160,10 @@ impl Local {
             && !seeded::has(Bug::WipedNodeReturns)
         {
             return differ("store id", &known.store_id, store_id);
+        }
+        let (supported, level) = (from_wire(*max_feature_level), self.feature_level());
+        if uuid == Uuid::Equal && supported < level {
+            return differ("supported feature level", &format!("at least {level}"), &supported.to_string());
         }
         Ok(*from)
     }
@@ -172,7 +195,7 @@ mod tests {
     use super::*;
 
     fn local(me: NodeId) -> Local {
-        Local::new("c", "g", me, &format!("s{me}"), "u")
+        Local::new("c", "g", me, &format!("s{me}"), "u", 2)
     }
 
     #[test]
@@ -196,6 +219,16 @@ mod tests {
         let known = Known { store_id: "other".into(), ..Known::default() };
         two.set_members(BTreeMap::from([(1, known)]));
         assert_eq!(two.check(Some(&good), Uuid::Equal).expect_err("differs").what, "store id");
+    }
+
+    #[test]
+    fn a_peer_that_reports_no_level_is_rejected_above_the_base_level() {
+        let (one, two) = (local(1), local(2));
+        let old = wire::RaftHeader { max_feature_level: 0, feature_level: 0, ..one.header(2) };
+        assert_eq!(two.check(Some(&old), Uuid::Equal), Ok(1));
+        two.set_members(BTreeMap::from([(1, Known { feature_level: 2, ..Known::default() })]));
+        assert_eq!(two.check(Some(&old), Uuid::Equal).expect_err("too old").what, "supported feature level");
+        assert_eq!(two.check(Some(&one.header(2)), Uuid::Equal), Ok(1));
     }
 
     #[test]

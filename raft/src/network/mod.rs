@@ -11,6 +11,7 @@ mod in_flight;
 pub(crate) mod local;
 pub(crate) mod peers;
 pub(crate) mod presence;
+pub(crate) mod probe;
 mod server;
 pub(crate) mod transport;
 pub(crate) mod unfit;

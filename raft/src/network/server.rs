@@ -53,6 +53,11 @@ impl Handlers {
             tracing::warn!("refused: {mismatch}");
             refusal(&mismatch)
         })?;
+        let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
+        if let Err(error) = crate::feature_level::check_supported(level, endpoint.local.max_feature_level) {
+            owner(&endpoint)?.fatal.raise_apply(&error);
+            return Err(stopped(error));
+        }
         Ok((endpoint, from))
     }
 

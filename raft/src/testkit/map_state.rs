@@ -24,6 +24,7 @@ struct Shared {
     /// Item bodies by their place: (frame, item number).
     items: BTreeMap<(u64, u32), Bytes>,
     times: Vec<(u64, u64)>,
+    levels: Vec<u32>,
     stopped: bool,
 }
 
@@ -38,6 +39,12 @@ impl AppliedLog {
     #[must_use]
     pub fn times(&self) -> Vec<(u64, u64)> {
         self.shared.lock().times.clone()
+    }
+
+    /// Feature levels of the frames of items, in log order.
+    #[must_use]
+    pub fn levels(&self) -> Vec<u32> {
+        self.shared.lock().levels.clone()
     }
 
     /// Replaces what was applied, as an installed snapshot does.
@@ -120,6 +127,7 @@ impl Apply for MapState {
                         let number = u32::try_from(number).unwrap_or(u32::MAX);
                         shared.items.insert((frame.id.index.0, number), item.body);
                     }
+                    shared.levels.push(frame.feature_level);
                     shared.times.push((frame.store_time, frame.lease_time));
                 }
             }
@@ -127,6 +135,11 @@ impl Apply for MapState {
             results.push(answers);
         }
         Ok(())
+    }
+
+    /// An item of version N requires level N; version 0 is unknown.
+    fn required_level(&self) -> crate::RequiredLevel {
+        |_, version| (version > 0).then_some(version.into())
     }
 
     fn idle(&mut self) -> Result<(), ApplyError> {

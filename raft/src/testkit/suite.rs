@@ -132,8 +132,10 @@ impl Builder {
         let (log, _report) = CommitLog::open(files.clone(), config, None).map_err(other)?;
         let fatal = FatalCell::new("suite", Arc::new(|_| {}));
         let (state, applied) = MapState::new();
+        let level = crate::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
+            .map_err(std::io::Error::other)?;
         let (thread, shipped) =
-            ApplyThread::start("suite", Box::new(state), Arc::new(AlwaysFlushed), fatal.clone())?;
+            ApplyThread::start("suite", Box::new(state), level, Arc::new(AlwaysFlushed), fatal.clone())?;
         let clock = GroupClock::new(Arc::new(SystemClock::new()));
         let storage = LogStorage::new(log, files, clock, fatal, Arc::default(), &Limits::default());
         let machine = Machine { shipped, applied, newest: Arc::default() };

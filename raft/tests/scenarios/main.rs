@@ -5,6 +5,7 @@ mod bootstrap;
 mod clocks;
 mod divergence;
 mod failover;
+mod feature_level;
 mod fences;
 mod hanging_disk;
 mod hooked_fs;

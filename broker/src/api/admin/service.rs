@@ -50,7 +50,12 @@ impl BrokerAdmin for AdminApi {
         Ok(Response::new(GetStatusResponse {
             cluster: self.cluster.to_string(),
             node: self.forward.node().to_owned(),
-            groups: groups.map(|group| group.raft.status().into_wire()).collect(),
+            groups: groups
+                .map(|group| mq_protocol::cluster::GroupStatus {
+                    uses_name_servers: self.routes.may_learn(),
+                    ..group.raft.status().into_wire()
+                })
+                .collect(),
             disk_used_percent: self.disk.used_percent(),
             disk_refuse_percent: self.disk.refuse_percent(),
             disk_closed: self.disk.is_closed(),

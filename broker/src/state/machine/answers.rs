@@ -1,7 +1,7 @@
 //! What apply answers to an item.
 
-use mq_protocol::cluster::{ItemRef, ItemResult, MessageResult, item_result::Code};
-use mq_protocol::command;
+use mq_protocol::cluster::{FeatureLevelCommand, ItemRef, ItemResult, MessageResult, item_result::Code};
+use mq_protocol::{command, feature_level};
 use mq_store::QueueOffset;
 use mq_store::item::ItemView;
 use prost::Message;
@@ -10,15 +10,12 @@ use super::MachineError;
 use crate::state::keys::Place;
 use crate::state::places::NO_OFFSET;
 
-/// Decodes a command and carries it out; bytes that are no such command are answered as invalid.
+/// Decodes a command and applies it.
 pub(super) fn decoded<C: Message + Default>(
     item: &ItemView,
     run: impl FnOnce(C) -> ItemResult,
-) -> ItemResult {
-    match C::decode(item.body.clone()) {
-        Ok(command) => run(command),
-        Err(error) => refused(Code::Invalid, format!("{}: {error}", command::kind_name(item.kind))),
-    }
+) -> Result<ItemResult, MachineError> {
+    try_decoded(item, |command| Ok(run(command)))
 }
 
 /// As [`decoded`], for a command that reads the store.
@@ -26,10 +23,22 @@ pub(super) fn try_decoded<C: Message + Default>(
     item: &ItemView,
     run: impl FnOnce(C) -> Result<ItemResult, MachineError>,
 ) -> Result<ItemResult, MachineError> {
-    match C::decode(item.body.clone()) {
-        Ok(command) => run(command),
-        Err(error) => Ok(refused(Code::Invalid, format!("{}: {error}", command::kind_name(item.kind)))),
-    }
+    run(C::decode(item.body.clone()).map_err(|error| undecodable(item, error))?)
+}
+
+pub(in crate::state) fn undecodable(item: &ItemView, error: impl std::fmt::Display) -> MachineError {
+    let detail = format!("undecodable {} command: {error}", command::kind_name(item.kind));
+    MachineError::BadCommand { code: Code::Invalid, detail }
+}
+
+pub(super) fn unknown(item: &ItemView) -> MachineError {
+    let detail = format!("unknown command: kind {}, version {}", item.kind, item.version);
+    MachineError::BadCommand { code: Code::UnsupportedKind, detail }
+}
+
+/// The first release accepts this command for the base level only, without effect. It replays the same way.
+pub(super) fn legacy_feature_level(command: FeatureLevelCommand) -> ItemResult {
+    code_only(if command.level > feature_level::BASE { Code::UnsupportedKind } else { Code::Ok })
 }
 
 pub(in crate::state) fn code_only(code: Code) -> ItemResult {

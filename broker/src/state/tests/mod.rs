@@ -100,6 +100,7 @@ impl Bench {
             offset: LogOffset(self.end),
             store_time: 1_000_000 + self.lease,
             lease_time: self.lease,
+            feature_level: mq_protocol::feature_level::BASE,
         };
         self.end += len;
         let frame = LoggedFrame { head, body };

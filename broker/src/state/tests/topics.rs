@@ -188,7 +188,22 @@ fn unknown_kinds_and_versions_are_answered() {
 }
 
 #[test]
-fn feature_level_beyond_this_program_is_refused() {
+fn an_unknown_or_undecodable_command_is_an_error_from_level_2() {
+    let mut bench = Bench::with_topic_and_group();
+    let garbage = (0..=u8::MAX).map(|kind| EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
+    for item in garbage.chain([EncodedItem::new(command::ACK, 0, 2, &[])]) {
+        assert_ne!(bench.one(item).code(), Code::Ok, "skipped at level 1");
+        let mut frame = bench.log.last().expect("just applied").clone();
+        frame.head.feature_level = 2;
+        let mut batch = mq_store::WriteBatch::new();
+        let applied = bench.machine.apply_frame(frame.head, &frame.body, &mut batch, &mut bench.effects);
+        let error = applied.expect_err("stops the member").to_string();
+        assert!(error.contains(&format!("item 0 of log entry {}", frame.head.index)), "{error}");
+    }
+}
+
+#[test]
+fn the_legacy_feature_level_command_replays_as_in_the_first_release() {
     let mut bench = Bench::new();
     let level = |level| item(command::FEATURE_LEVEL, &FeatureLevelCommand { level });
     assert_eq!(bench.one(level(1)).code(), Code::Ok);

@@ -1,6 +1,8 @@
 //! Members of a group: `memberList`, `addMember`, `promoteMember`, `demoteMember`, `removeMember`, `replaceMember`,
 //! `updateMemberAddress`, `transferLeader`.
 
+mod feature_level;
+
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -38,6 +40,16 @@ pub(crate) enum MemberCommand {
     /// Hands leadership to a member
     #[command(name = "transferLeader")]
     TransferLeader(TransferLeader),
+    /// Shows or raises the feature level of the name servers and all broker groups
+    #[command(subcommand)]
+    FeatureLevel(feature_level::Command),
+    /// Deletes a broker group's registration and routes from the name servers; a running group registers again
+    #[command(name = "forgetBrokerGroup")]
+    ForgetBrokerGroup {
+        /// Broker group that was retired, re-created or restored from a backup
+        #[arg(short = 'b', long = "brokerName")]
+        broker_group: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -117,6 +129,14 @@ pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outc
     let admin = connection.admin()?;
     match command {
         MemberCommand::List(choice) => list(connection, &admin.members(&choice.group()).await?),
+        MemberCommand::FeatureLevel(command) => feature_level::run(connection, &admin, command).await,
+        MemberCommand::ForgetBrokerGroup { broker_group } => {
+            admin.forget_broker_group(&broker_group).await?;
+            if connection.json {
+                return output::json(&json!({ "forgotten": broker_group }));
+            }
+            output::line(format!("the name servers have forgotten {broker_group}"))
+        }
         MemberCommand::Add(add) => {
             let id = admin.add_member(&add.group.group(), &add.node, &add.raft_address).await?;
             done(connection, id, "is added as a learner")

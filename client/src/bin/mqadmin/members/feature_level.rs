@@ -1,0 +1,67 @@
+//! `feature-level show` and `feature-level raise`.
+
+use clap::Subcommand;
+use mq_client::admin::{Admin, GroupView, MemberView};
+use serde_json::{Value, json};
+
+use crate::arguments::Connection;
+use crate::outcome::Outcome;
+use crate::output;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Shows each group's level and the highest level each member supports
+    Show,
+    /// Raises all groups if every node supports the level; rules out a rollback to a release that does not
+    Raise {
+        /// Target level; the latest by default
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        to: Option<u32>,
+        /// Raise only the name servers
+        #[arg(long = "nameServers")]
+        name_servers: bool,
+    },
+}
+
+pub(super) async fn run(connection: &Connection, admin: &Admin, command: Command) -> Outcome {
+    match command {
+        Command::Show => show(connection, admin).await,
+        Command::Raise { to, name_servers } => {
+            let (raised, level) = if name_servers {
+                ("the name servers", admin.raise_name_server_feature_level(to).await?)
+            } else {
+                ("all groups", admin.raise_feature_level(to).await?)
+            };
+            if connection.json {
+                return output::json(&json!({ "level": level }));
+            }
+            output::line(format!("{raised} are at feature level {level}"))
+        }
+    }
+}
+
+async fn show(connection: &Connection, admin: &Admin) -> Outcome {
+    // `cluster_status` would leave out broker groups that cannot be listed.
+    admin.broker_groups().await?;
+    let status = admin.cluster_status().await?;
+    let groups = status.name_group.iter().chain(&status.broker_groups);
+    if connection.json {
+        return output::json(&json!({ "groups": groups.map(group_json).collect::<Vec<_>>() }));
+    }
+    let text = |level: Option<u32>| level.map_or_else(|| "?".to_owned(), |level| level.to_string());
+    let mut rows = Vec::new();
+    for group in groups {
+        for view in &group.members {
+            let (level, supported) = (text(group.feature_level()), text(view.max_feature_level()));
+            rows.push(vec![group.name.clone(), view.member.node.clone(), level, supported]);
+        }
+    }
+    output::table(&["GROUP", "NODE", "LEVEL", "SUPPORTED"], rows)
+}
+
+fn group_json(group: &GroupView) -> Value {
+    let member =
+        |view: &MemberView| json!({ "node": view.member.node, "supported": view.max_feature_level() });
+    let members: Vec<_> = group.members.iter().map(member).collect();
+    json!({ "name": group.name, "level": group.feature_level(), "members": members })
+}

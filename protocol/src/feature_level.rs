@@ -1,0 +1,22 @@
+//! Feature levels: the versions of the rules by which a Raft group applies its log.
+//!
+//! A change to what `apply` decides declares its level here and takes effect only in frames at or above that level, so
+//! that all members decide alike and old logs replay as before. See `docs/upgrades.md`.
+
+/// The first release. Unknown and undecodable commands are skipped.
+pub const BASE: u32 = 1;
+
+/// An unknown or undecodable command stops the member.
+pub const STRICT_COMMANDS: u32 = 2;
+
+/// The name servers can forget a broker group.
+pub const FORGET_BROKER_GROUP: u32 = 2;
+
+/// The highest level this build supports.
+pub const LATEST: u32 = 2;
+
+/// Reads a level from a protobuf field, which the first release leaves unset.
+#[must_use]
+pub fn from_wire(level: u32) -> u32 {
+    level.max(BASE)
+}

@@ -1,0 +1,68 @@
+//! Raising the feature level: one membership entry that changes every node record and no voter.
+
+use std::time::Instant;
+
+use mq_protocol::feature_level::from_wire;
+use mq_store::LogIndex;
+use openraft::ChangeMembers;
+use openraft::raft::Precondition;
+
+use super::Leading;
+use crate::config::NodeId;
+use crate::error::MemberError;
+use crate::feature_level;
+use crate::group::RaftGroup;
+use crate::network::probe::probe;
+use crate::types::Node;
+
+impl RaftGroup {
+    /// Raises the group's feature level and returns the index of the membership that records it. Idempotent.
+    ///
+    /// # Errors
+    /// A voter or learner does not respond or does not support `level`, or the group is already above it.
+    pub async fn raise_feature_level(&self, level: u32, deadline: Instant) -> Result<LogIndex, MemberError> {
+        let Leading { running, sight, looked_at } = self.leading()?;
+        if !sight.settled {
+            return Err(MemberError::ChangeInProgress);
+        }
+        let current = feature_level::of(&sight.members);
+        if level < current {
+            return Err(MemberError::Refused(format!(
+                "feature level {current} cannot be lowered to {level}"
+            )));
+        }
+        if level == current {
+            return Ok(LogIndex(looked_at.map_or(0, |id| id.index)));
+        }
+        let checks = sight.members.nodes().map(|(id, node)| self.check_support(*id, node, level));
+        let blockers: Vec<_> =
+            futures::future::join_all(checks).await.into_iter().filter_map(Result::err).collect();
+        if !blockers.is_empty() {
+            let blockers = blockers.join("; ");
+            return Err(MemberError::Refused(format!(
+                "cannot raise the feature level to {level}: {blockers}"
+            )));
+        }
+        tracing::info!(group = %self.name(), from = current, to = level, "raising the feature level");
+        let nodes =
+            sight.members.nodes().map(|(id, node)| (*id, Node { feature_level: level, ..node.clone() }));
+        let condition = Precondition::LastMembershipLogId { last_membership_log_id: looked_at };
+        let change = ChangeMembers::SetNodes(nodes.collect());
+        self.written(deadline, running.raft.change_membership_if(change, true, [condition])).await
+    }
+
+    /// Asks the member now: it may have been rolled back since its last message.
+    async fn check_support(&self, id: NodeId, node: &Node, level: u32) -> Result<(), String> {
+        let supported = if id == self.node_id() {
+            self.inner.config.limits.max_feature_level
+        } else {
+            let response = probe(&self.inner.endpoint, id, &node.raft_address).await;
+            let response = response.map_err(|error| format!("{} is unreachable ({error})", node.node))?;
+            from_wire(response.header.unwrap_or_default().max_feature_level)
+        };
+        if supported < level {
+            return Err(format!("{} supports only level {supported}", node.node));
+        }
+        Ok(())
+    }
+}
