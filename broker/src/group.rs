@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::consume::Consumer;
 use crate::disk::{DiskRoom, MajorityRoom};
 use crate::error::BrokerError;
+use crate::outage::Outage;
 use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
 
 /// What exists once the group is formed and its state is open.
@@ -51,6 +52,8 @@ pub struct BrokerGroup {
     pub disk_of_majority: Arc<MajorityRoom>,
     /// This member has applied what its leader had a second before.
     pub(crate) keeps_up: AtomicBool,
+    /// The name servers reject this leader's reports.
+    pub(crate) registration: Outage,
     /// Set when the group has stopped here, with damage mostly, and the process goes on.
     stopped: Arc<AtomicBool>,
     /// The newest leader's address for clients; kept while there is no leader.
@@ -84,6 +87,7 @@ impl BrokerGroup {
             disk,
             disk_of_majority: Arc::default(),
             keeps_up: AtomicBool::new(false),
+            registration: Outage::default(),
             stopped,
             last_leader: Mutex::new(None),
             turn: AtomicU32::new(0),

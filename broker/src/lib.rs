@@ -21,6 +21,7 @@ pub mod forward;
 pub mod group;
 pub mod metrics;
 mod open_files;
+mod outage;
 pub mod produce;
 pub mod ready;
 pub mod refusal;

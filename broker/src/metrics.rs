@@ -2,6 +2,8 @@
 //! adds is named `raftmq_…`. Every label value comes from a bounded set: topics and groups that exist, clients that
 //! are remembered, fixed words.
 
+mod health;
+mod lag;
 mod refresh;
 
 use std::time::Duration;
@@ -16,6 +18,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use rustc_hash::FxHashSet;
 
+use crate::config::Config;
 use crate::state::Topic;
 
 /// Longest label value that a client can bring.
@@ -25,6 +28,7 @@ const UNKNOWN_GROUP: &str = "unknown";
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct In {
+    node_id: String,
     topic: String,
     message_type: &'static str,
     is_system: &'static str,
@@ -32,6 +36,7 @@ struct In {
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Out {
+    node_id: String,
     topic: String,
     consumer_group: String,
     is_system: &'static str,
@@ -91,6 +96,12 @@ fn latency_histogram() -> Histogram {
 /// All figures of the process.
 #[derive(Debug)]
 pub struct Metrics {
+    cluster: String,
+    /// `node_id` of the metrics that cover the whole process.
+    node_id: String,
+    pub(crate) health: health::HealthMetrics,
+    consumer_lag: Family<Out, Gauge>,
+    lag_series: Mutex<Vec<Out>>,
     messages_in: Family<In, Counter>,
     bytes_in: Family<In, Counter>,
     message_size: Family<In, Histogram, fn() -> Histogram>,
@@ -145,6 +156,11 @@ struct Used {
 impl Default for Metrics {
     fn default() -> Self {
         Self {
+            cluster: String::new(),
+            node_id: String::new(),
+            health: health::HealthMetrics::default(),
+            consumer_lag: Family::default(),
+            lag_series: Mutex::default(),
             messages_in: Family::default(),
             bytes_in: Family::default(),
             message_size: Family::new_with_constructor(size_histogram),
@@ -192,13 +208,39 @@ impl Default for Metrics {
 }
 
 impl Metrics {
+    /// The metrics of the broker with these settings.
+    pub fn new(config: &Config) -> Self {
+        // RocketMQ's `node_id` is the broker name. A process with several broker groups has no single one.
+        let node_id = match config.broker.group.as_slice() {
+            [only] => &only.name,
+            _ => &config.node,
+        };
+        Self { cluster: label_value(&config.cluster), node_id: label_value(node_id), ..Self::default() }
+    }
+
     /// Makes the figures visible.
     pub fn register(&self, registry: &mut Registry) {
+        self.register_rocketmq(registry);
+        self.register_groups(registry);
+        self.register_waiting(registry);
+        self.health.register(registry);
+    }
+
+    /// The metrics that RocketMQ has too, with its common labels.
+    fn register_rocketmq(&self, registry: &mut Registry) {
+        let common = [("cluster".into(), self.cluster.clone().into()), ("node_type".into(), "broker".into())];
+        let registry = registry.sub_registry_with_labels(common.into_iter());
+        registry.register(
+            "rocketmq_consumer_lag_messages",
+            "Messages not yet acknowledged by a consumer group (leader only)",
+            self.consumer_lag.clone(),
+        );
         registry.register("rocketmq_messages_in", "Messages stored", self.messages_in.clone());
         registry.register("rocketmq_throughput_in", "Bytes of bodies stored", self.bytes_in.clone());
         registry.register("rocketmq_message_size", "Body size in bytes", self.message_size.clone());
         registry.register("rocketmq_messages_out", "Messages delivered", self.messages_out.clone());
         registry.register("rocketmq_throughput_out", "Bytes of bodies delivered", self.bytes_out.clone());
+        let registry = registry.sub_registry_with_label(("node_id".into(), self.node_id.clone().into()));
         registry.register("rocketmq_rpc_latency", "Time of a call in ms", self.rpc_latency.clone());
         registry.register(
             "rocketmq_producer_connections",
@@ -216,8 +258,6 @@ impl Metrics {
             "Subscription groups",
             self.subscription_groups.clone(),
         );
-        self.register_groups(registry);
-        self.register_waiting(registry);
     }
 
     /// Figures of what waits to be shown.
@@ -351,8 +391,9 @@ impl Metrics {
             return;
         }
         let labels = In {
+            node_id: group.to_owned(),
             topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
-            message_type: mq_protocol::convert::content_type(message).as_str_name(),
+            message_type: message_type_label(mq_protocol::convert::content_type(message)),
             is_system: "false",
         };
         let bytes = message.body.len() as u64;
@@ -367,9 +408,10 @@ impl Metrics {
     }
 
     /// A message was handed out.
-    pub fn delivered(&self, topic: &Topic, group: &str, message: &v2::Message) {
+    pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, message: &v2::Message) {
         let attempt = message.system_properties.as_ref().and_then(|system| system.delivery_attempt);
         let labels = Out {
+            node_id: broker_group.to_owned(),
             topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
             consumer_group: group.to_owned(),
             is_system: "false",
@@ -394,6 +436,23 @@ impl Metrics {
         };
         self.rpc_latency.get_or_create(&labels).observe(took.as_secs_f64() * 1_000.0);
     }
+}
+
+fn message_type_label(message_type: v2::MessageType) -> &'static str {
+    match message_type {
+        v2::MessageType::Unspecified => "unspecified",
+        v2::MessageType::Normal => "normal",
+        v2::MessageType::Fifo => "fifo",
+        v2::MessageType::Delay => "delay",
+        v2::MessageType::Transaction => "transaction",
+        v2::MessageType::Lite => "lite",
+        v2::MessageType::Priority => "priority",
+    }
+}
+
+/// Replaces the characters that would end a label value: the encoder writes values verbatim.
+fn label_value(text: &str) -> String {
+    text.replace(['"', '\\', '\n'], "_")
 }
 
 fn signed(value: u64) -> i64 {

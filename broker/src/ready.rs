@@ -1,4 +1,4 @@
-//! Is this broker of use? `/readyz` says yes when every broker group of the process is formed and knows a leader,
+//! Is this broker of use? `/readyz` says yes when every broker group of the process is in contact with a quorum,
 //! else for whom or what each one waits.
 
 use serde::Serialize;
@@ -37,18 +37,9 @@ pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     });
     let started = groups.iter().map(|group| {
         let status = group.raft.status();
-        let leader = status.leader.as_ref().map(|leader| leader.node.clone());
-        let waiting_for = if !status.stopped_by.is_empty() {
-            status.stopped_by
-        } else if !status.waiting_for.is_empty() {
-            status.waiting_for
-        } else if group.open().is_err() {
-            "the state to be opened".to_owned()
-        } else if leader.is_none() {
-            "a leader".to_owned()
-        } else {
-            String::new()
-        };
+        let leader = status.confirmed_leader();
+        let opening = group.open().is_err().then_some("the state to be opened");
+        let waiting_for = status.not_ready().or(opening).unwrap_or_default().to_owned();
         GroupReadiness { group: group.name.clone(), state: status.state.as_str(), leader, waiting_for }
     });
     let groups: Vec<_> = started.chain(absent).collect();

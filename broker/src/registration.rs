@@ -33,6 +33,8 @@ struct Told {
     term: Term,
     /// Log index of the view they have; `None` = nothing of this term yet.
     index: Option<u64>,
+    /// The index of a view that was ahead of this log. That view stays wrong when the log grows past it.
+    foreign_index: Option<u64>,
 }
 
 /// Outcome of one round.
@@ -41,8 +43,8 @@ enum Round {
     Done,
     /// Nobody answered, or with an error: again soon.
     Failed,
-    /// Somebody with a newer term reported: wait for our own next one.
-    Overtaken,
+    /// The name servers did not accept the report, for this reason.
+    Rejected(String),
 }
 
 /// Reports until stopped.
@@ -73,6 +75,9 @@ impl Reporter {
         let mut leadership = self.group.leadership();
         let mut told = Told::default();
         loop {
+            if !self.group.leads() {
+                self.group.registration.clear();
+            }
             let Ok(now) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.clone()) else {
                 return;
             };
@@ -81,20 +86,27 @@ impl Reporter {
                 continue;
             };
             if told.term != now.term {
-                told = Told { term: now.term, index: None };
+                told = Told { term: now.term, ..Told::default() };
             }
             let view = open.view.clone();
             let mut changed = view.topics_changed();
             changed.borrow_and_update();
             let pause = match self.round(&mut told, &view).await {
-                Round::Done => KEEP_ALIVE_EVERY,
+                Round::Done => {
+                    if self.group.registration.clear() {
+                        tracing::info!(group = self.group.name, "registration accepted again");
+                    }
+                    KEEP_ALIVE_EVERY
+                }
                 Round::Failed => RETRY_AFTER,
-                Round::Overtaken => {
-                    tracing::warn!(group = self.group.name, term = %now.term, "a newer leader is registered");
-                    // Not for ever: should the newer one never appear here, this node asks again.
-                    let newer = leadership.wait_for(|seen| seen.term != now.term);
-                    let _ = tokio::time::timeout(KEEP_ALIVE_EVERY * 5, newer).await;
-                    continue;
+                Round::Rejected(reason) => {
+                    // A deposed leader is rightly rejected.
+                    let leads = self.group.barrier(Instant::now() + KEEP_ALIVE_EVERY).await.is_ok()
+                        && self.group.leads();
+                    if leads && self.group.registration.fail(&reason) {
+                        tracing::warn!(group = self.group.name, reason, "registration rejected");
+                    }
+                    KEEP_ALIVE_EVERY
                 }
             };
             tokio::select! {
@@ -126,25 +138,29 @@ impl Reporter {
                 (index, self.full(&|| base(index), index, &topics).await)
             }
         };
-        match outcome {
-            None => Round::Failed,
-            Some(answer) if answer.stale => Round::Overtaken,
-            Some(answer) if answer.resync => {
-                told.index = None;
-                Round::Failed
-            }
-            Some(answer)
-                if answer.result.as_ref().is_some_and(|result| result.code != v2::Code::Ok as i32) =>
-            {
-                let text = answer.result.map(|result| result.message).unwrap_or_default();
-                tracing::warn!(group = self.group.name, text, "the name servers refused a report");
-                Round::Failed
-            }
-            Some(_) => {
-                told.index = Some(index);
-                Round::Done
-            }
+        let Some(answer) = outcome else { return Round::Failed };
+        if let Some(result) = answer.result.filter(|result| result.code != v2::Code::Ok as i32) {
+            let transient = result.code == v2::Code::ProxyTimeout as i32;
+            return if transient { Round::Failed } else { Round::Rejected(result.message) };
         }
+        if answer.resync {
+            (told.index, told.foreign_index) = (None, None);
+            return Round::Failed;
+        }
+        if !answer.stale {
+            told.index = Some(index);
+        }
+        if answer.stored_index > view.applied().index.0.max(index) {
+            told.foreign_index = Some(answer.stored_index);
+        }
+        if answer.stale || told.foreign_index == Some(answer.stored_index) {
+            return Round::Rejected(format!(
+                "the name servers hold a newer state of this group; if its brokers were restored from a backup, \
+                 run `mqadmin forgetBrokerGroup -b {}`",
+                self.group.name
+            ));
+        }
+        Round::Done
     }
 
     fn base(&self, status: &GroupStatusView, term: Term, applied_index: u64) -> ReportRequest {

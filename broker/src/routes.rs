@@ -22,8 +22,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::forward::Forward;
+use crate::outage::Outage;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
+/// The refresh interval while no name server responds.
+const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// After a call that failed at a remote leader the refresh comes at once, but not more often than this.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 /// One name server has this long to answer before the next one is asked.
@@ -98,26 +101,51 @@ impl NameServers {
         T: Answer,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
+        self.try_ask(deadline, call).await.ok()
+    }
+
+    /// As [`Self::ask`]; the error says what went wrong at each address.
+    async fn try_ask<T, F>(
+        &self,
+        deadline: Instant,
+        call: impl Fn(RegistryClient<Channel>) -> F,
+    ) -> Result<T, String>
+    where
+        T: Answer,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
         let first = *self.good.lock();
         let addresses = self.addresses.all();
+        let mut errors = Vec::new();
         for step in 0..addresses.len() {
             let at = (first + step) % addresses.len();
-            let Ok(channel) = self.forward.channel(&addresses[at]) else { continue };
+            let address = &addresses[at];
+            let Ok(channel) = self.forward.channel(address) else {
+                errors.push(format!("{address} (invalid address)"));
+                continue;
+            };
             let client =
                 RegistryClient::new(channel).max_decoding_message_size(crate::forward::MESSAGE_BYTES_MAX);
             let until = deadline.min(Instant::now() + ASK_MAX);
-            if let Ok(Ok(answer)) = tokio::time::timeout_at(until.into(), call(client)).await
-                && !answer.get_ref().is_cut_off()
-            {
-                *self.good.lock() = at;
-                self.addresses.learn(answer.get_ref().name_servers());
-                return Some(answer.into_inner());
-            }
+            let error = match tokio::time::timeout_at(until.into(), call(client)).await {
+                Ok(Ok(answer)) if answer.get_ref().is_cut_off() => "no quorum".to_owned(),
+                Ok(Ok(answer)) => {
+                    *self.good.lock() = at;
+                    self.addresses.learn(answer.get_ref().name_servers());
+                    return Ok(answer.into_inner());
+                }
+                Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+                    "not a name server's API port".to_owned()
+                }
+                Ok(Err(status)) => status.message().to_owned(),
+                Err(_) => "timed out".to_owned(),
+            };
+            errors.push(format!("{address} ({error})"));
             if Instant::now() >= deadline {
-                return None;
+                break;
             }
         }
-        None
+        Err(errors.join(", "))
     }
 }
 
@@ -134,6 +162,7 @@ pub struct Routes {
     shown: Mutex<u64>,
     leaders: Mutex<FxHashMap<String, watch::Sender<Leadership>>>,
     wanted: Notify,
+    outage: Outage,
     /// Cancelled when the first refresh has ended, with or without an answer.
     first_refresh: CancellationToken,
 }
@@ -154,6 +183,7 @@ impl Routes {
             shown: Mutex::new(0),
             leaders: Mutex::new(FxHashMap::default()),
             wanted: Notify::new(),
+            outage: Outage::default(),
             first_refresh: CancellationToken::new(),
         }
     }
@@ -174,6 +204,11 @@ impl Routes {
     /// Whether there are name servers, which may know more than is known here.
     pub fn may_learn(&self) -> bool {
         !self.servers.is_empty()
+    }
+
+    /// Why no name server can be reached; `None` if one can, or none is configured.
+    pub fn name_server_error(&self) -> Option<String> {
+        self.outage.reason()
     }
 
     /// Waits until the name servers were asked once, which has a deadline: before that every topic seems to be here only.
@@ -237,21 +272,34 @@ impl Routes {
             return;
         }
         loop {
-            self.refresh().await;
+            let pause = match self.refresh().await {
+                Ok(()) => {
+                    if self.outage.clear() {
+                        tracing::info!("name servers are reachable again");
+                    }
+                    REFRESH_EVERY
+                }
+                Err(reason) => {
+                    if self.outage.fail(&reason) {
+                        tracing::warn!(reason, "name servers are unreachable");
+                    }
+                    RETRY_EVERY
+                }
+            };
             self.first_refresh.cancel();
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(REFRESH_EVERY) => {}
+                () = tokio::time::sleep(pause) => {}
                 () = self.wanted.notified() => tokio::time::sleep(REFRESH_PAUSE).await,
             }
         }
     }
 
-    async fn refresh(&self) {
+    async fn refresh(&self) -> Result<(), String> {
         let ask = |mut client: RegistryClient<Channel>| async move {
             client.get_cluster(GetClusterRequest {}).await
         };
-        let Some(cluster) = self.servers.ask(Instant::now() + LIST_MAX, ask).await else { return };
+        let cluster = self.servers.try_ask(Instant::now() + LIST_MAX, ask).await?;
         let several = cluster.groups.len() > 1;
         let others: Vec<_> =
             cluster.groups.into_iter().filter(|group| !(self.own)(&group.broker_group)).collect();
@@ -260,9 +308,10 @@ impl Routes {
             // No group but ours, or no choice between groups: nothing to remember, and no topics to fetch.
             self.topics.lock().clear();
             *self.shown.lock() = 0;
-            return;
+            return Ok(());
         }
         self.refresh_topics().await;
+        Ok(())
     }
 
     /// Asks for the routes that changed since the last time, page by page. What changes between two pages is behind the

@@ -272,7 +272,7 @@ impl Parts {
                 Box::new(move |name| groups.is_current(name)),
             )),
             clients: Arc::new(Clients::new(limits.clients_max as usize)),
-            metrics: Arc::new(Metrics::default()),
+            metrics: Arc::new(Metrics::new(config)),
             limits: Arc::new(limits.clone()),
             auto: AutoCreate { topics: config.auto_create_topics, groups: config.auto_create_groups },
             store_host: store_host(&client_address),
@@ -327,10 +327,11 @@ impl Parts {
         let confirming = self.messaging.clone().confirm_deliveries();
         tasks.spawn("confirmations of deliveries", OnError::StopProcess, confirming);
         let (groups, clients, metrics) = (Arc::clone(groups), Arc::clone(clients), Arc::clone(metrics));
-        let stop = stopping.clone();
+        let (routes, stop) = (Arc::clone(routes), stopping.clone());
         tasks.spawn("metrics", OnError::StopProcess, async move {
             while tokio::time::timeout(REFRESH_METRICS_EVERY, stop.cancelled()).await.is_err() {
                 metrics.refresh(&groups, &clients);
+                metrics.health.refresh(&groups, &routes);
             }
         });
     }

@@ -19,6 +19,8 @@ pub struct NameMetrics {
     reports: Family<Code, Counter>,
     route_queries: Family<Code, Counter>,
     term: Gauge,
+    has_quorum: Gauge,
+    unreachable_peers: Gauge,
     feature_level: Gauge,
     max_feature_level: Gauge,
     leads: Gauge,
@@ -37,6 +39,8 @@ impl NameMetrics {
             reports,
             route_queries,
             term,
+            has_quorum,
+            unreachable_peers,
             feature_level,
             max_feature_level,
             leads,
@@ -62,6 +66,16 @@ impl NameMetrics {
             "raftmq_name_feature_level_max",
             "Highest feature level this node supports",
             max_feature_level,
+        );
+        registry.register(
+            "raftmq_name_has_quorum",
+            "1 while this node is in contact with a quorum",
+            has_quorum,
+        );
+        registry.register(
+            "raftmq_name_unreachable_peers",
+            "Name servers that this node cannot reach",
+            unreachable_peers,
         );
         registry.register("raftmq_name_term", "Newest Raft term seen", term);
         registry.register("raftmq_name_leads", "1 while this node leads the name group", leads);
@@ -95,7 +109,10 @@ impl NameMetrics {
         self.feature_level.set(status.feature_level.into());
         self.max_feature_level.set(status.max_feature_level.into());
         self.term.set(number(status.term.0));
-        self.leads.set(i64::from(status.leader_ready));
+        let has_quorum = status.quorum == mq_raft::Quorum::Reached;
+        self.has_quorum.set(has_quorum.into());
+        self.unreachable_peers.set(number(status.unreachable.len() as u64));
+        self.leads.set(i64::from(status.leader_ready && has_quorum));
         self.applied.set(number(status.applied.map_or(0, |index| index.0)));
         self.committed.set(number(status.committed.map_or(0, |index| index.0)));
         self.contact_age_ms.set(node.contact.age_ms(node.now_ms()).map_or(-1, number));

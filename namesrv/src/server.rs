@@ -169,23 +169,19 @@ impl NameServer {
         self.node.metrics.register(registry);
     }
 
-    /// Answers `/readyz`: ready when the group is formed and this node may answer route queries.
+    /// Answers `/readyz`: ready when this node is in contact with a quorum and may answer route queries.
     #[must_use]
     pub fn readiness(&self) -> Arc<dyn Fn() -> Readiness + Send + Sync> {
         let node = self.node.clone();
         Arc::new(move || {
             let status = node.raft.status();
-            let waiting_for = if !status.stopped_by.is_empty() {
-                status.stopped_by
-            } else if !status.waiting_for.is_empty() {
-                status.waiting_for
-            } else if let Err(error) = node.fresh() {
-                error.to_string()
-            } else {
-                String::new()
+            let waiting_for = match (status.not_ready(), node.fresh()) {
+                (Some(reason), _) => reason.to_owned(),
+                (None, Err(error)) => error.to_string(),
+                (None, Ok(())) => String::new(),
             };
             let ready = waiting_for.is_empty();
-            let leader = status.leader.map(|leader| leader.node);
+            let leader = status.confirmed_leader();
             let reason = serde_json::json!({
                 "group": status.group, "state": status.state.as_str(), "leader": leader, "waiting_for": waiting_for,
             });

@@ -19,6 +19,7 @@ use crate::clock::GroupClock;
 use crate::config::{Deps, GroupConfig, MemberConfig, NodeId};
 use crate::error::{StartError, TransferError};
 use crate::fatal::FatalCell;
+use crate::health::{self, Health};
 use crate::known_members;
 use crate::network::endpoint::{Endpoint, Parts};
 use crate::network::local::{Known, Local};
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Snapshots on their way.
     pub transfers: Transfers,
+    pub health: Mutex<Health>,
     tasks: Mutex<JoinSet<()>>,
     pub running_tasks: Mutex<JoinSet<()>>,
 }
@@ -217,11 +219,6 @@ impl RaftGroup {
             ),
         }));
         endpoint.local.set_members(known);
-        // Before the state is opened: a newer format could be mistaken for corruption.
-        crate::feature_level::check_supported(
-            endpoint.local.feature_level(),
-            config.limits.max_feature_level,
-        )?;
         let uncommitted = Uncommitted::new(config.limits.uncommitted_bytes as u64);
         let inner = Arc::new(Inner {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),
@@ -241,6 +238,7 @@ impl RaftGroup {
             lifecycle: tokio::sync::Mutex::default(),
             installing: tokio::sync::Mutex::default(),
             transfers: Transfers::default(),
+            health: Mutex::default(),
             tasks: Mutex::default(),
             running_tasks: Mutex::default(),
             transport,
@@ -255,6 +253,7 @@ impl RaftGroup {
     async fn begin(&self, joined: bool) -> Result<(), StartError> {
         self.inner.spawn(stop::end_on_fatal(self.inner.clone()));
         self.inner.spawn(watchdog::watch(self.inner.clone()));
+        self.inner.spawn(health::monitor(self.inner.clone()));
         if !joined {
             self.inner.spawn(form_and_start(self.inner.clone()));
             return Ok(());
@@ -297,6 +296,9 @@ impl RaftGroup {
             }
             None => status::waiting(&inner.config, &inner.endpoint),
         };
+        if running.is_some() && !inner.stopped() {
+            health::annotate(inner, &mut view);
+        }
         view.uncommitted_bytes = inner.uncommitted.bytes();
         view.transfers = inner.transfers.views();
         view.uncommitted_bytes_max = inner.uncommitted.window();

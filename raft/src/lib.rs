@@ -14,6 +14,7 @@ mod error;
 mod fatal;
 mod feature_level;
 mod group;
+mod health;
 mod hot_window;
 mod known_members;
 mod leadership;
@@ -53,6 +54,7 @@ pub use error::{
     TransferError, exit_of_store,
 };
 pub use group::RaftGroup;
+pub use health::Quorum;
 pub use members::Added;
 pub use members::api::{FindGroup, MemberAdminApi, member_admin};
 pub use network::connections::{Connection, connections};

@@ -13,7 +13,7 @@ use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
-use crate::feature_level::AppliedLevel;
+use crate::feature_level::{AppliedLevel, check_supported};
 use crate::group::{Inner, Running};
 use crate::log_storage::LogStorage;
 use crate::network::client::Network;
@@ -124,6 +124,8 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
 
 /// Opens; ranges of the log that are damaged come from another member first.
 async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
+    // Before anything is opened: a newer format could be mistaken for corruption.
+    check_supported(inner.endpoint.local.feature_level(), inner.config.limits.max_feature_level)?;
     repair::repair_noted(inner).await?;
     for _ in 0..repair::REPAIRS_MAX {
         let opening = inner.clone();

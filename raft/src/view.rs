@@ -1,9 +1,12 @@
 //! What a group shows of itself.
 
+use std::collections::BTreeMap;
+
 use mq_protocol::cluster as wire;
 use mq_store::{LogIndex, LogOffset, Term};
 
 use crate::config::{NodeId, Role};
+use crate::health::Quorum;
 
 /// Where a leader is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,6 +137,10 @@ pub struct GroupStatusView {
     pub feature_level: u32,
     /// The highest feature level this node supports.
     pub max_feature_level: u32,
+    /// Whether this member is in contact with a quorum.
+    pub quorum: Quorum,
+    /// The peers that this member cannot reach, each with the reason.
+    pub unreachable: BTreeMap<NodeId, String>,
 }
 
 /// A snapshot on its way.
@@ -178,6 +185,21 @@ impl MemberView {
 }
 
 impl GroupStatusView {
+    /// Why this member is not ready to serve; `None` if it is.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<&str> {
+        [self.stopped_by.as_str(), self.waiting_for.as_str()]
+            .into_iter()
+            .find(|reason| !reason.is_empty())
+            .or(self.quorum.problem())
+    }
+
+    /// The leader's node name, while this member is in contact with a quorum.
+    #[must_use]
+    pub fn confirmed_leader(&self) -> Option<String> {
+        self.leader.as_ref().filter(|_| self.quorum == Quorum::Reached).map(|leader| leader.node.clone())
+    }
+
     /// As administrators get it.
     #[must_use]
     pub fn into_wire(self) -> wire::GroupStatus {
@@ -200,6 +222,12 @@ impl GroupStatusView {
             leader_ready: self.leader_ready,
             feature_level: self.feature_level,
             max_feature_level: self.max_feature_level,
+            unavailable: self.quorum.problem().unwrap_or_default().to_owned(),
+            unreachable: self
+                .unreachable
+                .into_iter()
+                .map(|(node_id, reason)| wire::UnreachablePeer { node_id, reason })
+                .collect(),
             ..wire::GroupStatus::default()
         }
     }

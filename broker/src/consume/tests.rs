@@ -187,11 +187,16 @@ fn soon(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
 }
 
+/// An id in the 34-character form that the official clients generate.
+fn message_id(body: &str) -> String {
+    format!("01{:032X}", crc32c::crc32c(body.as_bytes()))
+}
+
 fn message(queue: u32, tag: &str, body: String) -> EncodedItem {
     let host = SocketAddr::from(([127, 0, 0, 1], 8081));
     let system = v2::SystemProperties {
         tag: (!tag.is_empty()).then(|| tag.to_owned()),
-        message_id: body.clone(),
+        message_id: message_id(&body),
         ..v2::SystemProperties::default()
     };
     let message = v2::Message {

@@ -6,7 +6,7 @@ use rustc_hash::FxHashSet;
 
 use super::{
     BrokerGroupLabel, Connection, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel, TransferLabel,
-    UNKNOWN_GROUP, signed,
+    UNKNOWN_GROUP, label_value, signed,
 };
 use crate::clients::Clients;
 use crate::group::Groups;
@@ -56,6 +56,7 @@ impl Metrics {
         self.topics.set(signed(topics.len() as u64));
         self.subscription_groups.set(signed(subscription_groups as u64));
         self.forget_topics(&topics);
+        self.refresh_lag(groups);
         self.refresh_clients(clients, &group_names);
     }
 
@@ -91,7 +92,9 @@ impl Metrics {
         self.feature_level.get_or_create(label).set(status.feature_level.into());
         self.max_feature_level.set(status.max_feature_level.into());
         self.term.get_or_create(label).set(signed(status.term.0));
-        self.leader.get_or_create(label).set(i64::from(status.leader_ready));
+        self.leader
+            .get_or_create(label)
+            .set(i64::from(status.leader_ready && status.quorum == mq_raft::Quorum::Reached));
         self.last_index.get_or_create(label).set(signed(index(status.last)));
         self.committed_index.get_or_create(label).set(signed(index(status.committed)));
         self.applied_index.get_or_create(label).set(signed(index(status.applied)));
@@ -155,7 +158,7 @@ impl Metrics {
     fn refresh_clients(&self, clients: &Clients, groups: &FxHashSet<String>) {
         self.producer_connections.clear();
         self.consumer_connections.clear();
-        let short = |text: &str| text.chars().take(LABEL_CHARS_MAX).collect::<String>();
+        let short = |text: &str| label_value(&text.chars().take(LABEL_CHARS_MAX).collect::<String>());
         clients.visit(|_, client| {
             let labels = Connection {
                 // A label is made of what exists, not of what a client says.
@@ -163,7 +166,11 @@ impl Metrics {
                     true => client.group.clone(),
                     false => UNKNOWN_GROUP.to_owned(),
                 },
-                language: short(&client.language),
+                language: match client.language.as_str() {
+                    // What the Node.js client sends as its language.
+                    "HTTP" => "node_js".to_owned(),
+                    language => short(language).to_lowercase(),
+                },
                 version: short(&client.version),
                 protocol_type: "gRPC",
             };

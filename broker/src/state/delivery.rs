@@ -107,6 +107,14 @@ impl Deliveries {
         self.renewed.contains_key(client)
     }
 
+    /// The cursor and the number of messages in flight of every group and queue.
+    pub(crate) fn cursors(&self) -> Vec<(ProgressKey, u64, u64)> {
+        self.queues
+            .iter()
+            .map(|(key, progress)| (*key, progress.cursor, progress.in_flight.len() as u64))
+            .collect()
+    }
+
     /// Every group and queue of which there is something to say.
     pub(crate) fn keys(&self) -> Vec<ProgressKey> {
         self.queues.keys().copied().collect()

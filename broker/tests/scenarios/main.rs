@@ -19,6 +19,7 @@ mod filters;
 mod footprint;
 mod format_fixtures;
 mod full_inputs;
+mod health;
 mod idle;
 mod kinds;
 mod largest;

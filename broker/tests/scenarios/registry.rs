@@ -1,6 +1,7 @@
 //! A stand-in for the name servers: it lists broker groups, and says of every topic that it is in `broker-a`.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use mq_broker::Config;
 use mq_protocol::cluster::registry_server::{Registry, RegistryServer};
@@ -10,13 +11,17 @@ use mq_protocol::cluster::{
     ListTopicRoutesResponse, MarkDigestRequest, MarkDigestResponse, MemberStatus, ReadDigestRequest,
     ReadDigestResponse, ReportRequest, ReportResponse, TopicRoute, TopicRouteGroup,
 };
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use crate::support::{OK, cluster};
 
 /// A name server that knows two broker groups, and nothing else.
 #[derive(Clone)]
-struct Names(Vec<Config>);
+struct Names(Vec<Config>, ReportReply);
+
+/// The response to every report; `None` leaves reports unserved.
+pub type ReportReply = Arc<Mutex<Option<ReportResponse>>>;
 
 impl Names {
     fn groups(&self) -> Vec<BrokerGroupInfo> {
@@ -45,7 +50,7 @@ fn unserved<T>() -> Result<Response<T>, Status> {
 #[tonic::async_trait]
 impl Registry for Names {
     async fn report(&self, _: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        unserved()
+        self.1.lock().clone().map_or_else(unserved, |response| Ok(Response::new(response)))
     }
 
     async fn get_cluster(
@@ -107,12 +112,17 @@ pub async fn two_nodes_apart(folder: &Path) -> Vec<Config> {
     configs[1].node = "other".into();
     configs[1].broker.group[0].name = "broker-b".into();
     configs[1].broker.group[0].members[0].node = "other".into();
+    serve(&mut configs, ReportReply::default()).await;
+    configs
+}
+
+/// Starts the stand-in and configures it as the name server of these brokers.
+pub async fn serve(configs: &mut [Config], reply: ReportReply) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let names = listener.local_addr().expect("bound").to_string();
     configs.iter_mut().for_each(|config| config.name.members = vec![names.clone()]);
-    let registry = RegistryServer::new(Names(configs.clone()));
+    let registry = RegistryServer::new(Names(configs.to_vec(), reply));
     let serving = tonic::transport::Server::builder().add_service(registry);
     let serving = serving.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
     mq_runtime::tasks::spawn("a name server", async move { drop(serving.await) });
-    configs
 }

@@ -80,7 +80,7 @@ impl Replacement {
 const LAG_MAX: u64 = 64;
 
 impl Admin {
-    /// The group by its leader's word, else by that of whichever member answers.
+    /// The group by its leader's word, else by that of whichever member answers; `leader_id` is then 0.
     pub async fn members(&self, group: &MemberGroup) -> Result<cluster::GroupStatus, AdminError> {
         let mut last = AdminError::Unavailable(said(0, "no member answers"));
         let (mut addresses, deadline) = (self.member_addresses(group).await?, self.deadline()?);
@@ -108,7 +108,7 @@ impl Admin {
                     continue;
                 }
             };
-            if status.state == "leader" {
+            if super::status::leads(&status) {
                 return Ok(status);
             }
             if !answer.leader_address.is_empty() && !addresses.contains(&answer.leader_address) {
@@ -118,7 +118,8 @@ impl Admin {
                 best = Some(status);
             }
         }
-        best.ok_or(last)
+        // The leader that a member remembers has not confirmed it.
+        best.map(|status| cluster::GroupStatus { leader_id: 0, ..status }).ok_or(last)
     }
 
     /// Adds a node that waits for it, as a learner; its id.

@@ -41,7 +41,7 @@ impl GroupView {
     /// The member that leads by its own word, at the highest term.
     #[must_use]
     pub fn leader(&self) -> Option<&MemberView> {
-        let leads = |view: &&MemberView| view.status.as_ref().is_ok_and(|status| status.state == "leader");
+        let leads = |view: &&MemberView| view.status.as_ref().is_ok_and(leads);
         self.members
             .iter()
             .filter(leads)
@@ -71,18 +71,47 @@ impl GroupView {
             let node = &view.member.node;
             match &view.status {
                 Err(reason) => complaints.push(format!("{}: {node} does not answer: {reason}", self.name)),
-                Ok(status) if status.state == "waiting" => {
-                    complaints.push(format!("{}: {node} waits for {}", self.name, status.waiting_for));
+                Ok(status) => {
+                    let problems = self.problems(&view.member, status).into_iter();
+                    complaints.extend(problems.map(|problem| format!("{}: {node} {problem}", self.name)));
                 }
-                Ok(status) if status.state == "learner" && !view.member.voter => {}
-                Ok(status) if !matches!(status.state.as_str(), "leader" | "follower") => {
-                    complaints.push(format!("{}: {node} is {}", self.name, status.state));
-                }
-                Ok(_) => {}
             }
         }
         complaints
     }
+
+    /// What a member reports as wrong, as phrases that follow its name.
+    fn problems(&self, member: &cluster::MemberStatus, status: &cluster::GroupStatus) -> Vec<String> {
+        let cluster::GroupStatus { state, waiting_for, unavailable, .. } = status;
+        let mut problems = Vec::from_iter(match state.as_str() {
+            "stopped" if waiting_for.is_empty() => Some("is stopped".to_owned()),
+            "stopped" => Some(format!("is stopped: {waiting_for}")),
+            _ if !waiting_for.is_empty() => Some(format!("waits for {waiting_for}")),
+            _ if !unavailable.is_empty() => Some(format!("is not ready: {unavailable}")),
+            "leader" | "follower" => None,
+            "learner" if !member.voter => None,
+            _ => Some(format!("is {state}")),
+        });
+        for peer in &status.unreachable {
+            // A peer that does not respond to this client either has its own complaint.
+            let is_peer = |view: &&MemberView| view.member.node_id == peer.node_id && view.status.is_ok();
+            if let Some(view) = self.members.iter().find(is_peer) {
+                problems.push(format!("cannot reach {}: {}", view.member.node, peer.reason));
+            }
+        }
+        if !status.name_server_error.is_empty() {
+            problems.push(format!("cannot reach the name servers: {}", status.name_server_error));
+        }
+        if !status.registration_error.is_empty() {
+            problems.push(format!("cannot register the group: {}", status.registration_error));
+        }
+        problems
+    }
+}
+
+/// Whether a member is the leader and has not lost its quorum.
+pub(super) fn leads(status: &cluster::GroupStatus) -> bool {
+    status.state == "leader" && status.unavailable.is_empty()
 }
 
 impl ClusterStatus {
@@ -227,6 +256,17 @@ mod tests {
         assert_eq!(group.leader().map(|view| view.member.node.as_str()), Some("b2"));
         assert_eq!(group.lag(&group.members[0]), Some(3));
         assert_eq!(group.lag(&group.members[1]), Some(1));
+    }
+
+    #[test]
+    fn a_running_member_that_waits_or_is_partitioned_is_reported() {
+        let mut follower = member("b2", Ok(("follower", 1, 1, 1)));
+        let status = follower.status.as_mut().expect("responds");
+        status.waiting_for = "a leader".into();
+        status.unreachable = vec![cluster::UnreachablePeer { node_id: 0, reason: "timed out".into() }];
+        let group =
+            GroupView { name: "a".into(), members: vec![member("b1", Ok(("leader", 1, 1, 1))), follower] };
+        assert_eq!(group.complaints(), ["a: b2 waits for a leader", "a: b2 cannot reach b1: timed out"]);
     }
 
     #[test]

@@ -132,7 +132,10 @@ fn answer(
         Outcome::Unchanged | Outcome::Stale | Outcome::Resync => Ok(false),
         Outcome::OtherUuid => {
             let owner = record.map_or("?", |record| record.group_uuid.as_str());
-            Err(NameError::Refused(format!("the name {group} belongs to the broker group with UUID {owner}")))
+            Err(NameError::Refused(format!(
+                "the name {group} belongs to the broker group with UUID {owner}; if that group no longer exists, \
+                 run `mqadmin forgetBrokerGroup -b {group}`"
+            )))
         }
         Outcome::Unknown | Outcome::Unspecified => {
             Err(NameError::BadRequest(format!("a report of {group} that makes no sense")))

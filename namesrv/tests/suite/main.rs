@@ -4,6 +4,7 @@ mod cluster;
 mod data_folder;
 mod dump;
 mod format_fixtures;
+mod health;
 mod identity;
 mod kv;
 mod three_nodes;

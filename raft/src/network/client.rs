@@ -121,7 +121,7 @@ impl MemberClient {
             .map_err(|status| of_status(&status))?
             .into_inner();
         self.endpoint.local.check_answer(header(&answer), self.target, Uuid::Equal).map_err(|mismatch| {
-            tracing::warn!("{mismatch}");
+            self.endpoint.local.log_rejection(&mismatch);
             unreachable(mismatch)
         })?;
         Ok(answer)

@@ -3,15 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use mq_protocol::cluster as wire;
 use mq_protocol::feature_level::{BASE, from_wire};
 use mq_store::seeded::{self, Bug};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tonic::Status;
 
 use crate::config::NodeId;
 use crate::error::IdentityMismatch;
+
+/// A rejection is logged again only after it has not occurred for this long.
+const REJECTION_QUIET: Duration = Duration::from_secs(60);
+const REJECTIONS_MAX: usize = 64;
 
 /// Identity of this member of one group (D12).
 #[derive(Debug)]
@@ -24,6 +29,8 @@ pub(crate) struct Local {
     pub max_feature_level: u32,
     uuid: RwLock<Arc<str>>,
     members: RwLock<BTreeMap<NodeId, Known>>,
+    /// Checksums of recently logged rejections, with their last occurrence.
+    rejections: Mutex<BTreeMap<u32, Instant>>,
 }
 
 /// What the membership says of a member.
@@ -60,6 +67,7 @@ impl Local {
             max_feature_level,
             uuid: RwLock::new(uuid.into()),
             members: RwLock::default(),
+            rejections: Mutex::default(),
         }
     }
 
@@ -166,6 +174,16 @@ impl Local {
             return differ("supported feature level", &format!("at least {level}"), &supported.to_string());
         }
         Ok(*from)
+    }
+
+    /// Logs a rejected message once, however often its sender retries.
+    pub(crate) fn log_rejection(&self, mismatch: &IdentityMismatch) {
+        let key = crc32c::crc32c(mismatch.to_string().as_bytes());
+        let mut recent = self.rejections.lock();
+        recent.retain(|_, at| at.elapsed() < REJECTION_QUIET);
+        if recent.len() < REJECTIONS_MAX && recent.insert(key, Instant::now()).is_none() {
+            tracing::warn!("rejected: {mismatch}");
+        }
     }
 
     /// Checks an answer of `peer`.

@@ -50,7 +50,7 @@ impl Handlers {
         let endpoint =
             self.groups.get(name).ok_or_else(|| Status::not_found(format!("no group {name:?} here")))?;
         let from = endpoint.local.check(header, uuid).map_err(|mismatch| {
-            tracing::warn!("refused: {mismatch}");
+            endpoint.local.log_rejection(&mismatch);
             refusal(&mismatch)
         })?;
         let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
@@ -239,7 +239,9 @@ impl RaftControl for Handlers {
         let wire::ProbeRequest { header, members: _ } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
         endpoint.faults.pass(from).await;
-        Ok(Response::new(endpoint.formation.answer_probe(endpoint.local.header(from))))
+        let health = Some(crate::health::report(&*owner(&endpoint)?, from));
+        let response = endpoint.formation.answer_probe(endpoint.local.header(from));
+        Ok(Response::new(wire::ProbeResponse { health, ..response }))
     }
 
     async fn invite(&self, request: Request<wire::InviteRequest>) -> Answer<wire::InviteResponse> {

@@ -8,6 +8,7 @@ mod failover;
 mod feature_level;
 mod fences;
 mod hanging_disk;
+mod health;
 mod hooked_fs;
 mod idle;
 mod install_crash;

@@ -53,6 +53,8 @@ impl BrokerAdmin for AdminApi {
             groups: groups
                 .map(|group| mq_protocol::cluster::GroupStatus {
                     uses_name_servers: self.routes.may_learn(),
+                    name_server_error: self.routes.name_server_error().unwrap_or_default(),
+                    registration_error: group.registration.reason().unwrap_or_default(),
                     ..group.raft.status().into_wire()
                 })
                 .collect(),

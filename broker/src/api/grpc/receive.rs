@@ -213,7 +213,7 @@ impl MessagingApi {
         let mut items = Vec::with_capacity(delivered.len() + 2);
         items.push(item(Content::Status(status::ok())));
         for delivered in delivered {
-            self.metrics.delivered(&topic, &checked.group.name, &delivered.message);
+            self.metrics.delivered(&group.name, &topic, &checked.group.name, &delivered.message);
             items.push(item(Content::Message(delivered.message)));
         }
         Ok(Received::Here(items))

@@ -52,7 +52,7 @@ async fn after_its_last_attempt_a_message_is_in_the_dead_letter_queue() {
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     assert_eq!(bodies(&dead), ["m"]);
     let origin = system(&dead[0]).dead_letter_queue.clone().expect("an origin");
-    assert_eq!((origin.topic.as_str(), origin.message_id.as_str()), ("t", "m"));
+    assert_eq!((origin.topic.as_str(), origin.message_id.as_str()), ("t", super::message_id("m").as_str()));
     assert_eq!(
         (system(&dead[0]).tag(), system(&dead[0]).delivery_attempt()),
         ("tag", 4),

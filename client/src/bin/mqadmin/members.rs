@@ -128,7 +128,14 @@ pub(crate) struct TransferLeader {
 pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outcome {
     let admin = connection.admin()?;
     match command {
-        MemberCommand::List(choice) => list(connection, &admin.members(&choice.group()).await?),
+        MemberCommand::List(choice) => {
+            let group = admin.members(&choice.group()).await?;
+            list(connection, &group)?;
+            if group.unavailable.is_empty() {
+                return Ok(());
+            }
+            Err(Failure::unhealthy(format!("{}: {}", group.group, group.unavailable)))
+        }
         MemberCommand::FeatureLevel(command) => feature_level::run(connection, &admin, command).await,
         MemberCommand::ForgetBrokerGroup { broker_group } => {
             admin.forget_broker_group(&broker_group).await?;

@@ -83,6 +83,8 @@ fn member_json(group: &GroupView, view: &MemberView) -> Value {
         Ok(status) => json!({
             "state": status.state,
             "waiting_for": status.waiting_for,
+            "unavailable": status.unavailable,
+            "unreachable_peers": status.unreachable.iter().map(|peer| peer.node_id).collect::<Vec<_>>(),
             "group_uuid": status.group_uuid,
             "term": status.term,
             "leader_id": status.leader_id,

@@ -1,0 +1,225 @@
+//! Whether this member is in contact with a quorum, and which peers it cannot reach.
+//!
+//! Every member probes its peers. The leader's response says when a quorum and the prober last acknowledged it, so a
+//! follower of a leader without a quorum is not healthy either. Probes bypass Raft's core and the disk: they do not
+//! affect elections, and a slow disk does not delay them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use mq_protocol::cluster as wire;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+
+use crate::config::NodeId;
+use crate::group::{Inner, Peer};
+use crate::network::probe::probe;
+use crate::view::GroupStatusView;
+
+const TICK: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A member's contact with the quorum of its group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Quorum {
+    /// The member has just started and has had no contact yet.
+    #[default]
+    Pending,
+    /// It recently led a quorum or followed a leader that did. An ordinary election does not interrupt this.
+    Reached,
+    /// No contact for longer than an election takes.
+    Lost,
+    /// The leader's membership does not contain this node.
+    Removed,
+}
+
+impl Quorum {
+    /// Why the member cannot serve; `None` if it can.
+    #[must_use]
+    pub fn problem(self) -> Option<&'static str> {
+        match self {
+            Self::Reached => None,
+            Self::Pending => Some("no contact with a leader yet"),
+            Self::Lost => {
+                Some("no quorum: a majority of the voters is down, unreachable or without a leader")
+            }
+            Self::Removed => Some("this node was removed from the group"),
+        }
+    }
+}
+
+/// What the probes have found.
+#[derive(Default)]
+pub(crate) struct Health {
+    quorum: Quorum,
+    /// When this member first had a log; the timeout runs from here until the first contact.
+    formed: Option<Instant>,
+    contact: Option<Instant>,
+    removed: bool,
+    peers: BTreeMap<NodeId, PeerState>,
+}
+
+struct PeerState {
+    responded: Instant,
+    failing: bool,
+    probing: bool,
+    unreachable: Option<String>,
+}
+
+/// Longer than it takes to replace a silent leader: its lease, an election timeout and one split vote.
+fn timeout(inner: &Inner) -> Duration {
+    MIN_TIMEOUT.max(inner.config.timers.election_max * 3)
+}
+
+/// What this node tells `peer`, which may be itself, in a probe response.
+pub(crate) fn report(inner: &Inner, peer: NodeId) -> wire::PeerHealth {
+    let mut report = wire::PeerHealth { stopped: inner.stopped(), ..wire::PeerHealth::default() };
+    let Some(running) = inner.running() else { return report };
+    let metrics = running.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    if metrics.state != ServerState::Leader {
+        return report;
+    }
+    let members = metrics.membership_config.membership();
+    let quorum_age = match members.voter_ids().count() {
+        1 => Some(Duration::ZERO),
+        _ => metrics.last_quorum_acked.map(|at| at.elapsed()),
+    };
+    let Some(quorum_age) = quorum_age.filter(|age| *age < timeout(inner)) else { return report };
+    let peer_age = if peer == metrics.id {
+        Some(Duration::ZERO)
+    } else {
+        metrics.heartbeat.as_ref().and_then(|acks| *acks.get(&peer)?).map(|at| at.elapsed())
+    };
+    report.not_a_member = members.get_node(&peer).is_none();
+    report.contact_age_ms = peer_age.and_then(|age| age.max(quorum_age).as_millis().try_into().ok());
+    report
+}
+
+/// Adds the findings to the status of a running member.
+pub(crate) fn annotate(inner: &Inner, view: &mut GroupStatusView) {
+    let mut health = inner.health.lock();
+    health.update_quorum(inner);
+    view.quorum = health.quorum;
+    view.unreachable =
+        health.peers.iter().filter_map(|(id, peer)| Some((*id, peer.unreachable.clone()?))).collect();
+    // Raft remembers the last leader until there is another one.
+    view.leader.take_if(|leader| view.unreachable.contains_key(&leader.id));
+}
+
+/// Probes the peers until the group stops.
+pub(crate) async fn monitor(inner: Arc<Inner>) {
+    let inner = &*inner;
+    let mut probes = FuturesUnordered::new();
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while !inner.stopped() {
+        tokio::select! {
+            _ = ticks.tick() => {
+                // After a snapshot install, every entry may be purged.
+                if inner.log().and_then(|log| log.last().or(log.purged())).is_none() {
+                    continue;
+                }
+                let due = inner.health.lock().start_probes(inner);
+                probes.extend(due.into_iter().map(|peer| async move {
+                    (probe(&inner.endpoint, peer.id, &peer.raft_address).await, peer)
+                }));
+            }
+            Some((response, peer)) = probes.next() => inner.health.lock().finish_probe(inner, &peer, response),
+        }
+        inner.health.lock().update_quorum(inner);
+    }
+}
+
+impl Health {
+    /// The peers to probe now: every tick while contact is overdue, so that recovery shows promptly.
+    fn start_probes(&mut self, inner: &Inner) -> Vec<Peer> {
+        let now = Instant::now();
+        self.formed.get_or_insert(now);
+        let overdue = !self.removed && self.contact.is_none_or(|at| at.elapsed() > PROBE_INTERVAL * 2);
+        let known = inner.endpoint.local.peers();
+        self.peers.retain(|id, _| known.contains_key(id));
+        let mut due = Vec::new();
+        for (id, known) in known {
+            let new = PeerState { responded: now, failing: false, probing: false, unreachable: None };
+            let state = self.peers.entry(id).or_insert(new);
+            if !state.probing && (overdue || state.responded.elapsed() >= PROBE_INTERVAL) {
+                state.probing = true;
+                due.push(Peer { id, node: known.node, raft_address: known.raft_address });
+            }
+        }
+        due
+    }
+
+    fn finish_probe(&mut self, inner: &Inner, peer: &Peer, response: Result<wire::ProbeResponse, String>) {
+        let Some(state) = self.peers.get_mut(&peer.id) else { return };
+        state.probing = false;
+        let group = &inner.config.group;
+        let report = response.and_then(|response| match response.health {
+            Some(report) if report.stopped => Err("the group has stopped there".to_owned()),
+            report => Ok(report),
+        });
+        match report {
+            Err(reason) => {
+                // One failure is not enough: this process may have been the one that was frozen.
+                if state.failing && state.responded.elapsed() >= timeout(inner) {
+                    if state.unreachable.is_none() {
+                        tracing::warn!(%group, peer = peer.node, address = peer.raft_address, reason, "peer is unreachable");
+                    }
+                    state.unreachable = Some(reason);
+                }
+                state.failing = true;
+            }
+            Ok(report) => {
+                (state.responded, state.failing) = (Instant::now(), false);
+                if state.unreachable.take().is_some() {
+                    tracing::info!(%group, peer = peer.node, "peer is reachable again");
+                }
+                // The first release sends no report. While it leads, reaching it has to do.
+                let leads =
+                    inner.leadership.borrow().leader.as_ref().is_some_and(|leader| leader.id == peer.id);
+                let assumed =
+                    wire::PeerHealth { contact_age_ms: leads.then_some(0), ..wire::PeerHealth::default() };
+                self.observe(report.unwrap_or(assumed));
+            }
+        }
+    }
+
+    fn observe(&mut self, report: wire::PeerHealth) {
+        if report.not_a_member {
+            self.removed = true;
+        } else if let Some(age) = report.contact_age_ms {
+            self.removed = false;
+            self.contact = self.contact.max(Instant::now().checked_sub(Duration::from_millis(age)));
+        }
+    }
+
+    /// Re-evaluates the contact with the quorum and logs a change.
+    fn update_quorum(&mut self, inner: &Inner) {
+        if inner.stopped() {
+            return;
+        }
+        self.observe(report(inner, inner.endpoint.local.me()));
+        let timeout = timeout(inner);
+        // Recovery needs a clearly fresh contact, so that one at the limit cannot flap.
+        let limit = if self.quorum == Quorum::Lost { timeout / 2 } else { timeout };
+        let quorum = match self.contact.or(self.formed) {
+            _ if self.removed => Quorum::Removed,
+            Some(at) if at.elapsed() >= limit => Quorum::Lost,
+            _ if self.contact.is_some() => Quorum::Reached,
+            _ => Quorum::Pending,
+        };
+        let before = std::mem::replace(&mut self.quorum, quorum);
+        let group = &inner.config.group;
+        match quorum.problem() {
+            _ if quorum == before => {}
+            Some(problem) => tracing::warn!(%group, "{problem}"),
+            None if before == Quorum::Pending => {}
+            None => tracing::info!(%group, "quorum restored"),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! What members report about their quorum and their peers.
+
+use std::time::{Duration, Instant};
+
+use mq_raft::Quorum;
+use mq_raft::testkit::{Cluster, Options};
+
+use crate::feature_level::until;
+
+const LIMIT: Duration = Duration::from_secs(5);
+
+fn all(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
+    ids.iter().all(|id| cluster.group(*id).status().quorum == quorum)
+}
+
+/// A healthy group and its members' ids, the leader first.
+async fn healthy(size: u64) -> (tempfile::TempDir, Cluster, Vec<u64>) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = Cluster::started(size, dir.path().into(), Options::default()).await.expect("starts");
+    let mut ids: Vec<_> = (1..=size).collect();
+    until("all are healthy", || all(&cluster, &ids, Quorum::Reached)).await;
+    let (leader, _) = cluster.leader().await;
+    ids.sort_by_key(|id| *id != leader);
+    (dir, cluster, ids)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_through_its_election() {
+    let (_dir, mut cluster, ids) = healthy(5).await;
+    let (minority, majority) = ids.split_at(2);
+    for one in minority {
+        for other in majority {
+            cluster.cut(*one, *other);
+            cluster.cut(*other, *one);
+        }
+    }
+    let began = Instant::now();
+    while began.elapsed() < LIMIT {
+        assert!(all(&cluster, majority, Quorum::Reached), "flapped after {:?}", began.elapsed());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(all(&cluster, minority, Quorum::Lost));
+    let unreachable = |id: u64| cluster.group(id).status().unreachable.into_keys().collect::<Vec<_>>();
+    assert_eq!(unreachable(minority[1]), majority);
+    cluster.heal();
+    until("all recover", || {
+        all(&cluster, &ids, Quorum::Reached) && ids.iter().all(|id| unreachable(*id).is_empty())
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_member_says_so_also_after_a_restart() {
+    let (_dir, mut cluster, ids) = healthy(3).await;
+    let began = Instant::now();
+    cluster.group(ids[0]).remove(ids[2], began + LIMIT).await.expect("removed");
+    until("it notices", || all(&cluster, &ids[2..], Quorum::Removed)).await;
+    assert!(began.elapsed() < LIMIT);
+    cluster.kill(ids[2]).await;
+    cluster.start(ids[2]).await.expect("restarts");
+    until("it notices again", || {
+        assert!(cluster.group(ids[2]).status().not_ready().is_some());
+        all(&cluster, &ids[2..], Quorum::Removed)
+    })
+    .await;
+    assert!(all(&cluster, &ids[..2], Quorum::Reached));
+    cluster.stop().await;
+}
