@@ -48,6 +48,10 @@ pub(crate) async fn hand_over(
     if !before.me {
         return Err(TransferError::NotLeader { leader: before.leader });
     }
+    if target == Some(inner.endpoint.local.me()) {
+        let leads = crate::proposer::has_quorum(raft, inner.config.timers.election_max);
+        return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
+    }
     chosen_by(deadline, || choose(raft, inner, target, inner.config.limits.apply_lag)).await?;
     let _closed = Closed::close(&inner.closed);
     let chosen =

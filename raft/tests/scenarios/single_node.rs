@@ -56,3 +56,14 @@ async fn refusals_before_the_log_are_typed_and_certain() {
     assert!(matches!(late, Err(ProposeError::Unknown(Lost::Deadline)) | Ok(_)), "{late:?}");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_the_leader_itself_succeeds_without_an_election() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cluster = Cluster::started(1, dir.path().into(), Options::default()).await.expect("starts");
+    let before = cluster.leader().await;
+    let deadline = Instant::now() + Duration::from_secs(1);
+    cluster.group(1).transfer_leadership(Some(1), deadline).await.expect("it already leads");
+    assert_eq!(cluster.leader().await, before);
+    cluster.stop().await;
+}
