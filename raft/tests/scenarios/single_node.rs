@@ -53,7 +53,13 @@ async fn refusals_before_the_log_are_typed_and_certain() {
     let past = Instant::now();
     let items = vec![EncodedItem::new(1, 0, 1, &[b"late"])];
     let late = cluster.group(1).propose(term, items, past).await;
-    assert!(matches!(late, Err(ProposeError::Unknown(Lost::Deadline)) | Ok(_)), "{late:?}");
+    if matches!(late, Err(ProposeError::Busy { .. })) {
+        // It was withdrawn before it entered a frame, so it must never be applied.
+        cluster.propose(1, term, b"next").await.expect("a later proposal");
+        assert_eq!(cluster.member(1).applied.items().len(), 1);
+    } else {
+        assert!(matches!(late, Err(ProposeError::Unknown(Lost::Deadline)) | Ok(_)), "{late:?}");
+    }
     cluster.stop().await;
 }
 
