@@ -60,9 +60,9 @@ pub struct MemberConfig {
 /// Election and replication timers. Equal on all members of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// Pause between two heartbeats of an idle leader.
+    /// Pause between two heartbeats of a leader.
     pub heartbeat: Duration,
-    /// Shortest election timeout; must exceed two heartbeats by 10 ms.
+    /// Shortest election timeout, also the timeout of heartbeat and vote requests: it must exceed the round trip.
     pub election_min: Duration,
     /// Longest election timeout, also the follower's lease.
     pub election_max: Duration,
@@ -104,6 +104,19 @@ impl Timers {
         }
     }
 
+    /// Members in different regions, with round trips of up to 400 ms.
+    #[must_use]
+    pub fn wan() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(250),
+            election_min: Duration::from_millis(1000),
+            election_max: Duration::from_millis(2000),
+            quorum_loss_probe: Duration::from_millis(4000),
+            backoff: "100ms 200ms ...1s",
+            ..Self::lan()
+        }
+    }
+
     /// Without an acknowledgement for this long, with a request on the way, an append stream is given up.
     pub(crate) fn append_stall(&self) -> Duration {
         (self.heartbeat * 4).max(Duration::from_millis(500))
@@ -114,7 +127,8 @@ impl Timers {
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TimersSection {
-    /// `lan` (shipped) or `test` (for a whole cluster on one loaded machine). Equal on all members of a group.
+    /// `lan` (default; round trips of up to 100 ms), `wan` (up to 400 ms) or `test` (a whole cluster on one loaded machine).
+    /// Equal on all members of a group.
     pub profile: TimerProfile,
 }
 
@@ -125,6 +139,7 @@ impl TimersSection {
         match self.profile {
             TimerProfile::Lan => Timers::lan(),
             TimerProfile::Test => Timers::test(),
+            TimerProfile::Wan => Timers::wan(),
         }
     }
 }
@@ -138,6 +153,8 @@ pub enum TimerProfile {
     Lan,
     /// Slower timers for machines that run a whole cluster beside the tests.
     Test,
+    /// Heartbeat 250 ms, election 1–2 s.
+    Wan,
 }
 
 /// What bounds a group's memory and batches.

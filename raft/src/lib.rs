@@ -57,7 +57,7 @@ pub use group::RaftGroup;
 pub use health::Quorum;
 pub use members::Added;
 pub use members::api::{FindGroup, MemberAdminApi, member_admin};
-pub use network::connections::{Connection, connections};
+pub use network::connections::{Connection, PENDING_RESETS_MAX, connections};
 #[cfg(feature = "testkit")]
 pub use network::faults::Faults;
 pub use network::transport::Transport;

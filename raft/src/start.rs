@@ -17,7 +17,7 @@ use crate::feature_level::{AppliedLevel, check_supported};
 use crate::group::{Inner, Running};
 use crate::log_storage::LogStorage;
 use crate::network::client::Network;
-use crate::network::presence;
+use crate::network::{heartbeat, presence};
 use crate::proposer::Proposer;
 use crate::snapshot::{floor, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
@@ -108,6 +108,8 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         inner.spawn_running(floor::follow(inner.clone(), raft.clone(), log.clone(), checkpoints));
     }
     inner.spawn_running(damage::mend(inner.clone(), Some(raft.clone())));
+    let interval = inner.config.timers.heartbeat;
+    inner.spawn_running(heartbeat::send_periodically(raft.clone(), inner.leadership.subscribe(), interval));
     inner.spawn_running(election::watch(inner.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
     let required_level = apply.required_level;
@@ -245,7 +247,7 @@ fn raft_error(error: impl std::fmt::Display) -> StartError {
 
 fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
     let Timers {
-        heartbeat,
+        heartbeat: _,
         election_min,
         election_max,
         quorum_loss_probe,
@@ -256,8 +258,9 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
     let ms = |time: &std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),
-        heartbeat_interval: ms(heartbeat),
-        heartbeat_min_interval: Some(ms(heartbeat)),
+        // `heartbeat::send_periodically` is the timer. This interval is the response timeout: the longest that is valid.
+        enable_heartbeat: false,
+        heartbeat_interval: ms(election_min).saturating_sub(1),
         election_timeout_min: ms(election_min),
         election_timeout_max: ms(election_max),
         quorum_loss_probe_interval: Some(ms(quorum_loss_probe)),

@@ -42,6 +42,7 @@ impl Api {
             .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_MAX)
+            .http2_max_pending_accept_reset_streams(Some(mq_raft::PENDING_RESETS_MAX))
             .add_routes(routes);
         let serve = async move {
             let drained = asked.clone();

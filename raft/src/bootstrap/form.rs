@@ -14,7 +14,7 @@ use crate::error::IdentityMismatch;
 use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
 
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND: Duration = Duration::from_millis(100);
 
 /// How Raft starts.

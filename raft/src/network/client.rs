@@ -148,7 +148,7 @@ impl MemberClient {
         let call = async {
             if pre { control.request_pre_vote(request).await } else { control.request_vote(request).await }
         };
-        let answer = self.call(option.soft_ttl(), call, |a| a.header.as_ref()).await?;
+        let answer = self.call(option.hard_ttl(), call, |a| a.header.as_ref()).await?;
         self.endpoint.clock.observe_voter(answer.lease_time);
         convert::vote_response_from_wire(answer).map_err(malformed)
     }
@@ -161,7 +161,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let mut control = self.peer()?.control();
         let times = self.endpoint.clock.times_to_send();
         let request = convert::append_to_wire(rpc, self.header(), times).map_err(malformed)?;
-        let answer = self.call(option.soft_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
+        let answer = self.call(option.hard_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
         self.observe(&answer);
         convert::append_result_from_wire(answer).map(AppendResponse::from).map_err(malformed)
     }
@@ -207,7 +207,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let mut control = self.peer()?.control();
         let request = convert::transfer_to_wire(&request, self.header());
         let answer =
-            self.call(option.soft_ttl(), control.transfer_leader(request), |a| a.header.as_ref()).await?;
+            self.call(option.hard_ttl(), control.transfer_leader(request), |a| a.header.as_ref()).await?;
         convert::transfer_outcome_from_wire(answer).map_err(malformed)
     }
 }

@@ -14,6 +14,10 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// A new connection has to say what every HTTP/2 connection begins with, which is as long, within this time.
 const OPENING: Duration = Duration::from_secs(5);
+
+/// HTTP/2 streams that a peer may reset before the server accepts them. Every request that times out while a process is
+/// paused leaves one, and above the limit (20 by default) the server closes the connection, which all groups share.
+pub const PENDING_RESETS_MAX: usize = 4_096;
 const PREFACE_LEN: usize = 24;
 
 /// Connections as they come, at most `most` at a time; further ones wait in the system's queue.

@@ -1,4 +1,4 @@
-//! Answers to heartbeats, which do not wait for the disk.
+//! Heartbeats: the leader's timer, and responses that do not wait for the disk.
 //!
 //! Raft's core answers a request when everything that this node accepted before is on its disk. For entries that is the promise;
 //! for a heartbeat it would mean that a follower with two seconds of entries in front of its disk says nothing for two seconds:
@@ -13,13 +13,29 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tonic::Status;
 
 use super::endpoint::Endpoint;
 use crate::types::{AppendRequest, AppendResult, LogId, Raft, Vote};
+use crate::view::Leadership;
 
 /// A healthy disk answers before; then the core is not asked a second thing.
 const PATIENCE: Duration = Duration::from_millis(5);
+
+/// Triggers a heartbeat every `interval` while this member leads.
+///
+/// openraft uses its own heartbeat interval as the response timeout, so with its timer a leader loses its lease on any link
+/// whose round trip exceeds the interval.
+pub(crate) async fn send_periodically(
+    raft: Raft,
+    mut leadership: watch::Receiver<Leadership>,
+    interval: Duration,
+) {
+    while leadership.wait_for(|now| now.me).await.is_ok() && raft.trigger().heartbeat().await.is_ok() {
+        tokio::time::sleep(interval).await;
+    }
+}
 
 /// The core's answer to a request without entries, or that it would be yes when the disk has all that came before.
 pub(crate) async fn answer(

@@ -6,7 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod convert;
 pub(crate) mod endpoint;
 pub(crate) mod faults;
-mod heartbeat;
+pub(crate) mod heartbeat;
 mod in_flight;
 pub(crate) mod local;
 pub(crate) mod peers;

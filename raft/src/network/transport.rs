@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
 use super::MAX_MESSAGE;
-use super::connections::connections;
+use super::connections::{PENDING_RESETS_MAX, connections};
 use super::endpoint::Endpoint;
 use super::faults::Faults;
 use super::peers::Peers;
@@ -180,6 +180,7 @@ async fn serve(listener: Listener, handlers: Handlers, stopping: impl Future<Out
         .max_frame_size(FRAME_SIZE)
         .http2_keepalive_interval(Some(Duration::from_secs(1)))
         .http2_keepalive_timeout(Some(Duration::from_secs(2)))
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .add_service(control)
         .add_service(append)
         .add_service(bulk)

@@ -13,6 +13,7 @@ mod hooked_fs;
 mod idle;
 mod install_crash;
 mod joining;
+mod latency;
 mod leader_restore;
 mod load;
 mod members;
