@@ -34,6 +34,11 @@ impl Damage {
         self.told.notify_one();
     }
 
+    /// Makes [`mend`], the only task that enables and disables elections, decide again.
+    pub(crate) fn recheck(&self) {
+        self.told.notify_one();
+    }
+
     /// This node must not lead now.
     pub(crate) fn present(&self) -> bool {
         self.present.load(Ordering::Acquire)
@@ -60,7 +65,7 @@ pub(crate) async fn mend(inner: Arc<Inner>, raft: Option<Raft>) {
         let held_back = ranges > 0 && !alone;
         let before = damage.present.swap(held_back, Ordering::AcqRel);
         if let Some(raft) = &raft {
-            raft.runtime_config().elect(!held_back);
+            raft.runtime_config().elect(inner.endpoint.log_is_intact());
         }
         if !held_back {
             if before {

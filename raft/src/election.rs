@@ -76,7 +76,7 @@ async fn replace(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Result<
     if !voters.contains(&me) {
         return Err("this node has no vote");
     }
-    if endpoint.damage.present() {
+    if !endpoint.log_is_intact() {
         return Err("the log is damaged here");
     }
     let last = endpoint.last();

@@ -39,6 +39,7 @@ mod types;
 mod uncommitted;
 mod view;
 mod vote;
+mod vote_guard;
 mod watchdog;
 
 pub use apply::{

@@ -1,7 +1,10 @@
 //! Reads that decide on absence: a barrier that a quorum confirms (ReadIndex), on the leader and on followers.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use mq_protocol::cluster as wire;
 use mq_store::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -9,9 +12,10 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
 use crate::error::ReadError;
-use crate::group::RaftGroup;
+use crate::group::{Inner, RaftGroup};
 use crate::network::local::Uuid;
-use crate::types::Raft;
+use crate::network::vote_probe::probe;
+use crate::types::{LogId, Raft};
 
 impl RaftGroup {
     /// Returns when everything that was confirmed to anybody before this call is applied *here*: the leader's
@@ -26,7 +30,7 @@ impl RaftGroup {
         let Some(running) = self.inner.running() else { return Err(ReadError::NotLeader { leader: None }) };
         let barrier = async {
             let index = if self.inner.leadership.borrow().me {
-                self.read_index(&running.raft).await?
+                LogIndex(read_index(&self.inner, &running.raft).await?.index)
             } else {
                 self.ask_read_index(&running.raft).await?
             };
@@ -38,17 +42,6 @@ impl RaftGroup {
             Ok(index)
         };
         tokio::time::timeout_at(deadline.into(), barrier).await.unwrap_or(Err(ReadError::Deadline))
-    }
-
-    async fn read_index(&self, raft: &Raft) -> Result<LogIndex, ReadError> {
-        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(confirmed) => Ok(LogIndex(confirmed.read_log_id().index())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                Err(ReadError::NotLeader { leader: self.inner.leadership.borrow().leader.clone() })
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
-            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
-        }
     }
 
     async fn ask_read_index(&self, raft: &Raft) -> Result<LogIndex, ReadError> {
@@ -76,5 +69,64 @@ impl RaftGroup {
             (Outcome::NoQuorum, _) => Err(ReadError::NoQuorum),
             _ => Err(unknown()),
         }
+    }
+}
+
+/// Returns the entry that a read must wait for, once a quorum has confirmed that this node leads.
+pub(crate) async fn read_index(inner: &Inner, raft: &Raft) -> Result<LogId, ReadError> {
+    let linearized = async {
+        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(confirmed) => Ok(*confirmed.read_log_id().log_id()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                Err(ReadError::NotLeader { leader: inner.leadership.borrow().leader.clone() })
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
+            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
+        }
+    };
+    let current = async { Ok(inner.endpoint.term_check.current_term(inner, raft).await) };
+    let (read, current) = tokio::try_join!(linearized, current)?;
+    if current.is_some_and(|term| term <= read.leader_id.term) { Ok(read) } else { Err(ReadError::NoQuorum) }
+}
+
+/// Confirms the leader's term with requests that were sent after a read began.
+///
+/// Before 0.10.2, openraft credits an append response to the newest pipelined request that ends at the same entry. A leader
+/// that was paused and deposed could therefore pass ReadIndex on responses from before the pause.
+#[derive(Default)]
+pub(crate) struct TermCheck {
+    /// Start and result of the last round. Concurrent reads share a round.
+    last: tokio::sync::Mutex<Option<(Instant, Option<u64>)>>,
+}
+
+impl TermCheck {
+    /// Returns this node's term if no later one had a leader when the call began.
+    async fn current_term(&self, inner: &Inner, raft: &Raft) -> Option<u64> {
+        let called = Instant::now();
+        let mut last = self.last.lock().await;
+        if last.is_none_or(|(started, _)| started <= called) {
+            *last = Some((Instant::now(), Self::round(inner, raft).await));
+        }
+        last.and_then(|(_, term)| term)
+    }
+
+    async fn round(inner: &Inner, raft: &Raft) -> Option<u64> {
+        let server = raft.server_metrics().borrow_watched().clone();
+        let (term, members) = (server.vote.leader_id.term, server.membership_config.membership());
+        let (me, timeout) = (inner.endpoint.local.me(), inner.config.timers.election_max);
+        let others = members.voter_ids().filter(|id| *id != me);
+        let mut probes: FuturesUnordered<_> = others
+            .map(|id| async move {
+                let response =
+                    probe(&inner.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
+                (response.vote?.term <= term).then_some(id)
+            })
+            .collect();
+        let mut confirmed = BTreeSet::from([me]);
+        let configs = members.get_joint_config();
+        while configs.iter().any(|voters| voters.intersection(&confirmed).count() <= voters.len() / 2) {
+            confirmed.extend(probes.next().await?);
+        }
+        Some(term)
     }
 }

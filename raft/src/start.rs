@@ -22,7 +22,7 @@ use crate::proposer::Proposer;
 use crate::snapshot::{floor, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
-use crate::{damage, election, leadership, repair, vote};
+use crate::{damage, election, leadership, repair, vote, vote_guard};
 
 /// What a frame needs besides its body: header and padding.
 pub(crate) const FRAME_OVERHEAD: usize = mq_store::FRAME_HEADER_LEN + 8;
@@ -63,7 +63,12 @@ pub(crate) fn raise(inner: &Inner, error: &StartError) {
 pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), StartError> {
     let Opened { log, storage, apply, machine } = open_repaired(inner).await?;
     let me = inner.endpoint.local.me();
-    let config = Arc::new(raft_config(&inner.config, inner.leader_restore).validate().map_err(raft_error)?);
+    inner.endpoint.vote_guard.load(inner.files.meta().and_then(|meta| meta.lost_tail));
+    let config = Config {
+        enable_elect: inner.endpoint.log_is_intact(),
+        ..raft_config(&inner.config, inner.leader_restore)
+    };
+    let config = Arc::new(config.validate().map_err(raft_error)?);
     let checkpoints = machine.checkpoints();
     let network = Network { endpoint: inner.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
@@ -75,6 +80,8 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         () = damage::mend(inner.clone(), None) => return Err(raft_error("a repair of the log failed")),
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
+    // The core publishes its metrics before it handles a request. Handlers and tasks rely on them from here on.
+    raft.with_raft_state(|_| ()).await.map_err(raft_error)?;
     inner.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
     if let Start::Initialise(stores, level) = start {
         let nodes = initial_nodes(&inner.config, &stores, level);
@@ -110,6 +117,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     inner.spawn_running(damage::mend(inner.clone(), Some(raft.clone())));
     let interval = inner.config.timers.heartbeat;
     inner.spawn_running(heartbeat::send_periodically(raft.clone(), inner.leadership.subscribe(), interval));
+    inner.spawn_running(vote_guard::resolve(inner.clone(), raft.clone(), log.clone()));
     inner.spawn_running(election::watch(inner.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
     let required_level = apply.required_level;
@@ -273,7 +281,7 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
         // On, it would resume an old term and give an id that followers hold to another entry: confirmed data is
         // lost (tests/scenarios/leader_restore.rs).
         enable_leader_restore: Some(leader_restore),
-        // Damage in a member's last write batch looks like a torn tail and is cut: it gets those entries again (docs/adr/0063).
+        // A member that lost the end of its log gets those entries again; `vote_guard` keeps elections safe meanwhile.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

@@ -80,7 +80,11 @@ pub(crate) fn running(
     let empty = waiting(config, endpoint);
     let members: Vec<_> = members.collect();
     GroupStatusView {
-        waiting_for: if unformed { empty.waiting_for } else { String::new() },
+        waiting_for: endpoint
+            .vote_guard
+            .waiting_for()
+            .or(unformed.then_some(empty.waiting_for))
+            .unwrap_or_default(),
         members: if members.is_empty() { empty.members } else { members },
         state,
         term: Term(metrics.vote.leader_id.term),

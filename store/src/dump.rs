@@ -159,6 +159,12 @@ fn identity(
             if let Some(intent) = meta.intent {
                 show(Line::new("damage").with("problem", format!("an unfinished change: {intent:?}")))?;
             }
+            if let Some(lost) = meta.lost_tail {
+                show(
+                    Line::new("damage")
+                        .with("problem", format!("entries up to {} were truncated by recovery", lost.upto)),
+                )?;
+            }
             for range in meta.damage {
                 show(Line::new("damage").with("problem", format!("noted in raft/meta: {range:?}")))?;
             }

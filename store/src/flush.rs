@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::commit_log::Shared;
+use crate::commit_log::flush_marker::{EntryEnd, FlushMarker};
 use crate::commit_log::frame::{BatchMark, BatchNumber, FRAME_HEADER_LEN, set_batch};
 use crate::commit_log::sealed::Sealer;
 use crate::commit_log::tail::{Cut, Job, QueuedFrame, Work};
@@ -49,6 +50,7 @@ struct Batch {
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     sealer: Sealer,
+    marker: FlushMarker,
     ahead: ZeroAhead,
     number: BatchNumber,
     /// Bytes that the disk takes within [`BATCH_TIME`], by the last batches.
@@ -64,12 +66,13 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>, last: BatchNumber, sealer: Sealer) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, last: BatchNumber, sealer: Sealer, marker: FlushMarker) -> Self {
         let (fs, config) = (Arc::clone(shared.files.fs()), &shared.config);
         let ahead = ZeroAhead::new(fs, config.zero_ahead_bytes, config.segment_size);
         Self {
             shared,
             sealer,
+            marker,
             ahead,
             number: last,
             in_time: 4 * BATCH_LEAST,
@@ -167,9 +170,7 @@ impl Writer {
 
     /// Writes and syncs the batch, then tells those who waited for it.
     fn flush(&mut self) -> Result<()> {
-        if self.batch.frames.is_empty() {
-            return Ok(());
-        }
+        let Some(last) = self.batch.frames.last().map(|frame| frame.id) else { return Ok(()) };
         let segment = self.segment()?;
         self.number = self.number.next();
         let (start, bytes) = (self.batch.frames[0].offset, self.batch.bytes);
@@ -185,6 +186,7 @@ impl Writer {
         self.sync(&segment)?;
         self.took(bytes, began.elapsed());
         self.ahead.check()?;
+        self.marker.advance(EntryEnd { id: last, end })?;
         self.report();
         self.ahead.wrote(&segment, bytes, end);
         Ok(())
@@ -306,6 +308,8 @@ impl Writer {
     /// happened, the frames are still there.
     fn truncate(&mut self, cut: Cut) -> Result<()> {
         let Cut { cut, first, old_end, head_crc } = cut;
+        // These entries are removed on purpose: recovery must not report them as lost.
+        self.marker.reset(None)?;
         let files = &self.shared.files;
         files.update_meta(|meta| {
             meta.intent = Some(Intent::Truncate { cut, first, old_end, head_crc });

@@ -39,7 +39,7 @@ pub use data_lock::DataLock;
 pub use digest::{DigestPart, DigestReport, DigestSource, Digests};
 pub use error::{Result, StoreError};
 pub use fs::{FileSystem, OsFileSystem};
-pub use group_files::{DamagedRange, GroupFiles, GroupMeta, Intent, VoteRecord};
+pub use group_files::{DamagedRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};
 pub use index::{Index, IndexConfig, IndexEntry, IndexKeys, key_hash};
 pub use item::{BodyBuilder, EncodedItem, FrameBody, ItemView, items};
 pub use position::{EntryId, LogIndex, LogOffset, QueueOffset, Term};

@@ -30,9 +30,11 @@ pub enum Bug {
     ChecksumNotVerified = 27,
     /// B28: a failed sync is tried again, and its frames are confirmed when the second try succeeds.
     FailedSyncRetried = 28,
+    /// B29: a member that truncated the end of its log votes and campaigns like any other.
+    TruncatedMemberVotes = 29,
 }
 
-const ALL: [Bug; 11] = [
+const ALL: [Bug; 12] = [
     Bug::ConfirmBeforeCommit,
     Bug::FollowerReportsEarly,
     Bug::NobodySyncs,
@@ -44,6 +46,7 @@ const ALL: [Bug; 11] = [
     Bug::RemovedNodeConfirms,
     Bug::ChecksumNotVerified,
     Bug::FailedSyncRetried,
+    Bug::TruncatedMemberVotes,
 ];
 
 impl Bug {

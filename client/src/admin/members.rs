@@ -183,6 +183,23 @@ impl Admin {
         self.at_leader(group, cluster::MemberRequest { group: name_of(group), id }, call).await
     }
 
+    /// Lets a member vote although it truncated log entries that it may have acknowledged. If no reachable member has those
+    /// entries, they are lost permanently. Works without a leader.
+    pub async fn accept_data_loss(&self, group: &MemberGroup, id: u64) -> Result<(), AdminError> {
+        let members = self.members(group).await?.members;
+        let Some(member) = members.iter().find(|member| member.node_id == id) else {
+            return Err(AdminError::NotFound(said(0, &format!("node {id} is not a member"))));
+        };
+        let request = cluster::MemberRequest { group: name_of(group), id };
+        let request = self.core.identity.request(request, CHANGE_TIMEOUT);
+        let call = |channel| async move { MemberAdminClient::new(channel).accept_data_loss(request).await };
+        let response = self.core.call(&member.api_address, CHANGE_TIMEOUT, call).await;
+        match check(response.map_err(|error| unanswered(error, &member.api_address))?.result.as_ref()) {
+            Err(AdminError::Failed(cause)) => Err(AdminError::Refused(cause)),
+            result => result,
+        }
+    }
+
     /// Replaces a member: adds the new node, waits until it has the log, gives it the vote that the old one had, takes the
     /// old one out. Goes on where an earlier call stopped. The new member's id.
     ///

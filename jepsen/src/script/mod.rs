@@ -53,6 +53,7 @@ pub const SCRIPTS: &[(&str, &str)] = &[
     ("wiped-voter", include_str!("../../scripts/wiped-voter")),
     ("bad-disk-leader", include_str!("../../scripts/bad-disk-leader")),
     ("lost-sync", include_str!("../../scripts/lost-sync")),
+    ("corrupt-tail", include_str!("../../scripts/corrupt-tail")),
     ("bit-rot", include_str!("../../scripts/bit-rot")),
     ("rotten-message", include_str!("../../scripts/rotten-message")),
     ("lonely-leader", include_str!("../../scripts/lonely-leader")),

@@ -26,7 +26,7 @@
 //! | `slow-sync NODE...` | every sync of these brokers begins 150 ms late, until the next power cut |
 //! | `reboot NODE...` | each of these machines in a random order: its processes are killed if they run, and started |
 //! | `restart NODE` | the broker is killed if it still runs, and started |
-//! | `rot NODE PART` | one bit flips in a file of a broker that does not run: old-log, new-log, vote, meta, state, queue |
+//! | `rot NODE PART` | one bit flips in a file of a broker that does not run: old-log, new-log, log-tail, vote, meta, state, queue |
 //! | `split-vote L A V` | A becomes leader of a new term by the vote of V alone, which loses its power at once; L, the leader before, hears nothing of it; all are cut off |
 //! | `join NODE` | a fresh broker (b4) at a machine of its own is started, added to the group and gets a vote |
 //! | `remove NODE` | the broker is removed from the group; it goes on running |

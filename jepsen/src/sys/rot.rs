@@ -15,6 +15,8 @@ pub enum Part {
     OldLog,
     /// Its last file.
     NewLog,
+    /// The last entry of the log.
+    LogTail,
     /// The vote.
     Vote,
     /// Identity and notes.
@@ -32,22 +34,25 @@ impl std::str::FromStr for Part {
         match text {
             "old-log" => Ok(Self::OldLog),
             "new-log" => Ok(Self::NewLog),
+            "log-tail" => Ok(Self::LogTail),
             "vote" => Ok(Self::Vote),
             "meta" => Ok(Self::Meta),
             "state" => Ok(Self::State),
             "queue" => Ok(Self::Queue),
-            other => Err(format!("`{other}` is none of old-log, new-log, vote, meta, state, queue")),
+            other => {
+                Err(format!("`{other}` is none of old-log, new-log, log-tail, vote, meta, state, queue"))
+            }
         }
     }
 }
 
-/// Flips one bit of a part of a group's folder, somewhere in the middle of what was written; says where.
+/// Flips one bit of a part of a group's folder, somewhere in the middle of what was written or at the log's end; says where.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
     let path = file(group, part)?;
     let mut bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
     let used =
         bytes.iter().rposition(|byte| *byte != 0).with_context(|| format!("{} is empty", path.display()))?;
-    let at = random.random_range(used / 4..=used / 4 * 3);
+    let at = if part == Part::LogTail { used } else { random.random_range(used / 4..=used / 4 * 3) };
     bytes[at] ^= 1 << random.random_range(0..8);
     let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
     file.write_all_at(&bytes[at..=at], at as u64)?;
@@ -58,7 +63,7 @@ pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result
 fn file(group: &Path, part: Part) -> anyhow::Result<PathBuf> {
     match part {
         Part::OldLog => files(&group.join("commitlog"))?.into_iter().next().context("no log"),
-        Part::NewLog => files(&group.join("commitlog"))?.pop().context("no log"),
+        Part::NewLog | Part::LogTail => files(&group.join("commitlog"))?.pop().context("no log"),
         Part::Vote => Ok(group.join("raft/vote")),
         Part::Meta => Ok(group.join("raft/meta")),
         Part::Queue => longest(files(&group.join("consumequeue"))?),

@@ -244,3 +244,35 @@ async fn without_room_changes_are_refused_reads_go_on_and_leadership_moves() {
         cluster.stop(n).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_acknowledged_change_survives_a_corrupt_byte_at_the_end_of_one_log() {
+    use std::os::unix::fs::FileExt;
+
+    let mut cluster = Cluster::start(Limits::default()).await;
+    let a = cluster.leader().await;
+    let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+    assert_eq!(change(&cluster, a, put("key", "old", None)).await.0, 20_000);
+    get(&cluster, c, "key").await;
+    // A restart postpones the next checkpoint, which would cover the change.
+    cluster.kill(b).await;
+    cluster.run(b).await;
+    get(&cluster, b, "key").await;
+    cluster.kill(c).await;
+    assert_eq!(change(&cluster, a, put("key", "precious", None)).await.0, 20_000);
+    cluster.kill(b).await;
+    cluster.kill(a).await;
+    let path = cluster.data(b).join(format!("name/commitlog/{:020}", 0));
+    let at = std::fs::read(&path).expect("a segment").windows(8).position(|bytes| bytes == b"precious");
+    let file = std::fs::File::options().write(true).open(path).expect("a segment");
+    file.write_all_at(b"X", at.expect("the value") as u64).expect("corrupted");
+
+    cluster.run(b).await;
+    cluster.run(c).await;
+    // Long enough for the two to elect a leader.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    cluster.run(a).await;
+    for n in 0..3 {
+        assert_eq!(get(&cluster, n, "key").await.1.entry.expect("the key").value, "precious");
+    }
+}

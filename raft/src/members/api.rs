@@ -226,6 +226,19 @@ impl MemberAdmin for MemberAdminApi {
         answer(async { Ok((0, self.group(&group)?.raise_feature_level(level, until?).await?)) }.await)
     }
 
+    async fn accept_data_loss(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
+        let wire::MemberRequest { group, id } = request.into_inner();
+        let accepted = async {
+            let group = self.group(&group)?;
+            if group.node_id() != id {
+                return Err(Refused::BadRequest("this node is not the member that the request names"));
+            }
+            group.accept_data_loss().await?;
+            Ok((id, LogIndex(0)))
+        };
+        answer(accepted.await)
+    }
+
     async fn transfer_leader(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
         let until = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();

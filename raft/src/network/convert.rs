@@ -191,12 +191,13 @@ pub(crate) fn vote_response_to_wire(
         granted: *vote_granted,
         last: opt_to_wire(last_log_id.as_ref()),
         lease_time,
+        lost_synced: None,
     }
 }
 
 /// The answer without its header and lease time, which the caller has looked at.
 pub(crate) fn vote_response_from_wire(response: wire::VoteResponse) -> Result<VoteResponse, Malformed> {
-    let wire::VoteResponse { header: _, vote, granted, last, lease_time: _ } = response;
+    let wire::VoteResponse { header: _, vote, granted, last, lease_time: _, lost_synced: _ } = response;
     Ok(VoteResponse {
         vote: vote_from_wire(vote)?,
         vote_granted: granted,

@@ -21,9 +21,11 @@ use crate::clock::GroupClock;
 use crate::config::NodeId;
 use crate::damage::Damage;
 use crate::group::Inner;
+use crate::read::TermCheck;
 use crate::room::{NoRoom, Room};
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, log_id};
+use crate::vote_guard::VoteGuard;
 
 pub(crate) struct Endpoint {
     pub local: Arc<Local>,
@@ -33,6 +35,8 @@ pub(crate) struct Endpoint {
     pub formation: Arc<Formation>,
     pub presence: Arc<Presence>,
     pub damage: Arc<Damage>,
+    pub vote_guard: VoteGuard,
+    pub term_check: TermCheck,
     /// Members that said so of themselves.
     pub unfit: Unfit,
     pub append_stall: Duration,
@@ -92,6 +96,8 @@ impl Endpoint {
             formation,
             presence: Arc::default(),
             damage: Arc::default(),
+            vote_guard: VoteGuard::default(),
+            term_check: TermCheck::default(),
             unfit: Unfit::default(),
             append_stall,
             append_window,
@@ -169,9 +175,14 @@ impl Endpoint {
         self.room.get().map_or(Ok(()), |room| room.append()).map_err(short)
     }
 
+    /// Whether the log here has no corrupt range and no lost tail. Only then may this node campaign.
+    pub(crate) fn log_is_intact(&self) -> bool {
+        !self.damage.present() && !self.vote_guard.is_active()
+    }
+
     /// Whether leadership should not be handed to this node: its log is damaged, or it could propose nothing.
     pub(crate) fn is_unfit(&self) -> bool {
-        self.damage.present() || self.room.get().is_some_and(|room| room.propose().is_err())
+        !self.log_is_intact() || self.room.get().is_some_and(|room| room.propose().is_err())
     }
 
     /// What the watch over the disk has found.

@@ -4,6 +4,7 @@
 pub(crate) mod client;
 pub(crate) mod connections;
 pub(crate) mod convert;
+mod divergence;
 pub(crate) mod endpoint;
 pub(crate) mod faults;
 pub(crate) mod heartbeat;
@@ -15,6 +16,7 @@ pub(crate) mod probe;
 mod server;
 pub(crate) mod transport;
 pub(crate) mod unfit;
+pub(crate) mod vote_probe;
 
 /// Largest message between nodes: a frame of 8 MiB and what goes with it.
 pub(crate) const MAX_MESSAGE: usize = 16 << 20;

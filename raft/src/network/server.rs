@@ -10,22 +10,23 @@ use mq_protocol::cluster::raft_append_server::RaftAppend;
 use mq_protocol::cluster::raft_bulk_server::RaftBulk;
 use mq_protocol::cluster::raft_control_server::RaftControl;
 use mq_store::LogOffset;
-use openraft::raft::ReadPolicy;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
+use super::divergence;
 use super::endpoint::Endpoint;
 use super::heartbeat;
 use super::local::{Uuid, refusal};
 use super::stopped;
 use super::transport::Groups;
 use crate::config::NodeId;
-use crate::election;
+use crate::error::ReadError;
 use crate::group::Inner;
 use crate::membership::Malformed;
 use crate::snapshot::{receive, serve};
-use crate::types::{AppendRequest, AppendResult};
+use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
+use crate::{election, read};
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -65,11 +66,18 @@ impl Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::vote_request_from_wire(request).map_err(malformed)?;
-        let answer = if pre { raft.pre_vote(request).await } else { raft.vote(request).await };
-        let answer = answer.map_err(stopped)?;
+        let allowed = endpoint.vote_guard.allows(request.last_log_id.as_ref().map(entry_id));
+        let lost_synced = endpoint.vote_guard.lost_synced().map(|id| convert::log_id_to_wire(&log_id(id)));
+        // A pre-vote changes nothing, so it also supplies the vote and the last log id for a rejection.
+        let answer = if pre || !allowed { raft.pre_vote(request).await } else { raft.vote(request).await };
+        let mut answer = answer.map_err(stopped)?;
+        answer.vote_granted &= allowed;
         endpoint.faults.pass(from).await;
         let (header, lease) = (endpoint.local.header(from), endpoint.clock.lease_now());
-        Ok(Response::new(convert::vote_response_to_wire(&answer, header, lease)))
+        Ok(Response::new(wire::VoteResponse {
+            lost_synced,
+            ..convert::vote_response_to_wire(&answer, header, lease)
+        }))
     }
 }
 
@@ -153,6 +161,7 @@ impl RaftControl for Handlers {
         let raft = endpoint.running()?;
         let times = (request.lease_time, request.due_time);
         let request = convert::append_from_wire(request).map_err(malformed)?;
+        divergence::check(&endpoint, &request)?;
         let result = heartbeat::answer(&endpoint, &raft, request).await?;
         if result.is_ok() {
             endpoint.clock.observe_leader(times);
@@ -189,16 +198,16 @@ impl RaftControl for Handlers {
     }
 
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Answer<wire::ReadIndexResponse> {
-        use openraft::errors::{LinearizableReadError, RaftError};
         use wire::read_index_response::Outcome;
         let wire::ReadIndexRequest { header } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
-        let (outcome, read) = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(confirmed) => (Outcome::Confirmed, Some(*confirmed.read_log_id().log_id())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => (Outcome::NotLeader, None),
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => (Outcome::NoQuorum, None),
-            Err(RaftError::Fatal(fatal)) => return Err(stopped(fatal)),
+        let inner = owner(&endpoint)?;
+        let (outcome, read) = match read::read_index(&inner, &raft).await {
+            Ok(read) => (Outcome::Confirmed, Some(read)),
+            Err(ReadError::NotLeader { .. }) => (Outcome::NotLeader, None),
+            Err(ReadError::NoQuorum | ReadError::Deadline) => (Outcome::NoQuorum, None),
+            Err(error @ ReadError::Stopped) => return Err(stopped(error)),
         };
         endpoint.faults.pass(from).await;
         let read = read.as_ref().map(convert::log_id_to_wire);
@@ -299,6 +308,7 @@ impl Handlers {
                 let converted = checked.and_then(|(endpoint, _)| {
                     let times = (request.lease_time, request.due_time);
                     let request = convert::append_from_wire(request).map_err(malformed)?;
+                    divergence::check(&endpoint, &request)?;
                     if !request.entries.is_empty() {
                         endpoint.check_room()?;
                     }

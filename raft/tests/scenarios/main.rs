@@ -16,6 +16,7 @@ mod joining;
 mod latency;
 mod leader_restore;
 mod load;
+mod lost_tail;
 mod members;
 mod power_cut;
 mod pressure;

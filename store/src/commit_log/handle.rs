@@ -101,7 +101,8 @@ impl CommitLog {
     ) -> Result<(Self, RecoveryReport)> {
         check(&config)?;
         agree(&files, &config)?;
-        let Recovered { segments, tail, batch, unsealed, report } = recover(&files, &config, covered)?;
+        let Recovered { segments, tail, marker, batch, unsealed, report } =
+            recover(&files, &config, covered)?;
         let flushed = tail.last().or(tail.purged);
         let physical_start = files.meta().unwrap_or_default().physical_start.0;
         let shared = Arc::new(Shared {
@@ -120,7 +121,7 @@ impl CommitLog {
         });
         let sealer = super::sealed::Sealer::start(&shared)?;
         unsealed.into_iter().for_each(|base| sealer.seal(base));
-        let writer = Writer::new(Arc::clone(&shared), batch, sealer);
+        let writer = Writer::new(Arc::clone(&shared), batch, sealer, marker);
         let writer = std::thread::Builder::new()
             .name("log-writer".into())
             .spawn(move || writer.run())

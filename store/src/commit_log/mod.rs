@@ -18,6 +18,7 @@ mod damage;
 mod drop;
 mod entry;
 mod export;
+pub(crate) mod flush_marker;
 pub(crate) mod frame;
 mod frames;
 mod handle;

@@ -10,15 +10,19 @@
 //!    *Torn tail*: only frames of one unfinished batch, or nothing, stand behind the end; they are zeroed. *Damage*: a later
 //!    batch or a later segment's frame stands behind it, or the log ends below the last checkpoint: nothing is touched.
 //!    What the disk cannot read is never taken for a torn tail: a crash leaves old bytes or new ones.
+//!    Corruption of the last batch is truncated like a torn tail, but it may have been acknowledged. So every truncation is
+//!    first recorded in `raft/meta`, and so is a log that ends below its flush marker ([`lost_tail`]).
 //! 4. Everything accepted is synced, files and folder: a killed process leaves bytes that only the page cache has, and
 //!    Raft counts what is here as flushed.
 
+mod lost_tail;
 mod stop;
 
 use std::io::IoSlice;
 
-use self::stop::Stop;
+use self::stop::{Remains, Stop};
 use super::entry::{CommitLogConfig, Covered, PlacedEntry, RecoveryReport};
+use super::flush_marker::{EntryEnd, FlushMarker};
 use super::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader};
 use super::ring::Ring;
 use super::scan::Scanner;
@@ -37,6 +41,7 @@ use crate::{EntryId, LogIndex, LogOffset, StoreError};
 pub(super) struct Recovered {
     pub(super) segments: Segments,
     pub(super) tail: Tail,
+    pub(super) marker: FlushMarker,
     /// Batch of the last frame.
     pub(super) batch: BatchNumber,
     /// Segments that have no file in `raft/sparse` that fits, or were read although they have one.
@@ -82,11 +87,13 @@ pub(super) fn recover(
         files.update_meta(|meta| meta.intent = None)?;
         recovery.report.finished_truncation = true;
     }
+    let marker = FlushMarker::open(files)?;
+    let marked = marker.read()?;
     let all = segments.all();
     let (last, stop) = recovery.read_all(files, &segments, &all)?;
     if let Some(stop) = stop {
         let later = &all[last + 1..];
-        let torn = recovery.judge(&all[last], &stop, later)?;
+        let remains = recovery.judge(&all[last], &stop, later)?;
         recovery.check_checkpoint(&all[last], &stop)?;
         if let Some(why) = stop.lost {
             // Nothing behind it says what it was: refused, and left as it is.
@@ -95,11 +102,18 @@ pub(super) fn recover(
         for unused in all[last..].iter().filter(|segment| segment.base >= stop.at) {
             stop::check_unused(unused)?;
         }
+        let corrupt = recovery.corrupt_entry(&all[last], &stop)?;
+        if let Some(lost) = recovery.lost_tail(files, &remains, corrupt, marked) {
+            lost_tail::record(files, lost)?;
+            if lost.synced.is_some() && remains.in_last_segment {
+                lost_tail::keep_copy(files, &all[last], stop.at, remains.end)?;
+            }
+        }
         if let Some(next) = later.first() {
             tracing::warn!(from = %next.base, "segments without a whole first frame are removed");
             segments.remove_from(next.base)?;
         }
-        if torn.leftover.is_some() {
+        if remains.in_last_segment {
             let end = all[last].end()?;
             recovery.report.torn_bytes += end.0 - stop.at.0;
             all[last].zero(stop.at, end)?;
@@ -107,12 +121,16 @@ pub(super) fn recover(
         recovery.write_last_batch_again(&all[last])?;
     } else {
         recovery.check_empty(&segments)?;
+        if let Some(lost) = recovery.lost_tail(files, &Remains::default(), None, marked) {
+            lost_tail::record(files, lost)?;
+        }
     }
     for segment in segments.all() {
         segment.file.sync_all()?;
     }
     segments.sync_dir()?;
-    Ok(recovery.done(segments))
+    marker.reset(recovery.tail.index.last().map(|id| EntryEnd { id, end: recovery.tail.end }))?;
+    Ok(recovery.done(segments, marker))
 }
 
 /// Finishes a truncation. If another frame than the one to be cut stands there already, the intent was done and only its
@@ -347,7 +365,7 @@ impl<'a> Recovery<'a> {
     fn stop(&self, header: &FrameHeader, expected: String, found: String) -> Stop {
         Stop {
             at: header.offset,
-            batch: header.batch.map(|mark| mark.number),
+            header: Some(*header),
             behind: LogOffset(header.offset.0 + FRAME_HEADER_LEN as u64),
             chain: self.tail.chain,
             broken: true,
@@ -374,7 +392,7 @@ impl<'a> Recovery<'a> {
         segment.file.write_at(&[IoSlice::new(&bytes)], start.0 - segment.base.0)
     }
 
-    fn done(self, segments: Segments) -> Recovered {
+    fn done(self, segments: Segments, marker: FlushMarker) -> Recovered {
         let Self { mut tail, batch, unsealed, mut report, .. } = self;
         if let (Some(purged), Some(last)) = (tail.purged, tail.index.last())
             && last.index < purged.index
@@ -385,6 +403,6 @@ impl<'a> Recovery<'a> {
         }
         tail.flushed = tail.last().or(tail.purged).map(|id| id.index);
         (report.end, report.last) = (tail.end, tail.last());
-        Recovered { segments, tail, batch, unsealed, report }
+        Recovered { segments, tail, marker, batch, unsealed, report }
     }
 }

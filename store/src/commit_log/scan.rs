@@ -35,7 +35,7 @@ pub(super) struct Scanner<'a> {
 /// What a search behind a failure found.
 #[derive(Debug, Default)]
 pub(super) struct Behind {
-    /// First byte that is not zero.
+    /// End of the last bytes that are not zero.
     pub(super) leftover: Option<LogOffset>,
     /// Readable frames with their node-local mark, if that is whole.
     pub(super) frames: Vec<FrameHeader>,
@@ -187,7 +187,7 @@ impl<'a> Scanner<'a> {
                 continue;
             };
             at = LogOffset(at.0 + skip as u64);
-            found.leftover.get_or_insert(at);
+            found.leftover = Some(LogOffset(at.0 + 8));
             if let Ok(header) = self.header(at)? {
                 found.frames.push(header);
             }

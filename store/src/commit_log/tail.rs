@@ -17,6 +17,7 @@ use crate::{EntryId, LogIndex, LogOffset, StoreError};
 /// A frame on its way to the disk.
 #[derive(Debug)]
 pub(crate) struct QueuedFrame {
+    pub(crate) id: EntryId,
     pub(crate) offset: LogOffset,
     pub(crate) header: [u8; FRAME_HEADER_LEN],
     pub(crate) head_crc: u32,
@@ -147,7 +148,7 @@ impl Tail {
             if let Some(expected) = expected_head_crc.filter(|expected| *expected != head_crc) {
                 return Err(StoreError::Divergence { index: entry.index, expected, found: head_crc });
             }
-            frames.push(QueuedFrame { offset, header, head_crc, body: entry.body.clone() });
+            frames.push(QueuedFrame { id: entry.id(), offset, header, head_crc, body: entry.body.clone() });
             (end, chain, next) = (LogOffset(offset.0 + len), head_crc, Some(LogIndex(entry.index.0 + 1)));
             bytes += len;
             last = entry.id();

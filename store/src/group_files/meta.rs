@@ -10,8 +10,11 @@
 //!  intent                                      0 | 1 (truncation), cut u64, first u64, old_end u64, head_crc u32
 //!                                                | 2 (install), term u64, index u64, physical start u64, chain start u32
 //!  damage                                      count u16, each: offset u64, len u64, chain_before u32, chain_after u32
+//!  lost tail, only while there is one          term u64, index u64 · synced: 0 | 1, term u64, index u64
 //!  little-endian, one after the other
 //! ```
+//!
+//! A release that does not know the lost tail rejects a record that has one, so it cannot vote with the truncated log.
 
 use crate::error::Result;
 use crate::snapshot::Install;
@@ -58,6 +61,15 @@ impl DamagedRange {
     }
 }
 
+/// Entries that recovery found missing at the end of the log. This member may have acknowledged them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LostTail {
+    /// No lost entry had a higher id.
+    pub upto: EntryId,
+    /// The last lost entry that is known to have reached the disk; `None` if a torn write explains the loss.
+    pub synced: Option<EntryId>,
+}
+
 /// Identity of a member and of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMeta {
@@ -91,6 +103,8 @@ pub struct GroupMeta {
     pub intent: Option<Intent>,
     /// Damage that reads have found.
     pub damage: Vec<DamagedRange>,
+    /// Set by recovery; the log's owner clears it once the entries are restored or known to be uncommitted.
+    pub lost_tail: Option<LostTail>,
 }
 
 impl GroupMeta {
@@ -111,6 +125,7 @@ impl GroupMeta {
             chain_start,
             intent,
             damage,
+            lost_tail,
         } = self;
         let mut out = VERSION.to_le_bytes().to_vec();
         for text in [cluster, group, group_uuid, store_id, node] {
@@ -124,11 +139,7 @@ impl GroupMeta {
         out.extend_from_slice(&frame_limit.to_le_bytes());
         out.extend_from_slice(&node_id.to_le_bytes());
         out.push(u8::from(*joined));
-        out.push(u8::from(purged.is_some()));
-        if let Some(id) = purged {
-            out.extend_from_slice(&id.term.0.to_le_bytes());
-            out.extend_from_slice(&id.index.0.to_le_bytes());
-        }
+        put_optional_id(&mut out, *purged);
         out.extend_from_slice(&physical_start.0.to_le_bytes());
         out.extend_from_slice(&chain_start.to_le_bytes());
         put_intent(&mut out, intent.as_ref());
@@ -138,6 +149,10 @@ impl GroupMeta {
             out.extend_from_slice(&range.len.to_le_bytes());
             out.extend_from_slice(&range.chain_before.to_le_bytes());
             out.extend_from_slice(&range.chain_after.to_le_bytes());
+        }
+        if let Some(LostTail { upto, synced }) = lost_tail {
+            put_id(&mut out, *upto);
+            put_optional_id(&mut out, *synced);
         }
         Ok(out)
     }
@@ -157,7 +172,7 @@ impl GroupMeta {
         let frame_limit = rest.u32()?;
         let node_id = rest.u64()?;
         let joined = rest.flag()?;
-        let purged = if rest.flag()? { Some(EntryId::new(rest.u64()?, rest.u64()?)) } else { None };
+        let purged = rest.optional_id()?;
         let physical_start = LogOffset(rest.u64()?);
         let chain_start = rest.u32()?;
         let intent = rest.intent()?;
@@ -172,6 +187,11 @@ impl GroupMeta {
                 })
             })
             .collect::<Result<_, _>>()?;
+        let lost_tail = if rest.0.is_empty() {
+            None
+        } else {
+            Some(LostTail { upto: rest.id()?, synced: rest.optional_id()? })
+        };
         if !rest.0.is_empty() {
             return Err(format!("{} bytes behind the end", rest.0.len()));
         }
@@ -191,7 +211,20 @@ impl GroupMeta {
             chain_start,
             intent,
             damage,
+            lost_tail,
         })
+    }
+}
+
+fn put_id(out: &mut Vec<u8>, id: EntryId) {
+    out.extend_from_slice(&id.term.0.to_le_bytes());
+    out.extend_from_slice(&id.index.0.to_le_bytes());
+}
+
+fn put_optional_id(out: &mut Vec<u8>, id: Option<EntryId>) {
+    out.push(u8::from(id.is_some()));
+    if let Some(id) = id {
+        put_id(out, id);
     }
 }
 
@@ -255,6 +288,14 @@ impl Rest<'_> {
         }
     }
 
+    fn id(&mut self) -> Result<EntryId, String> {
+        Ok(EntryId::new(self.u64()?, self.u64()?))
+    }
+
+    fn optional_id(&mut self) -> Result<Option<EntryId>, String> {
+        self.flag()?.then(|| self.id()).transpose()
+    }
+
     fn intent(&mut self) -> Result<Option<Intent>, String> {
         match self.array()? {
             [0] => Ok(None),
@@ -265,7 +306,7 @@ impl Rest<'_> {
                 head_crc: self.u32()?,
             })),
             [2] => Ok(Some(Intent::Install(Install {
-                snapshot: EntryId::new(self.u64()?, self.u64()?),
+                snapshot: self.id()?,
                 physical_start: LogOffset(self.u64()?),
                 chain_start: self.u32()?,
             }))),
@@ -308,6 +349,7 @@ mod tests {
                 head_crc: 5,
             }),
             damage: vec![DamagedRange { offset: LogOffset(24), len: 8, chain_before: 1, chain_after: 2 }],
+            lost_tail: None,
         };
         let install = Install {
             snapshot: EntryId::new(7, 90),

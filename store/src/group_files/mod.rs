@@ -16,7 +16,7 @@ use crate::fs::{FileSystem, create_dir_durably};
 use meta::Rest;
 use slot::TwoSlots;
 
-pub use meta::{DamagedRange, GroupMeta, Intent};
+pub use meta::{DamagedRange, GroupMeta, Intent, LostTail};
 
 /// A Raft vote: whom this member voted for in which term.
 ///

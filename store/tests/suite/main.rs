@@ -10,6 +10,7 @@ mod digest;
 mod exchange;
 mod index;
 mod io_error;
+mod lost_tail;
 mod queue_proof;
 mod recording;
 mod recovery;

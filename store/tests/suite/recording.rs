@@ -177,7 +177,8 @@ fn what_is_queued_meanwhile_is_readable_and_goes_to_the_disk_together() {
     let inside: Vec<&Op> =
         calls.calls.iter().filter(|c| c.begin > from && c.end < to).map(|c| &c.op).collect();
     let write = Op::Write { path: segment(0), offset: all[1].offset.0, len: 20 * 176 };
-    assert_eq!(inside, [&write, &Op::Sync(segment(0))], "one write and one sync for 20 appends");
+    let marker = Op::Write { path: format!("{}/raft/flushed", support::GROUP).into(), offset: 0, len: 28 };
+    assert_eq!(inside, [&write, &Op::Sync(segment(0)), &marker], "one log write and one sync for 20 appends");
     assert_eq!(support::read_all(&log).expect("reads"), all);
 }
 

@@ -1,5 +1,5 @@
 //! Members of a group: `memberList`, `addMember`, `promoteMember`, `demoteMember`, `removeMember`, `replaceMember`,
-//! `updateMemberAddress`, `transferLeader`.
+//! `updateMemberAddress`, `acceptDataLoss`, `transferLeader`.
 
 mod feature_level;
 
@@ -37,6 +37,9 @@ pub(crate) enum MemberCommand {
     /// A member is reached at another address from now on; it must answer there as itself
     #[command(name = "updateMemberAddress")]
     UpdateAddress(UpdateAddress),
+    /// Lets a member with a truncated log vote again; acknowledged messages that no running member has are lost permanently
+    #[command(name = "acceptDataLoss")]
+    AcceptDataLoss(ChosenMember),
     /// Hands leadership to a member
     #[command(name = "transferLeader")]
     TransferLeader(TransferLeader),
@@ -162,6 +165,11 @@ pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outc
             let (group, id) = chosen.resolve(&admin).await?;
             admin.remove_member(&group, id).await?;
             done(connection, id, "is no member any more")
+        }
+        MemberCommand::AcceptDataLoss(chosen) => {
+            let (group, id) = chosen.resolve(&admin).await?;
+            admin.accept_data_loss(&group, id).await?;
+            done(connection, id, "votes with its truncated log")
         }
         MemberCommand::Replace(replace) => self::replace(connection, &admin, replace).await,
         MemberCommand::UpdateAddress(UpdateAddress { chosen, raft_address }) => {

@@ -1,8 +1,9 @@
 //! Where the frames end that recovery accepts: a torn tail, or damage.
 
 use super::Recovery;
-use crate::commit_log::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader, NotAFrame};
-use crate::commit_log::scan::{Behind, Scanner};
+use crate::commit_log::flush_marker::EntryEnd;
+use crate::commit_log::frame::{FRAME_HEADER_LEN, FrameHeader, NotAFrame};
+use crate::commit_log::scan::Scanner;
 use crate::error::Result;
 use crate::segment::{Segment, Segments};
 use crate::{EntryId, LogOffset, StoreError};
@@ -10,8 +11,8 @@ use crate::{EntryId, LogOffset, StoreError};
 /// Why a segment's frames end where they end.
 pub(super) struct Stop {
     pub(super) at: LogOffset,
-    /// Batch of the frame there, if its header is readable.
-    pub(super) batch: Option<BatchNumber>,
+    /// Header of the frame there, if it is readable.
+    pub(super) header: Option<FrameHeader>,
     /// Where to look for what stands behind.
     pub(super) behind: LogOffset,
     /// head_crc of the last frame that was accepted.
@@ -24,13 +25,24 @@ pub(super) struct Stop {
     pub(super) found: String,
 }
 
+/// The bytes of the last write batch that follow the accepted frames.
+#[derive(Default)]
+pub(super) struct Remains {
+    /// Some are in the segment in which the accepted frames end.
+    pub(super) in_last_segment: bool,
+    /// The frames whose headers are readable.
+    pub(super) frames: Vec<EntryEnd>,
+    /// End of the last bytes that are not zero.
+    pub(super) end: LogOffset,
+}
+
 impl Stop {
     pub(super) fn unreadable(at: LogOffset, why: NotAFrame, chain: u32) -> Self {
         let (expected, found) = match why {
             NotAFrame::Nothing => ("a frame".into(), "nothing".into()),
             NotAFrame::Unreadable { expected, found } => (expected, found),
         };
-        Self { at, batch: None, behind: at, chain, broken: true, lost: None, expected, found }
+        Self { at, header: None, behind: at, chain, broken: true, lost: None, expected, found }
     }
 
     /// Damage in front of the readable frame `next`: fetched from another member, if the failure is a broken frame.
@@ -61,14 +73,20 @@ impl Stop {
 
 impl Recovery<'_> {
     /// Torn tail (what is left of it) or damage.
-    pub(super) fn judge(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Behind> {
+    pub(super) fn judge(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Remains> {
         let behind = Scanner::new(segment)?.behind(stop.behind)?;
-        let later_frame = behind.later_batch(stop.batch);
+        let later_frame =
+            behind.later_batch(stop.header.and_then(|header| header.batch).map(|mark| mark.number));
         if let Some(frame) = later_frame.or(behind.frames.first().filter(|_| stop.lost.is_some())) {
             let what = format!("a later batch at {}", frame.offset);
             return Err(stop.before(segment, behind.frames.first().unwrap_or(frame), &what));
         }
         let torn = stop.behind > stop.at || behind.leftover.is_some();
+        let mut remains = Remains {
+            in_last_segment: torn,
+            frames: stop.header.iter().chain(&behind.frames).map(EntryEnd::from).collect(),
+            end: behind.leftover.unwrap_or_default(),
+        };
         for (at, next) in later.iter().enumerate() {
             let mut scanner = Scanner::new(next)?;
             if let Ok(header) = scanner.header(next.base)? {
@@ -85,9 +103,10 @@ impl Recovery<'_> {
                 let what = format!("a frame at {}", frame.offset);
                 return Err(stop.before(segment, behind.frames.first().unwrap_or(frame), &what));
             }
+            remains.frames.extend(inside.frames.iter().map(EntryEnd::from));
+            remains.end = inside.leftover.unwrap_or(remains.end);
         }
-        let leftover = behind.leftover.or((stop.behind > stop.at).then_some(stop.at));
-        Ok(Behind { leftover, ..behind })
+        Ok(remains)
     }
 
     fn ends_below_checkpoint(&self) -> Option<EntryId> {

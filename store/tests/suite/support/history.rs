@@ -80,6 +80,10 @@ impl History {
                 outcomes.iter().map(Model::short).collect::<Vec<_>>()
             ));
         }
+        let lost = open.files.meta().and_then(|meta| meta.lost_tail);
+        if lost.is_some_and(|lost| lost.synced.is_some()) {
+            return Err(format!("a crash was mistaken for corruption: {lost:?}"));
+        }
         let flushed = open.log.watermark().flushed();
         if flushed != found.last() {
             return Err(format!("flushed {flushed:?}, the log ends at {:?}", found.last()));
