@@ -37,3 +37,6 @@ cat "$work/early" "$work/late" | awk '{ print $NF }' | sort -n >"$work/received"
 check "each of $(wc -l <"$work/expected") messages came exactly once" cmp "$work/expected" "$work/received"
 awk '{ print $NF }' "$work/live" | sort -n >"$work/received-live"
 check "and to the consumer that ran meanwhile" cmp "$work/expected" "$work/received-live"
+cluster down >/dev/null
+errors=$(grep -h ' ERROR ' "$work"/cluster/[nb]?/log || true)
+check "clean stops log no error: $errors" test -z "$errors"

@@ -27,9 +27,9 @@ use mq_store::{Backend, OsFileSystem, seeded};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What is logged unless `MQ_LOG` says otherwise. Of openraft errors only: it warns at each try to reach a member.
-const LOG: &str = "info,openraft=error";
-const DEV_LOG: &str = "warn,openraft=error";
+/// What is logged unless `MQ_LOG` says otherwise.
+const LOG: &str = "info";
+const DEV_LOG: &str = "warn";
 
 /// An orderly stop may take this long; then the process ends as it is, which loses nothing.
 const STOP_MAX: Duration = Duration::from_secs(30);
@@ -110,7 +110,7 @@ fn run(cli: Cli) -> Result<Exit, NotStarted> {
     };
     let refused =
         |refused| NotStarted::System { what: "the environment", source: std::io::Error::other(refused) };
-    telemetry::init(if dev.is_some() { DEV_LOG } else { LOG }, LogFormat::default())?;
+    telemetry::init(&mq_raft::log_filter(if dev.is_some() { DEV_LOG } else { LOG }), LogFormat::default())?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }

@@ -75,7 +75,7 @@ fn run(Run { config, mut set, join }: Run) -> Result<Exit, NotStarted> {
     if let Err(unusable) = loaded.settings.validate() {
         return Err(loaded.reject(&unusable.key, unusable.problem).into());
     }
-    telemetry::init("info,openraft=warn", LogFormat::default())?;
+    telemetry::init(&mq_raft::log_filter("info"), LogFormat::default())?;
     for warning in loaded.environment_warnings() {
         tracing::warn!("{warning}");
     }

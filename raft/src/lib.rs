@@ -65,3 +65,12 @@ pub use network::transport::Transport;
 pub use proposer::Proposed;
 pub use room::{NoRoom, Room};
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};
+
+/// Returns a log filter that shows `level` and above, without openraft's own lines.
+///
+/// openraft warns at every attempt to reach a member, and logs an error for each request that meets a clean shutdown. This
+/// crate logs the failures that stop a group.
+#[must_use]
+pub fn log_filter(level: &str) -> String {
+    format!("{level},openraft=off")
+}
