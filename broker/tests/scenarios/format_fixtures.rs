@@ -30,7 +30,7 @@ use phase::{HOUR_MS, Phase, Tokens};
 
 const SERVER: &str = "broker";
 
-/// Every command kind that a broker proposes at feature level 1.
+/// Every command kind that a broker proposes at feature levels 1 and 2.
 const KINDS: &[&str] = &[
     "message",
     "place",
@@ -87,10 +87,10 @@ fn config(dir: &Path) -> Config {
     config
 }
 
-async fn start(config: &Config, clock: &Arc<FixtureClock>) -> Broker {
+async fn start(config: &Config, level: u32, clock: &Arc<FixtureClock>) -> Broker {
     let deps = Deps { backend: Backend::Rocks, clock: clock.clone(), ..deps() };
     let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("open the fixture");
-    archive::assert_raft_state(&config.api_listen).await;
+    archive::assert_raft_state(&config.api_listen, level).await;
     broker
 }
 
@@ -104,9 +104,9 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 }
 
 /// Opens a copy of the fixture, without the listed subdirectories of the broker group, and checks all its state.
-async fn check(fixture: &str, deleted: &[&str]) {
+async fn check(level: u32, deleted: &[&str]) {
     let _turn = turn().await;
-    let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(fixture, SERVER);
+    let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, KINDS);
     let config = config(dir.path());
     for name in deleted {
@@ -117,7 +117,7 @@ async fn check(fixture: &str, deleted: &[&str]) {
     let tokens = Arc::new(tokens);
     let phases = || PHASES.map(|name| Phase::new(name, &config.api_listen, &config.client_listen, &tokens));
 
-    let broker = start(&config, &clock).await;
+    let broker = start(&config, level, &clock).await;
     digests.assert_reproduced_by(read_digests(&config.api_listen, digests.mark).await);
     for phase in phases() {
         topics::check(&phase).await;
@@ -127,7 +127,7 @@ async fn check(fixture: &str, deleted: &[&str]) {
     broker.stop().await;
 
     // Restart from the checkpoint that the current version wrote, then let every stored timer expire.
-    let broker = start(&config, &clock).await;
+    let broker = start(&config, level, &clock).await;
     clock.skipped_ms.store(2 * HOUR_MS, Ordering::SeqCst);
     for phase in phases() {
         consumers::check_after_expiry(&phase).await;
@@ -138,10 +138,20 @@ async fn check(fixture: &str, deleted: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn level_1_state_is_preserved() {
-    check("level-1", &[]).await;
+    check(1, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn level_1_queues_and_index_are_rebuilt_from_the_log() {
-    check("level-1", &["consumequeue", "index"]).await;
+    check(1, &["consumequeue", "index"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_2_state_is_preserved() {
+    check(2, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_2_queues_and_index_are_rebuilt_from_the_log() {
+    check(2, &["consumequeue", "index"]).await;
 }

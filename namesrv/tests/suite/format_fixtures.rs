@@ -22,8 +22,8 @@ use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, conne
 
 const SERVER: &str = "namesrv";
 
-/// Every command kind that a name server proposes at feature level 1.
-const KINDS: &[&str] = &["report", "lost", "kv", "digest_mark"];
+/// Every command kind that a name server proposes and the feature level that introduced it.
+const KINDS: [(&str, u32); 5] = [("report", 1), ("lost", 1), ("kv", 1), ("digest_mark", 1), ("forget", 2)];
 
 #[derive(Deserialize, Serialize)]
 struct Manifest {
@@ -53,9 +53,9 @@ fn config(dir: &Path) -> Config {
     config
 }
 
-async fn start(config: &Config) -> NameServer {
+async fn start(config: &Config, level: u32) -> NameServer {
     let server = NameServer::start(config, deps(), Shutdown::new()).await.expect("open the fixture");
-    archive::assert_raft_state(&config.api_listen).await;
+    archive::assert_raft_state(&config.api_listen, level).await;
     server
 }
 
@@ -68,13 +68,14 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
     .await
 }
 
-async fn check(fixture: &str) {
-    let (dir, Manifest { digests, revisions }) = archive::extract(fixture, SERVER);
-    archive::assert_coverage(env!("CARGO_BIN_EXE_mqnamesrv"), dir.path(), &digests, KINDS);
+async fn check(level: u32) {
+    let (dir, Manifest { digests, revisions }) = archive::extract(level, SERVER);
+    let kinds: Vec<_> = KINDS.iter().filter(|(_, since)| *since <= level).map(|(kind, _)| *kind).collect();
+    archive::assert_coverage(env!("CARGO_BIN_EXE_mqnamesrv"), dir.path(), &digests, &kinds);
     let config = config(dir.path());
     let api = &config.api_listen;
 
-    let server = start(&config).await;
+    let server = start(&config, level).await;
     digests.assert_reproduced_by(read_digests(api, digests.mark).await);
     for (index, phase) in PHASES.into_iter().enumerate() {
         routes::check(api, phase).await;
@@ -83,7 +84,7 @@ async fn check(fixture: &str) {
     server.stop().await;
 
     // Restart from the checkpoint that the current version wrote, then build on the stored state.
-    let server = start(&config).await;
+    let server = start(&config, level).await;
     for phase in PHASES {
         routes::check_updates(api, phase).await;
     }
@@ -93,5 +94,10 @@ async fn check(fixture: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn level_1_state_is_preserved() {
-    check("level-1").await;
+    check(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_2_state_is_preserved() {
+    check(2).await;
 }

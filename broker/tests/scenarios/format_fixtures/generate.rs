@@ -127,5 +127,5 @@ async fn generate_fixture() {
 
     let tokens = Arc::into_inner(tokens).expect("all phases have ended");
     generator.pack(&Manifest { stopped_at_ms: SystemClock::wall_now_ms(), digests, tokens });
-    super::check(&generator.fixture, &[]).await;
+    super::check(generator.level, &[]).await;
 }

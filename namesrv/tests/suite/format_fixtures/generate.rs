@@ -55,6 +55,9 @@ async fn generate_fixture() {
         process = spawn(&generator, &leader, &founders, false);
         leader.add_and_remove(learner).await;
         revisions.push(kv::write(api, phase).await);
+        if generator.level >= 2 {
+            routes::write_forgotten(api, phase).await;
+        }
         routes::write(api, phase).await;
     }
     routes::keep_alive(api, PHASES[0]).await;
@@ -66,5 +69,5 @@ async fn generate_fixture() {
     drop(process);
 
     generator.pack(&Manifest { digests, revisions });
-    super::check(&generator.fixture).await;
+    super::check(generator.level).await;
 }

@@ -1,9 +1,10 @@
 //! Broker groups, routes, fencing and partly received reports. Each phase uses its name as the topic namespace.
 
+use mq_protocol::cluster::registry_admin_client::RegistryAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    FullReport, GetClusterRequest, GetTopicRouteRequest, IncrementReport, MemberStatus, ReportRequest,
-    ReportResponse, TopicInfo, TopicName,
+    ForgetBrokerGroupRequest, FullReport, GetClusterRequest, GetTopicRouteRequest, IncrementReport,
+    MemberStatus, ReportRequest, ReportResponse, TopicInfo, TopicName,
 };
 use mq_protocol::topic_type::MIXED;
 use mq_protocol::v2::Code;
@@ -40,6 +41,14 @@ pub async fn write(api: &str, phase: &str) {
     accept(api, full(phase, "staging", (0, 2), vec![topic(phase, "staged", 1)])).await;
 }
 
+/// Registers a broker group and deletes the registration, which requires feature level 2.
+pub async fn write_forgotten(api: &str, phase: &str) {
+    accept(api, full(phase, "forgotten", (0, 1), vec![topic(phase, "forgotten", 1)])).await;
+    let request = ForgetBrokerGroupRequest { broker_group: format!("{phase}-forgotten") };
+    let response = RegistryAdminClient::new(connect(api)).forget_broker_group(request).await;
+    assert_ok(response.expect("ForgetBrokerGroup").into_inner());
+}
+
 /// Keeps the phase's live broker group from being marked lost.
 pub async fn keep_alive(api: &str, phase: &str) {
     accept(api, heartbeat(phase, "live", 2, 20)).await;
@@ -52,6 +61,7 @@ pub async fn check(api: &str, phase: &str) {
         assert_eq!(route(api, phase, name).await, [(address(2), 4, 6, message_type)], "{name}");
     }
     assert_eq!(route(api, phase, "removed").await, []);
+    assert_eq!(route(api, phase, "forgotten").await, []);
     assert_eq!(route(api, phase, "staged").await, []);
 
     assert!(report(api, heartbeat(phase, "live", 1, 99)).await.stale, "an older term is fenced");
