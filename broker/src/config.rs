@@ -69,7 +69,7 @@ pub struct RetentionSection {
     /// A CommitLog file may go when its last message is this old, in seconds of the group's due time, whether or not it was
     /// consumed. Default 259,200 (72 h); 1 – 315,360,000 (10 years).
     pub file_reserved_s: u64,
-    /// Hours of the day (UTC) at which files that are old enough go. Default [4]; each 0 – 23; empty = at any hour.
+    /// Hours of the day (UTC) at which files that are old enough go. Default `[4]`; each 0 – 23; empty = at any hour.
     pub delete_when: Vec<u8>,
     /// Bytes of CommitLog per broker group, beyond which the oldest files go, whether or not they are consumed. Default 0 =
     /// no bound; else at least three files.

@@ -54,7 +54,7 @@ trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-/// A port that is bound; serves once [`Listener::serve`] is called.
+/// A port that is bound; serves once [`Bound::serve`] is called.
 #[derive(Debug)]
 pub struct Bound {
     socket: sockets::Listener,
