@@ -104,14 +104,14 @@ impl Timers {
         }
     }
 
-    /// Members in different regions, with round trips of up to 400 ms.
+    /// Members in different regions, with round trips of up to 250 ms.
     #[must_use]
     pub fn wan() -> Self {
         Self {
             heartbeat: Duration::from_millis(250),
             election_min: Duration::from_millis(1000),
-            election_max: Duration::from_millis(2000),
-            quorum_loss_probe: Duration::from_millis(4000),
+            election_max: Duration::from_millis(1500),
+            quorum_loss_probe: Duration::from_millis(3000),
             backoff: "100ms 200ms ...1s",
             ..Self::lan()
         }
@@ -127,7 +127,7 @@ impl Timers {
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TimersSection {
-    /// `lan` (default; round trips of up to 100 ms), `wan` (up to 400 ms) or `test` (a whole cluster on one loaded machine).
+    /// `lan` (default; round trips of up to 100 ms), `wan` (up to 250 ms) or `test` (a whole cluster on one loaded machine).
     /// Equal on all members of a group.
     pub profile: TimerProfile,
 }
@@ -153,7 +153,7 @@ pub enum TimerProfile {
     Lan,
     /// Slower timers for machines that run a whole cluster beside the tests.
     Test,
-    /// Heartbeat 250 ms, election 1–2 s.
+    /// Heartbeat 250 ms, election 1–1.5 s.
     Wan,
 }
 

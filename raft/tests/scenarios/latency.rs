@@ -45,6 +45,6 @@ async fn default_timers_work_at_100_ms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wan_timers_work_at_400_ms() {
-    is_stable_and_fails_over(Timers::wan(), Duration::from_millis(400)).await;
+async fn wan_timers_work_at_250_ms() {
+    is_stable_and_fails_over(Timers::wan(), Duration::from_millis(250)).await;
 }

@@ -10,6 +10,8 @@ use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use crate::outcome::{Failure, Outcome};
 
+/// Long enough for the round trips of the `wan` timer profile.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCAL_NAME_SERVER: &str = "127.0.0.1:9876";
 const LOCAL_BROKER: &str = "127.0.0.1:10911";
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -49,7 +51,11 @@ impl Connection {
                 brokers.push(LOCAL_BROKER.to_owned());
             }
         }
-        Ok(Client::builder().name_servers(name_servers).brokers(brokers).build()?)
+        Ok(Client::builder()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .name_servers(name_servers)
+            .brokers(brokers)
+            .build()?)
     }
 
     pub(crate) fn admin(&self) -> Outcome<Admin> {
