@@ -188,6 +188,13 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
     let log = open_log(inner)?;
     let (meta, limits) = (files.meta().unwrap_or_default(), &inner.config.limits);
     check_unjoined(inner, &meta, &log)?;
+    let fixed = [
+        ("log.segment_size", inner.config.segment_size, meta.segment_size),
+        ("log.frame_limit", inner.config.frame_limit.into(), meta.frame_limit.into()),
+    ];
+    for (key, configured, used) in fixed.into_iter().filter(|(_, configured, used)| configured != used) {
+        tracing::warn!(group = %inner.config.group, configured, used, "{key} has no effect: it is fixed when a group is created");
+    }
     if files.vote().is_none() {
         // From now on a missing vote file means a wiped folder.
         let (done, saved) = oneshot::channel();
