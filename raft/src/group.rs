@@ -3,12 +3,12 @@
 mod admission;
 mod stop;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use mq_store::GroupFiles;
 use mq_store::commit_log::CommitLog;
+use mq_store::{GroupFiles, StateStore};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -97,6 +97,8 @@ pub(crate) struct Running {
     pub calls: mpsc::Sender<Call>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
+    /// For closing the state at shutdown, when the endpoint may already have dropped it.
+    pub state: Weak<StateStore>,
     pub required_level: RequiredLevel,
 }
 

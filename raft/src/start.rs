@@ -70,6 +70,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     };
     let config = Arc::new(config.validate().map_err(raft_error)?);
     let checkpoints = machine.checkpoints();
+    let state = checkpoints.as_ref().map(Arc::downgrade).unwrap_or_default();
     let network = Network { endpoint: inner.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
     let damage = inner.endpoint.damage.clone();
@@ -127,6 +128,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         calls,
         apply: tokio::sync::Mutex::new(apply),
         body_limit,
+        state,
         required_level,
     });
     Ok(())

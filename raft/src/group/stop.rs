@@ -49,6 +49,7 @@ impl RaftGroup {
         // A restart in place is finished first: what it starts is ended here.
         let _lifecycle = inner.lifecycle.lock().await;
         let running = inner.take_running();
+        let held = running.as_ref().and_then(|running| running.state.upgrade());
         inner.tasks.lock().abort_all();
         inner.running_tasks.lock().abort_all();
         if let Some(running) = running {
@@ -63,8 +64,6 @@ impl RaftGroup {
         }
         inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
         inner.transport.deregister(&inner.endpoint);
-        let held = inner.endpoint.checkpoints();
-        inner.endpoint.take_raft();
         if tokio::time::timeout(STOP_TIMEOUT, close_state(held)).await.is_err() {
             tracing::warn!(group = %inner.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
         }
