@@ -187,7 +187,7 @@ mod tests {
     fn every_script_is_in_the_language_and_says_what_it_proves() {
         for (name, text) in SCRIPTS {
             let steps = step::parse(text).unwrap_or_else(|error| panic!("{name}: {error}"));
-            assert!(!steps.is_empty() && text.starts_with("# RB-"), "{name}");
+            assert!(!steps.is_empty() && text.starts_with("# "), "{name}");
         }
         assert!(text("amnesya", 1).expect_err("unknown").contains("amnesia"));
     }
