@@ -143,7 +143,10 @@ async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
         let opening = inner.clone();
         let opened = inner.transport.handle().spawn_blocking(move || open(&opening));
         match opened.await.map_err(raft_error)? {
-            Err(StartError::Store(damage @ StoreError::Damaged { .. })) => {
+            Err(
+                StartError::Store(damage @ StoreError::Damaged { .. })
+                | StartError::Apply(ApplyError::Store(damage @ StoreError::Damaged { .. })),
+            ) => {
                 repair::repair(inner, &damage).await?;
             }
             Err(StartError::Apply(ApplyError::Store(damage @ StoreError::StateDamaged { .. }))) => {

@@ -120,6 +120,20 @@ async fn the_intact_copy_is_elected_without_the_third_member() {
     futures::future::join_all(cases).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_last_entry_that_a_checkpoint_covers_is_repaired_by_the_same_start() {
+    let (_dir, mut cluster, [a, b, _]) =
+        started(3, Options { checkpoint_every: Some(1), ..Options::default() }).await;
+    let frame = send(&cluster, a).await;
+    cluster.shutdown(b).await;
+    inject(&cluster, b, &frame, Fault::BodyByte);
+    start(&mut cluster, &[b]).await;
+    let last = cluster.propose_anywhere(b"after").await.id.index.0;
+    cluster.applied(last).await;
+    common_log(&cluster.logs(), last).expect("equal logs");
+    cluster.stop().await;
+}
+
 /// Rejects appends, so that a member follows the leader without catching up.
 #[derive(Debug)]
 struct Full;
