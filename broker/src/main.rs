@@ -163,8 +163,10 @@ async fn serve(config: Config, dev: Option<&dev::Prepared>) -> Result<Exit, NotS
     metrics.register(|registry| broker.register_metrics(registry));
     admin_http::serve(&tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
     if let Some(dev) = dev {
-        let stopping = shutdown.token();
-        stopping.run_until_cancelled(dev.announce(&broker, &config)).await;
+        tokio::select! {
+            () = dev.announce(&broker, &config) => {}
+            () = shutdown.wait(&mut signals) => {}
+        }
     }
     shutdown.wait(&mut signals).await;
     let exit = shutdown.exit();
