@@ -169,6 +169,9 @@ pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outc
         MemberCommand::AcceptDataLoss(chosen) => {
             let (group, id) = chosen.resolve(&admin).await?;
             admin.accept_data_loss(&group, id).await?;
+            eprintln!(
+                "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
+            );
             done(connection, id, "votes with its truncated log")
         }
         MemberCommand::Replace(replace) => self::replace(connection, &admin, replace).await,
