@@ -11,6 +11,7 @@ use super::MessagingApi;
 use super::context::CallContext;
 use super::pull::PullStream;
 use super::receive::ReceiveStream;
+use super::settle;
 use crate::forward::{Answer, reply_in};
 use crate::refusal::{CallError, Refusal};
 
@@ -83,7 +84,12 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::AckMessageRequest>,
     ) -> Result<Response<v2::AckMessageResponse>, Status> {
-        Ok(self.unary("AckMessage", request, Self::ack_message_call).await)
+        let ignores_status = settle::ignores_ack_status(request.metadata());
+        let response = self.unary("AckMessage", request, Self::ack_message_call).await;
+        match settle::transient_failure(response.get_ref()) {
+            Some(error) if ignores_status => Err(error),
+            _ => Ok(response),
+        }
     }
 
     async fn forward_message_to_dead_letter_queue(
