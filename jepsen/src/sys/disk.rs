@@ -215,21 +215,23 @@ impl Disk {
 
 /// Bytes of `before` that are not in `after`, in files below folders of a name: the measure of what a power cut took.
 pub fn lost_below(folder: &str, before: &View, after: &View) -> u64 {
-    let part = |view: &View| -> View {
-        let inside = view.iter().filter(|(path, _)| path.iter().any(|name| name == folder));
-        inside.map(|(path, bytes)| (path.clone(), bytes.clone())).collect()
-    };
-    lost_bytes(&part(before), after)
+    let inside = before.iter().filter(|(path, _)| path.iter().any(|name| name == folder));
+    inside.map(|(path, old)| lost_of_file(old, after.get(path))).sum()
 }
 
 /// The same of all files.
 pub fn lost_bytes(before: &View, after: &View) -> u64 {
-    let lost = before.iter().map(|(path, old)| {
-        let Some(new) = after.get(path) else { return old.len() };
-        let same = old.iter().zip(new).filter(|(a, b)| a == b).count();
-        old.len() - same
-    });
-    lost.map(|bytes| bytes as u64).sum()
+    before.iter().map(|(path, old)| lost_of_file(old, after.get(path))).sum()
+}
+
+fn lost_of_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
+    const BLOCK: usize = 4096;
+    let new = new.map_or(&[][..], Vec::as_slice);
+    // Almost all blocks are equal, and comparing a whole segment byte by byte takes seconds in a debug build.
+    let changed = old.chunks(BLOCK).zip(new.chunks(BLOCK)).filter(|(old, new)| old != new);
+    let differing =
+        changed.flat_map(|(old, new)| old.iter().zip(new)).filter(|(old, new)| old != new).count();
+    (differing + old.len().saturating_sub(new.len())) as u64
 }
 
 fn collect(root: &Path, folder: &Path, view: &mut View) -> anyhow::Result<()> {
