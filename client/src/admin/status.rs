@@ -121,7 +121,13 @@ impl ClusterStatus {
         let mut complaints: Vec<_> =
             self.name_group.iter().chain(&self.broker_groups).flat_map(GroupView::complaints).collect();
         if self.broker_groups.is_empty() {
-            complaints.push("no broker group".to_owned());
+            let unknown = self.name_group.as_ref().is_some_and(|group| group.leader().is_none());
+            let text = if unknown {
+                "the broker groups are unknown while the name servers have no leader"
+            } else {
+                "no broker group"
+            };
+            complaints.push(text.to_owned());
         }
         complaints
     }
@@ -267,6 +273,16 @@ mod tests {
         let group =
             GroupView { name: "a".into(), members: vec![member("b1", Ok(("leader", 1, 1, 1))), follower] };
         assert_eq!(group.complaints(), ["a: b2 waits for a leader", "a: b2 cannot reach b1: timed out"]);
+    }
+
+    #[test]
+    fn name_servers_without_a_leader_do_not_imply_an_empty_cluster() {
+        for (state, text) in [("leader", "no broker group"), ("candidate", "the broker groups are unknown")] {
+            let names = GroupView { name: "names".into(), members: vec![member("n1", Ok((state, 1, 1, 1)))] };
+            let complaints =
+                ClusterStatus { name_group: Some(names), broker_groups: Vec::new() }.complaints();
+            assert!(complaints.last().is_some_and(|last| last.starts_with(text)), "{complaints:?}");
+        }
     }
 
     #[test]
