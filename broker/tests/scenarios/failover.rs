@@ -17,7 +17,7 @@ use crate::support::{
 };
 
 /// Messages that a group gets until nothing comes any more; each acked.
-async fn drain(client: &Client, group: &str) -> Vec<String> {
+pub async fn drain(client: &Client, group: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
         let (answer, messages) = client.receive(receive(group, "t", 500)).await;
@@ -358,4 +358,25 @@ fn half_message(topic: &str, body: String) -> v2::Message {
     let mut message = message(topic, body);
     message.system_properties.get_or_insert_default().message_type = v2::MessageType::Transaction as i32;
     message
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_go_client_gets_an_ack_without_a_quorum_as_a_grpc_error() {
+    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
+    put_group(&configs[0], "g").await;
+    let [go, java] = ["GO", "JAVA"].map(|language| Client::of(&configs[0]).with("x-mq-language", language));
+    let mut received = Vec::new();
+    for body in ["first", "second"] {
+        go.store(message("t", body)).await;
+        received.extend(go.receive(receive("g", "t", 5_000)).await.1);
+    }
+    assert_eq!(code(&go.ack("g", &received[0]).await.status), OK);
+    for broker in brokers.drain(1..) {
+        broker.kill().await;
+    }
+    let (error, response) = tokio::join!(go.try_ack("g", &received[1]), java.ack("g", &received[1]));
+    assert_eq!(error.expect_err("not stored").code(), tonic::Code::Aborted);
+    assert!(code(&response.status) >= 50_000, "{response:?}");
+    crate::support::stop(brokers).await;
 }

@@ -325,6 +325,10 @@ impl Client {
     }
 
     pub async fn ack(&self, group: &str, message: &v2::Message) -> v2::AckMessageResponse {
+        self.try_ack(group, message).await.expect("answered")
+    }
+
+    pub async fn try_ack(&self, group: &str, message: &v2::Message) -> tonic::Result<v2::AckMessageResponse> {
         let system = message.system_properties.clone().unwrap_or_default();
         let entry = v2::AckMessageEntry {
             message_id: system.message_id,
@@ -336,7 +340,7 @@ impl Client {
             topic: message.topic.clone(),
             entries: vec![entry],
         };
-        self.stub.clone().ack_message(self.request(request)).await.expect("answered").into_inner()
+        self.stub.clone().ack_message(self.request(request)).await.map(tonic::Response::into_inner)
     }
 
     pub async fn change(

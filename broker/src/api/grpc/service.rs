@@ -84,8 +84,12 @@ impl MessagingService for MessagingApi {
         &self,
         request: Request<v2::AckMessageRequest>,
     ) -> Result<Response<v2::AckMessageResponse>, Status> {
-        let ignores_status = settle::ignores_ack_status(request.metadata());
-        let response = self.unary("AckMessage", request, Self::ack_message_call).await;
+        let mut ignores_status = false;
+        let serve = |api, call, request| {
+            ignores_status = settle::ignores_ack_status(&call);
+            Self::ack_message_call(api, call, request)
+        };
+        let response = self.unary("AckMessage", request, serve).await;
         match settle::transient_failure(response.get_ref()) {
             Some(error) if ignores_status => Err(error),
             _ => Ok(response),

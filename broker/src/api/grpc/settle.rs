@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use mq_protocol::names::Field;
-use mq_protocol::{headers, v2};
-use tonic::metadata::MetadataMap;
+use mq_protocol::v2;
 use tonic::{Response, Status};
 
-use super::context::CallContext;
+use super::context::{CallContext, Language};
 use super::offsets::here;
 use super::receive::{duration_in, group_of_handle};
 use super::{Leader, MessagingApi, Target};
@@ -216,38 +215,15 @@ fn result(entry: &v2::AckMessageEntry, status: v2::Status) -> v2::AckMessageResu
 }
 
 /// Returns whether the caller is the official Go client, whose simple consumer treats every response to an ack as success.
-pub(super) fn ignores_ack_status(metadata: &MetadataMap) -> bool {
-    metadata.get(headers::LANGUAGE).is_some_and(|language| language == "GO")
-        && !metadata.contains_key(headers::FORWARDED)
+pub(super) fn ignores_ack_status(call: &CallContext) -> bool {
+    call.language == Language::Go && call.forwarded.is_none()
 }
 
 /// Returns a gRPC error for an ack that was rejected temporarily or has an unknown outcome.
+///
+/// The code is not `UNAVAILABLE`: on that the Go client closes its connection, which cancels all its other requests.
 pub(super) fn transient_failure(response: &v2::AckMessageResponse) -> Option<Status> {
     let v2::Status { code, message } = response.status.as_ref()?;
     let transient = *code == v2::Code::TooManyRequests as i32 || *code >= v2::Code::InternalError as i32;
-    transient.then(|| Status::unavailable(format!("{code} {message}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_direct_go_client_gets_a_failed_ack_as_a_grpc_error() {
-        let mut metadata = MetadataMap::new();
-        let steps = [
-            (headers::LANGUAGE, "JAVA", false),
-            (headers::LANGUAGE, "GO", true),
-            (headers::FORWARDED, "b1", false),
-        ];
-        for (name, value, ignores) in steps {
-            metadata.insert(name, value.parse().expect("ASCII"));
-            assert_eq!(ignores_ack_status(&metadata), ignores, "{metadata:?}");
-        }
-        for (code, fails) in [(20_000, false), (42_900, true), (50_002, true), (50_400, true)] {
-            let status = Some(v2::Status { code, message: String::new() });
-            let response = v2::AckMessageResponse { status, entries: Vec::new() };
-            assert_eq!(transient_failure(&response).is_some(), fails, "{code}");
-        }
-    }
+    transient.then(|| Status::aborted(format!("{code} {message}")))
 }
