@@ -22,7 +22,7 @@ use mq_runtime::shutdown::{Shutdown, Signals};
 use mq_runtime::tasks::Tasks;
 use mq_runtime::telemetry::{self, LogFormat};
 use mq_store::dump::command;
-use mq_store::{Backend, OsFileSystem, seeded};
+use mq_store::{Backend, OsFileSystem, rollback, seeded};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -50,6 +50,8 @@ enum Command {
     Dev(dev::Dev),
     /// Shows a stopped node's data folder: identity, frames and messages of the log, state. Changes nothing in it.
     Dump(Dump),
+    /// Discards a stopped node's log from a corrupt entry on, when no member can repair it. Loses acknowledged data.
+    AcceptDataLoss(rollback::command::Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -81,10 +83,11 @@ type NotStarted = process::NotStarted<StartError>;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Some(Command::Dump(Dump { folder, bodies })) = cli.command {
-        return folder.run("mqbroker", &Messages { bodies });
+    match cli.command {
+        Some(Command::Dump(Dump { folder, bodies })) => folder.run("mqbroker", &Messages { bodies }),
+        Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqbroker"),
+        Some(Command::Dev(_)) | None => process::run(|| run(cli)),
     }
-    process::run(|| run(cli))
 }
 
 fn run(cli: Cli) -> Result<Exit, NotStarted> {
@@ -93,7 +96,7 @@ fn run(cli: Cli) -> Result<Exit, NotStarted> {
             let prepared = dev.prepare()?;
             (prepared.config.clone(), Some(prepared), dev::environment_warnings())
         }
-        Some(Command::Dump(_)) | None => {
+        Some(Command::Dump(_) | Command::AcceptDataLoss(_)) | None => {
             let Run { config, namesrv, mut set, join } = cli.run;
             set.extend(namesrv.map(|list| format!("name.members=[{}]", toml::Value::String(list))));
             set.extend(join.then(|| "join=true".to_owned()));

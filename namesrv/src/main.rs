@@ -19,7 +19,7 @@ use mq_runtime::shutdown::{Shutdown, Signals};
 use mq_runtime::tasks::Tasks;
 use mq_runtime::telemetry::{self, LogFormat};
 use mq_store::dump::command;
-use mq_store::{Backend, OsFileSystem, seeded};
+use mq_store::{Backend, OsFileSystem, rollback, seeded};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -41,6 +41,8 @@ struct Cli {
 enum Command {
     /// Shows a stopped node's data folder: identity, frames and commands of the log, state. Changes nothing in it.
     Dump(command::Arguments),
+    /// Discards a stopped node's log from a corrupt entry on, when no member can repair it. Loses acknowledged data.
+    AcceptDataLoss(rollback::command::Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -60,10 +62,11 @@ type NotStarted = process::NotStarted<StartError>;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Some(Command::Dump(folder)) = cli.command {
-        return folder.run("mqnamesrv", &Names);
+    match cli.command {
+        Some(Command::Dump(folder)) => folder.run("mqnamesrv", &Names),
+        Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqnamesrv"),
+        None => process::run(|| run(cli.run)),
     }
-    process::run(|| run(cli.run))
 }
 
 fn run(Run { config, mut set, join }: Run) -> Result<Exit, NotStarted> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::group::Inner;
 use crate::repair;
@@ -25,6 +25,8 @@ pub(crate) struct Damage {
     present: AtomicBool,
     told: Notify,
     repaired: Notify,
+    /// Set while no member supplies a corrupt range.
+    blocked: watch::Sender<Option<String>>,
 }
 
 impl Damage {
@@ -42,6 +44,21 @@ impl Damage {
     /// This node must not lead now.
     pub(crate) fn present(&self) -> bool {
         self.present.load(Ordering::Acquire)
+    }
+
+    /// Describes the repair that this member waits for.
+    pub(crate) fn waiting_for(&self) -> Option<String> {
+        self.blocked.borrow().clone()
+    }
+
+    /// Sets the result of [`Self::waiting_for`]; returns whether it changed.
+    pub(crate) fn set_waiting_for(&self, reason: Option<&str>) -> bool {
+        self.blocked.send_replace(reason.map(str::to_owned)).as_deref() != reason
+    }
+
+    /// Returns once a repair has to wait for another member.
+    pub(crate) async fn until_blocked(&self) {
+        self.blocked.subscribe().wait_for(Option::is_some).await.ok();
     }
 
     /// Waits for a repair of anything, at most so long. False: there is nothing that is going to be repaired.
@@ -68,6 +85,7 @@ pub(crate) async fn mend(inner: Arc<Inner>, raft: Option<Raft>) {
             raft.runtime_config().elect(inner.endpoint.log_is_intact());
         }
         if !held_back {
+            damage.set_waiting_for(None);
             if before {
                 damage.repaired.notify_waiters();
             }
@@ -75,9 +93,14 @@ pub(crate) async fn mend(inner: Arc<Inner>, raft: Option<Raft>) {
             continue;
         }
         if inner.leadership.borrow().me {
-            tracing::warn!(%group, ranges, "the log is damaged here: handing over leadership");
+            let first_attempt = damage.waiting_for().is_none();
+            if first_attempt {
+                tracing::warn!(%group, ranges, "the log is damaged here: handing over leadership");
+            }
             let until = tokio::time::Instant::now() + HAND_OVER;
-            if let Err(error) = inner.transfer(None, until).await {
+            if let Err(error) = inner.transfer(None, until).await
+                && first_attempt
+            {
                 tracing::warn!(%group, "leadership is not handed over: {error}");
             }
         }

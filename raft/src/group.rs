@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::apply::{MakeApply, RequiredLevel, RetentionFloor};
-use crate::bootstrap::{Formation, Start};
+use crate::bootstrap::Formation;
 use crate::clock::GroupClock;
 use crate::config::{Deps, GroupConfig, MemberConfig, NodeId};
 use crate::error::{StartError, TransferError};
@@ -28,7 +28,7 @@ use crate::proposer::Call;
 use crate::room::Room;
 use crate::snapshot::offers::Offers;
 use crate::snapshot::progress::Transfers;
-use crate::start::{form_and_start, start_raft};
+use crate::start::{form_and_start, start_joined};
 use crate::state_machine::ApplyThread;
 use crate::status;
 use crate::transfer::hand_over;
@@ -165,7 +165,7 @@ impl Inner {
 
 impl RaftGroup {
     /// Takes part in the group. A group that is formed runs when this returns; else it returns at once in state
-    /// *waiting*, and the rest happens behind it.
+    /// *waiting*, and the rest happens behind it. So does a member that waits for an intact copy of a corrupt log range.
     ///
     /// # Errors
     /// Settings that cannot work, a folder of another cluster, group or node, damaged files.
@@ -260,7 +260,7 @@ impl RaftGroup {
             self.inner.spawn(form_and_start(self.inner.clone()));
             return Ok(());
         }
-        let started = start_raft(&self.inner, Start::Join).await;
+        let started = start_joined(&self.inner).await;
         if started.is_err() {
             self.inner.tasks.lock().abort_all();
             self.inner.running_tasks.lock().abort_all();
@@ -300,6 +300,11 @@ impl RaftGroup {
         };
         if running.is_some() && !inner.stopped() {
             health::annotate(inner, &mut view);
+        }
+        // A follower serves without the corrupt range.
+        let follows = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
+        if let Some(reason) = inner.endpoint.damage.waiting_for().filter(|_| !follows) {
+            view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();
         view.transfers = inner.transfers.views();

@@ -8,7 +8,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -233,6 +233,26 @@ impl RaftLogReader<TypeConfig> for LogStorage {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         self.read(start, end, self.read_bytes).await
+    }
+
+    /// Returns the last id of each term. The default reads entries, so one old corrupt message could prevent a start.
+    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
+        let id = |index| {
+            self.log
+                .entry_id(LogIndex(index))
+                .ok_or_else(|| io::Error::other(format!("entry {index} is not in the log")))
+        };
+        let (mut ids, mut low) = (Vec::new(), range.start().index);
+        while low <= range.end().index {
+            let (term, mut high) = (id(low)?.term, range.end().index);
+            while low < high {
+                let middle = low + (high - low).div_ceil(2);
+                if id(middle)?.term == term { low = middle } else { high = middle - 1 }
+            }
+            ids.push(log_id(id(low)?));
+            low += 1;
+        }
+        Ok(ids)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

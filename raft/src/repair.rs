@@ -10,17 +10,18 @@ use mq_store::{DamagedRange, GroupFiles, LogOffset, StoreError, commit_log};
 
 use crate::error::StartError;
 use crate::group::{Inner, Peer};
-use crate::network::local::Uuid;
 
 /// Ranges that one start repairs; more is a disk that has to be replaced.
 pub(crate) const REPAIRS_MAX: usize = 16;
 /// One answer has this long.
 const ANSWER: Duration = Duration::from_secs(10);
-/// The others may be starting, too: they are asked again this often, with a pause.
-const ROUNDS: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two attempts at startup.
+const PAUSE: Duration = Duration::from_millis(500);
+const OVERRIDE: &str =
+    "override: stop this node and run `mqbroker accept-data-loss` or `mqnamesrv accept-data-loss`";
 
-/// Repairs what recovery found; the damage itself, with what was tried, if that is not possible.
+/// Repairs the range that recovery found, waiting until a member supplies it or the group stops. Without another member it
+/// returns `damage`.
 pub(crate) async fn repair(inner: &Arc<Inner>, damage: &StoreError) -> Result<(), StartError> {
     let StoreError::Damaged { from, to, chain_before, chain_after, .. } = damage else {
         return Err(StartError::Store(damage.clone()));
@@ -32,21 +33,34 @@ pub(crate) async fn repair(inner: &Arc<Inner>, damage: &StoreError) -> Result<()
         chain_after: *chain_after,
     };
     tracing::warn!(group = %inner.config.group, "fetching from another member: {damage}");
-    for round in 0..ROUNDS {
+    while !inner.stopped() {
         match from_members(inner, &range, Found::AtStart).await {
-            Ok(()) => return Ok(()),
-            Err(Refused::Here(error)) => return Err(StartError::Store(error)),
-            Err(Refused::Alone(why)) => tracing::error!(group = %inner.config.group, "not repaired: {why}"),
-            Err(Refused::Members(why)) if round + 1 < ROUNDS => {
-                tracing::warn!(group = %inner.config.group, "not repaired yet: {why}");
-                tokio::time::sleep(PAUSE).await;
-                continue;
+            Ok(()) => {
+                inner.endpoint.damage.set_waiting_for(None);
+                return Ok(());
             }
-            Err(Refused::Members(why)) => tracing::error!(group = %inner.config.group, "not repaired: {why}"),
+            Err(Refused::Here(error)) => return Err(StartError::Store(error)),
+            Err(Refused::Alone(why)) => {
+                tracing::error!(group = %inner.config.group, "not repaired: {why} ({OVERRIDE})");
+                return Err(StartError::Store(damage.clone()));
+            }
+            Err(Refused::Members(why)) => report_waiting(inner, &range, &why),
         }
-        break;
+        tokio::time::sleep(PAUSE).await;
     }
-    Err(StartError::Store(damage.clone()))
+    Err(StartError::Store(StoreError::Stopped))
+}
+
+/// Shows in the status, and once in the log, that no member supplied `range`.
+fn report_waiting(inner: &Inner, range: &DamagedRange, responses: &str) {
+    let peers: Vec<_> = inner.peers().into_iter().map(|peer| peer.node).collect();
+    let (peers, from, to) = (peers.join(" or "), range.offset, range.end());
+    let reason = format!(
+        "an intact copy from {peers}: log offsets {from} to {to} are corrupt on this member ({OVERRIDE})"
+    );
+    if inner.endpoint.damage.set_waiting_for(Some(&reason)) {
+        tracing::warn!(group = %inner.config.group, responses, "waiting for {reason}");
+    }
 }
 
 /// Repairs what reads have noted, as far as a member answers now; what is left fails again when it is read.
@@ -56,14 +70,19 @@ pub(crate) async fn repair_noted(inner: &Arc<Inner>) -> Result<(), StartError> {
     if meta.intent.is_some() {
         return Ok(());
     }
+    let mut missing = None;
     for range in meta.damage {
         match from_members(inner, &range, Found::Noted).await {
             Ok(()) => {}
             Err(Refused::Here(error)) => return Err(StartError::Store(error)),
-            Err(Refused::Alone(why) | Refused::Members(why)) => {
+            Err(Refused::Members(why)) => missing = Some((range, why)),
+            Err(Refused::Alone(why)) => {
                 tracing::warn!(group = %inner.config.group, from = %range.offset, "still damaged: {why}");
             }
         }
+    }
+    if let Some((range, why)) = missing {
+        report_waiting(inner, &range, &why);
     }
     Ok(())
 }
@@ -89,6 +108,10 @@ enum Found {
 async fn from_members(inner: &Arc<Inner>, range: &DamagedRange, found: Found) -> Result<(), Refused> {
     let mut tried = Vec::new();
     for member in inner.peers() {
+        // Each silent member would delay a shutdown by its timeout.
+        if inner.stopped() {
+            return Err(Refused::Here(StoreError::Stopped));
+        }
         match from_member(inner, &member, range, found).await {
             Ok(()) => return Ok(()),
             Err(Refused::Here(error)) => return Err(Refused::Here(error)),
@@ -185,15 +208,8 @@ async fn frames(
         max_bytes: end.0 - next.0,
     };
     let mut bulk = peer.bulk();
-    let call = async {
-        inner.endpoint.faults.pass(member.id).await;
-        bulk.fetch_frames(request).await
-    };
-    let answer = tokio::time::timeout(ANSWER, call).await;
-    let answer = answer.map_err(|_| format!("no answer within {ANSWER:?}"))?;
-    let answer = answer.map_err(|status| status.to_string())?.into_inner();
-    let local = &inner.endpoint.local;
-    local.check_answer(answer.header.as_ref(), member.id, Uuid::Equal).map_err(|e| e.to_string())?;
+    let call = bulk.fetch_frames(request);
+    let answer = inner.endpoint.request(member.id, ANSWER, call, |response| response.header.as_ref()).await?;
     if answer.start >= end.0 {
         return Ok(None);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mq_store::commit_log::{CommitLog, CommitLogConfig};
 use mq_store::{GroupMeta, StateStore, StoreError};
@@ -26,6 +27,30 @@ use crate::{damage, election, leadership, repair, vote, vote_guard};
 
 /// What a frame needs besides its body: header and padding.
 pub(crate) const FRAME_OVERHEAD: usize = mq_store::FRAME_HEADER_LEN + 8;
+
+/// How long a new Raft core may take to handle its first request.
+const CORE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts Raft for a member that has joined. Returns when it runs, or when it waits for a peer to repair its log; then the
+/// start continues in the background.
+pub(crate) async fn start_joined(inner: &Arc<Inner>) -> Result<(), StartError> {
+    let (sender, mut result) = oneshot::channel();
+    let starting = inner.clone();
+    // Not a task of the group: a shutdown waits for it, and then stops whatever it has started.
+    inner.transport.handle().spawn(async move {
+        let _lifecycle = starting.lifecycle.lock().await;
+        if let Err(Err(error)) = sender.send(start_raft(&starting, Start::Join).await) {
+            raise(&starting, &error);
+        }
+    });
+    tokio::select! {
+        started = &mut result => started.map_err(raft_error)?,
+        () = inner.endpoint.damage.until_blocked() => {
+            result.close();
+            result.try_recv().unwrap_or(Ok(()))
+        }
+    }
+}
 
 /// Forms the group first, if it is not yet, then starts Raft. Failures are fatal for the group.
 pub(crate) async fn form_and_start(inner: Arc<Inner>) {
@@ -52,6 +77,7 @@ pub(crate) async fn form_and_start(inner: Arc<Inner>) {
 /// A start that failed behind a running group ends it.
 pub(crate) fn raise(inner: &Inner, error: &StartError) {
     match error {
+        StartError::Store(StoreError::Stopped) if inner.stopped() => {}
         StartError::Identity(mismatch) => inner.fatal.raise_identity(mismatch),
         StartError::Store(error) => inner.fatal.raise_store(error),
         StartError::Apply(error) => inner.fatal.raise_apply(error),
@@ -75,14 +101,13 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let new = Raft::new(me, config, network, storage, machine);
     let damage = inner.endpoint.damage.clone();
     log.on_damage(Box::new(move |_| damage.tell()));
-    // It reads entries below the checkpoint, whose bodies recovery has not looked at.
+    // It reads the first entry, whose body recovery does not check if a checkpoint covers it.
     let raft = tokio::select! {
         biased;
         () = damage::mend(inner.clone(), None) => return Err(raft_error("a repair of the log failed")),
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
-    // The core publishes its metrics before it handles a request. Handlers and tasks rely on them from here on.
-    raft.with_raft_state(|_| ()).await.map_err(raft_error)?;
+    await_first_metrics(&raft).await?;
     inner.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
     if let Start::Initialise(stores, level) = start {
         let nodes = initial_nodes(&inner.config, &stores, level);
@@ -134,6 +159,14 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     Ok(())
 }
 
+/// Handlers and tasks rely on the metrics, which the core publishes before it handles a request.
+async fn await_first_metrics(raft: &Raft) -> Result<(), StartError> {
+    let response = tokio::time::timeout(CORE_TIMEOUT, raft.with_raft_state(|_| ())).await;
+    response
+        .map_err(|_| raft_error(format!("the core did not respond within {CORE_TIMEOUT:?}")))?
+        .map_err(raft_error)
+}
+
 /// Opens; ranges of the log that are damaged come from another member first.
 async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     // Before anything is opened: a newer format could be mistaken for corruption.
@@ -173,13 +206,10 @@ pub(crate) fn open_log(inner: &Inner) -> Result<CommitLog, StartError> {
     let meta = files.meta().unwrap_or_default();
     let limits = &inner.config.limits;
     let config = CommitLogConfig {
-        segment_size: meta.segment_size,
-        frame_limit: meta.frame_limit,
         ring_bytes: limits.ring_bytes,
         open_segments: limits.open_segments,
         write_batch_bytes: limits.write_batch_bytes.max(meta.frame_limit as usize),
-        chain_start: crc32c::crc32c(meta.group_uuid.as_bytes()),
-        ..CommitLogConfig::default()
+        ..CommitLogConfig::for_group(&meta)
     };
     // What a checkpoint covers must be in the log: an end below it is damage, not a torn tail.
     let covered = StateStore::covered_log(inner.deps.fs.as_ref(), &inner.config.dir.join("state"))?;

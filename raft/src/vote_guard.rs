@@ -208,10 +208,11 @@ impl RaftGroup {
             return Err(MemberError::Stopped);
         }
         let Some(reason) = inner.endpoint.vote_guard.waiting_for() else {
-            return Err(MemberError::Refused(format!(
-                "{} is not waiting for lost log entries",
-                inner.config.node_name
-            )));
+            let node = &inner.config.node_name;
+            return Err(MemberError::Refused(match inner.endpoint.damage.waiting_for() {
+                Some(reason) => format!("{node} has not truncated its log; it waits for {reason}"),
+                None => format!("{node} is not waiting for lost log entries"),
+            }));
         };
         tracing::warn!(group = %inner.config.group, "an operator accepted data loss; no longer waiting for {reason}");
         lift(inner).await.map_err(|_| MemberError::Stopped)

@@ -43,7 +43,7 @@ use crate::group_files::VoteRecord;
 use crate::state::{State, applied, membership};
 use crate::{EntryId, StoreError};
 
-pub(crate) use folder::{checkpoint_folder, is_record, record_file};
+pub(crate) use folder::{checkpoint_folder, discard, is_record, record_file, split_at};
 use folder::{intact, list, path_of, recorded, remove, remove_leftovers, state_damaged, with_tmp};
 use list::FileList;
 pub use list::QueueRange;

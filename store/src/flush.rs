@@ -124,9 +124,6 @@ impl Writer {
                         return Err(why);
                     }
                     done(Ok(()));
-                    if matches!(other, Work::Vote(_)) {
-                        self.shared.files.settle_vote()?;
-                    }
                     self.shared.tail.lock().writing_since = self.taken.front().map(|job| job.queued_at);
                 }
             }

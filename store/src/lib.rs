@@ -17,6 +17,7 @@ pub mod index;
 pub mod item;
 mod log_index;
 mod position;
+pub mod rollback;
 pub mod seeded;
 mod segment;
 pub mod snapshot;

@@ -8,6 +8,7 @@ mod connected;
 mod cycles;
 mod damaged_state;
 mod data_folder;
+mod data_loss;
 mod delay;
 mod delay_load;
 mod dev_node;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use mq_protocol::cluster::RaftHeader;
 use mq_store::StateStore;
 use mq_store::commit_log::CommitLog;
 use parking_lot::{Mutex, RwLock};
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::faults::Faults;
-use super::local::Local;
+use super::local::{Local, Uuid};
 use super::peers::Peers;
 use super::presence::Presence;
 use super::unfit::Unfit;
@@ -155,6 +156,24 @@ impl Endpoint {
     pub(crate) fn running(&self) -> Result<Raft, Status> {
         self.raft()
             .ok_or_else(|| Status::unavailable(format!("group {} is not formed here yet", self.local.group)))
+    }
+
+    /// Sends a request to `member` and verifies the identity in the header of the response.
+    pub(crate) async fn request<T>(
+        &self,
+        member: NodeId,
+        timeout: Duration,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+        header: impl FnOnce(&T) -> Option<&RaftHeader>,
+    ) -> Result<T, String> {
+        let call = async {
+            self.faults.pass(member).await;
+            call.await.map_err(|status| status.message().to_owned())
+        };
+        let response = tokio::time::timeout(timeout, call).await;
+        let response = response.map_err(|_| format!("no response within {timeout:?}"))??.into_inner();
+        self.local.check_answer(header(&response), member, Uuid::Equal).map_err(|error| error.to_string())?;
+        Ok(response)
     }
 
     /// The account of bytes sent to a member and not acknowledged. One for each member there ever was in this process.

@@ -5,7 +5,6 @@ use std::time::Duration;
 use mq_protocol::cluster as wire;
 
 use super::endpoint::Endpoint;
-use super::local::Uuid;
 use crate::config::NodeId;
 
 const TIMEOUT: Duration = Duration::from_millis(1500);
@@ -17,21 +16,6 @@ pub(crate) async fn probe(
     address: &str,
 ) -> Result<wire::ProbeResponse, String> {
     let request = wire::ProbeRequest { header: Some(endpoint.local.header(member)), members: Vec::new() };
-    let call = async {
-        endpoint.faults.pass(member).await;
-        endpoint
-            .peers
-            .get(address)?
-            .control()
-            .probe(request)
-            .await
-            .map_err(|status| status.message().to_owned())
-    };
-    let response = tokio::time::timeout(TIMEOUT, call).await;
-    let response = response.map_err(|_| format!("no response within {TIMEOUT:?}"))??.into_inner();
-    endpoint
-        .local
-        .check_answer(response.header.as_ref(), member, Uuid::Equal)
-        .map_err(|error| error.to_string())?;
-    Ok(response)
+    let mut control = endpoint.peers.get(address)?.control();
+    endpoint.request(member, TIMEOUT, control.probe(request), |response| response.header.as_ref()).await
 }

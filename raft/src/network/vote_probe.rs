@@ -8,7 +8,6 @@ use mq_protocol::cluster as wire;
 
 use super::convert;
 use super::endpoint::Endpoint;
-use super::local::Uuid;
 use crate::config::NodeId;
 use crate::types::{Vote, VoteRequest};
 
@@ -21,11 +20,9 @@ pub(crate) async fn probe(
 ) -> Option<wire::VoteResponse> {
     let request = VoteRequest::new(Vote::new(0, endpoint.local.me()), None);
     let request = convert::vote_request_to_wire(&request, endpoint.local.header(member));
-    let call = async {
-        endpoint.faults.pass(member).await;
-        endpoint.peers.get(address).ok()?.control().request_pre_vote(request).await.ok()
-    };
-    let response = tokio::time::timeout(timeout, call).await.ok()??.into_inner();
-    endpoint.local.check_answer(response.header.as_ref(), member, Uuid::Equal).ok()?;
-    Some(response)
+    let mut control = endpoint.peers.get(address).ok()?.control();
+    endpoint
+        .request(member, timeout, control.request_pre_vote(request), |response| response.header.as_ref())
+        .await
+        .ok()
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, MemberError};
 use mq_store::fs::replaced::copy_folder;
+use mq_store::rollback::Rollback;
 use tempfile::TempDir;
 
 use super::snapshots::until;
@@ -131,6 +132,84 @@ async fn a_corrupt_last_entry_that_a_checkpoint_covers_is_repaired_by_the_same_s
     let last = cluster.propose_anywhere(b"after").await.id.index.0;
     cluster.applied(last).await;
     common_log(&cluster.logs(), last).expect("equal logs");
+    cluster.stop().await;
+}
+
+/// Where a corrupt entry is that recovery must not truncate.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Position {
+    BeforeAnotherWrite,
+    LastOfCheckpoint,
+    /// Startup does not read it; replication to C does.
+    InsideCheckpoint,
+}
+
+const POSITIONS: [Position; 3] =
+    [Position::BeforeAnotherWrite, Position::LastOfCheckpoint, Position::InsideCheckpoint];
+
+/// Only A, which is down, has an intact copy of the message. B and C run, and B waits for a repair.
+async fn waiting_for_a_repair(position: Position) -> (TempDir, Cluster, [u64; 3]) {
+    let checkpoint_every = (position != Position::BeforeAnotherWrite).then_some(1);
+    let (dir, mut cluster, [a, b, c]) = started(3, Options { checkpoint_every, ..Options::default() }).await;
+    cluster.kill(c).await;
+    let frame = send(&cluster, a).await;
+    if position != Position::LastOfCheckpoint {
+        cluster.applied(cluster.propose_anywhere(b"later").await.id.index.0).await;
+    }
+    cluster.shutdown(b).await;
+    cluster.kill(a).await;
+    inject(&cluster, b, &frame, Fault::BodyByte);
+    start(&mut cluster, &[b, c]).await;
+    let waits = || cluster.group(b).status().waiting_for.starts_with("an intact copy");
+    until(&format!("B waits: {position:?}"), 15, waits).await;
+    (dir, cluster, [a, b, c])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corruption_that_is_not_truncated_waits_for_the_intact_copy() {
+    let cases = POSITIONS.map(async |position| {
+        let (_dir, mut cluster, [a, b, _]) = waiting_for_a_repair(position).await;
+        cluster.shutdown(b).await;
+        assert_eq!(cluster.member(b).fatal.lock().as_ref().map(ToString::to_string), None);
+        start(&mut cluster, &[b]).await;
+        assert_waits(&cluster, b, "an intact copy").await;
+        start(&mut cluster, &[a]).await;
+        until("B is repaired", 10, || cluster.group(b).log().is_some_and(|log| log.damage().is_empty()))
+            .await;
+        assert_recovers(cluster, true).await;
+    });
+    futures::future::join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_elects_without_the_intact_copy() {
+    let cases = POSITIONS.map(async |position| {
+        let (_dir, mut cluster, [_, b, _]) = waiting_for_a_repair(position).await;
+        let rejected = cluster.group(b).accept_data_loss().await.expect_err("needs a stopped node");
+        assert!(rejected.to_string().contains("mqbroker accept-data-loss"), "{rejected}");
+        cluster.shutdown(b).await;
+        let rollback =
+            Rollback::plan(std::sync::Arc::new(mq_store::OsFileSystem), &cluster.member(b).config.dir);
+        rollback.expect("possible").apply().expect("applied");
+        start(&mut cluster, &[b]).await;
+        assert_recovers(cluster, false).await;
+    });
+    futures::future::join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_member_starts_with_an_old_corrupt_message_at_the_end_of_a_term() {
+    let (_dir, mut cluster, _) =
+        started(1, Options { checkpoint_every: Some(1), ..Options::default() }).await;
+    let frame = send(&cluster, 1).await;
+    cluster.shutdown(1).await;
+    start(&mut cluster, &[1]).await;
+    send(&cluster, 1).await;
+    cluster.shutdown(1).await;
+    inject(&cluster, 1, &frame, Fault::BodyByte);
+    start(&mut cluster, &[1]).await;
+    send(&cluster, 1).await;
+    assert!(cluster.member(1).fatal.lock().is_none());
     cluster.stop().await;
 }
 

@@ -8,7 +8,7 @@ use super::record::CheckpointRecord;
 use super::{FILES, Kept, LIVE, Newest, PREFIX, RECORD, STATE, TMP};
 use crate::fs::FileSystem;
 use crate::state::read_all;
-use crate::{EntryId, StoreError};
+use crate::{EntryId, LogOffset, StoreError};
 
 pub(super) fn with_tmp(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
@@ -107,4 +107,34 @@ pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Newest,
         return Err(StoreError::corrupt(&path, 16, format!("the record of {}", checkpoint.display()), name));
     }
     Ok(Newest { applied: recorded, record })
+}
+
+/// Returns the last entry of the newest intact checkpoint that ends at or before `offset`, and the later checkpoints,
+/// newest first.
+pub(crate) fn split_at(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    offset: LogOffset,
+) -> Result<(Option<EntryId>, Vec<PathBuf>), StoreError> {
+    let mut later = Vec::new();
+    let all = if fs.exists(dir)? { list(fs, dir)? } else { Vec::new() };
+    for path in all.into_iter().rev() {
+        match intact(fs, &path, true) {
+            Ok(Kept { newest, .. }) if newest.record.log_end <= offset => {
+                return Ok((Some(newest.applied), later));
+            }
+            _ => later.push(path),
+        }
+    }
+    Ok((None, later))
+}
+
+/// Invalidates checkpoints in `dir`, durably and in the given order. The next start deletes their files.
+pub(crate) fn discard(fs: &dyn FileSystem, dir: &Path, checkpoints: &[PathBuf]) -> Result<(), StoreError> {
+    for path in checkpoints {
+        remove_leftovers(fs, dir)?;
+        fs.rename(path, &with_tmp(path))?;
+        fs.sync_dir(dir)?;
+    }
+    Ok(())
 }

@@ -155,6 +155,19 @@ pub struct CommitLogConfig {
     pub chain_start: u32,
 }
 
+impl CommitLogConfig {
+    /// Returns the defaults with the values that were fixed when the group was created.
+    #[must_use]
+    pub fn for_group(meta: &crate::GroupMeta) -> Self {
+        Self {
+            segment_size: meta.segment_size,
+            frame_limit: meta.frame_limit,
+            chain_start: crc32c::crc32c(meta.group_uuid.as_bytes()),
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for CommitLogConfig {
     fn default() -> Self {
         Self {

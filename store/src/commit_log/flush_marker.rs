@@ -6,7 +6,7 @@
 //!
 //! The log writer overwrites the marker after each sync of the log and before it acknowledges the batch. It does not sync
 //! the marker, so the marker is exact after a process crash and a lower bound after a power cut. Either way, a log that ends
-//! below it has lost synced entries, even if they left no trace. A missing or invalid marker proves nothing.
+//! below it has lost synced entries, even if they left no trace. A missing, unreadable or invalid marker proves nothing.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -43,15 +43,26 @@ pub(crate) struct FlushMarker {
 }
 
 impl FlushMarker {
-    /// Opens or creates the file.
-    pub(crate) fn open(files: &GroupFiles) -> Result<Self> {
-        let dir = files.dir().join("raft");
-        let file = files.fs().open(&dir.join("flushed"), OpenMode::Create)?;
-        files.fs().sync_dir(&dir)?;
-        Ok(Self { file, seed: crc32c::crc32c(files.meta().unwrap_or_default().store_id.as_bytes()) })
+    /// Opens or creates the file and returns the entry that it marks.
+    pub(crate) fn open(files: &GroupFiles) -> Result<(Self, Option<EntryEnd>)> {
+        let (fs, dir) = (files.fs(), files.dir().join("raft"));
+        let path = dir.join("flushed");
+        let seed = crc32c::crc32c(files.meta().unwrap_or_default().store_id.as_bytes());
+        let mut marker = Self { file: fs.open(&path, OpenMode::Create)?, seed };
+        let marked = match marker.read() {
+            Err(error) if error.is_unreadable() => {
+                tracing::warn!(%error, "replacing the unreadable flush marker");
+                fs.remove_file(&path)?;
+                marker.file = fs.open(&path, OpenMode::Create)?;
+                None
+            }
+            marked => marked?,
+        };
+        fs.sync_dir(&dir)?;
+        Ok((marker, marked))
     }
 
-    pub(crate) fn read(&self) -> Result<Option<EntryEnd>> {
+    fn read(&self) -> Result<Option<EntryEnd>> {
         let mut bytes = [0; LEN];
         self.file.read_at(&mut bytes, 0)?;
         let mut fields = &bytes[..];

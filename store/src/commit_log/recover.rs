@@ -87,8 +87,7 @@ pub(super) fn recover(
         files.update_meta(|meta| meta.intent = None)?;
         recovery.report.finished_truncation = true;
     }
-    let marker = FlushMarker::open(files)?;
-    let marked = marker.read()?;
+    let (marker, marked) = FlushMarker::open(files)?;
     let all = segments.all();
     let (last, stop) = recovery.read_all(files, &segments, &all)?;
     if let Some(stop) = stop {

@@ -52,7 +52,7 @@ impl Folder {
             true => Some(fs.lock(&lock).map_err(DumpError::Running)?),
             false => None,
         };
-        let groups = self.find(fs.as_ref())?;
+        let groups = find_groups(fs.as_ref(), &self.data, &self.groups)?;
         let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a folder".as_ref(), e))?;
         for (name, path) in groups {
             show(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
@@ -60,22 +60,27 @@ impl Folder {
         }
         Ok(())
     }
+}
 
-    fn find(&self, fs: &dyn FileSystem) -> Result<Vec<(String, PathBuf)>, DumpError> {
-        let named = |name: &String| self.groups.is_empty() || self.groups.contains(name);
-        let is_group = |path: &Path| fs.exists(&path.join("commitlog")).unwrap_or(false);
-        let found: Vec<_> = fs
-            .read_dir(&self.data)?
-            .into_iter()
-            .filter(named)
-            .map(|name| (name.clone(), self.data.join(name)))
-            .filter(|(_, path)| is_group(path))
-            .collect();
-        let mut missing = self.groups.clone();
-        missing.retain(|wanted| found.iter().all(|(name, _)| name != wanted));
-        if found.is_empty() || !missing.is_empty() {
-            return Err(DumpError::Nothing { data: self.data.clone(), named: missing });
-        }
-        Ok(found)
+/// Returns the names and directories of the given groups, or of all if none is given.
+pub(crate) fn find_groups(
+    fs: &dyn FileSystem,
+    data: &Path,
+    groups: &[String],
+) -> Result<Vec<(String, PathBuf)>, DumpError> {
+    let named = |name: &String| groups.is_empty() || groups.contains(name);
+    let is_group = |path: &Path| fs.exists(&path.join("commitlog")).unwrap_or(false);
+    let found: Vec<_> = fs
+        .read_dir(data)?
+        .into_iter()
+        .filter(named)
+        .map(|name| (name.clone(), data.join(name)))
+        .filter(|(_, path)| is_group(path))
+        .collect();
+    let mut missing = groups.to_vec();
+    missing.retain(|wanted| found.iter().all(|(name, _)| name != wanted));
+    if found.is_empty() || !missing.is_empty() {
+        return Err(DumpError::Nothing { data: data.to_path_buf(), named: missing });
     }
+    Ok(found)
 }

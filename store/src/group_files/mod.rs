@@ -141,6 +141,17 @@ impl GroupFiles {
         self.dir.join("raft").join("meta")
     }
 
+    /// Returns an unused path for the corrupt log data from `offset` on. The same disk block can fail more than once.
+    pub(crate) fn quarantine_path(&self, offset: crate::LogOffset) -> Result<PathBuf> {
+        let name = format!("corrupt-{:020}", offset.0);
+        let (mut path, mut number) = (self.dir.join("raft").join(&name), 1);
+        while self.fs.exists(&path)? {
+            number += 1;
+            path.set_file_name(format!("{name}-{number}"));
+        }
+        Ok(path)
+    }
+
     /// Last meta that was saved. Never waits for the disk.
     #[must_use]
     pub fn meta(&self) -> Option<GroupMeta> {
@@ -175,8 +186,7 @@ impl GroupFiles {
     }
 
     fn write_meta(&self, slots: &mut TwoSlots, meta: GroupMeta) -> Result<()> {
-        slots.write(meta.encode()?)?;
-        slots.settle()?;
+        slots.write(&meta.encode()?)?;
         *self.meta.value.write() = Some(meta);
         Ok(())
     }
@@ -187,17 +197,12 @@ impl GroupFiles {
         *self.vote.value.read()
     }
 
-    /// Durable in slot A on return; [`Self::settle_vote`] brings slot B to it.
+    /// Durable in both slots on return.
     pub(crate) fn save_vote(&self, vote: VoteRecord) -> Result<()> {
         let store = self.meta.value.read().as_ref().map_or(0, store_of);
-        self.vote.slots.lock().write(vote.encode(store))?;
+        self.vote.slots.lock().write(&vote.encode(store))?;
         *self.vote.value.write() = Some(vote);
         Ok(())
-    }
-
-    /// Both slots of the vote are equal on return.
-    pub(crate) fn settle_vote(&self) -> Result<()> {
-        self.vote.slots.lock().settle()
     }
 }
 

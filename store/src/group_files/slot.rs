@@ -9,9 +9,9 @@
 //!  little-endian; crc = crc32c of bytes 8 to 24 + len
 //! ```
 //!
-//! What always holds: a change is written to A, synced, reported; then to B, synced before the next change. So at rest both
-//! hold the truth. Crash before A is synced → B has the old record, nothing was reported. Crash before B is synced → A has the
-//! new one and the higher sequence. B is written only when A is whole.
+//! A change is written to A and synced, then to B and synced, and only then reported. A crash before A is synced leaves the
+//! old record in B; a later one leaves the new record in A, with the higher sequence. Both slots hold every reported change,
+//! so corruption of one does not revert it.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -36,8 +36,6 @@ pub(crate) const PAYLOAD_MAX: usize = SLOT_LEN - HEADER_LEN;
 pub(crate) struct TwoSlots {
     file: Arc<dyn File>,
     sequence: u64,
-    /// Written to slot A, not yet to slot B.
-    ahead: Option<Vec<u8>>,
 }
 
 enum Slot {
@@ -53,7 +51,7 @@ impl TwoSlots {
         let mut bytes = vec![0; 2 * SLOT_LEN];
         file.read_at(&mut bytes, 0)?;
         let (a, b) = (read_slot(&bytes[..SLOT_LEN]), read_slot(&bytes[SLOT_LEN..]));
-        let mut slots = Self { file, sequence: 0, ahead: None };
+        let mut slots = Self { file, sequence: 0 };
         let (sequence, payload, newer, other) = match (a, b) {
             (Slot::Whole { sequence: a, payload }, Slot::Whole { sequence: b, .. }) if a >= b => {
                 (a, payload, SLOT_A, SLOT_B)
@@ -81,8 +79,8 @@ impl TwoSlots {
         Ok((slots, Some(payload)))
     }
 
-    /// Makes `payload` the record: durable on return. Slot B still has the one before, until [`Self::settle`].
-    pub(crate) fn write(&mut self, payload: Vec<u8>) -> Result<()> {
+    /// Makes `payload` the record: durable in both slots on return.
+    pub(crate) fn write(&mut self, payload: &[u8]) -> Result<()> {
         if payload.len() > PAYLOAD_MAX {
             return Err(StoreError::Limit {
                 what: "bytes of a record in two slots",
@@ -90,20 +88,11 @@ impl TwoSlots {
                 limit: PAYLOAD_MAX as u64,
             });
         }
-        self.settle()?;
         self.sequence += 1;
-        self.file.write_at(&[IoSlice::new(&slot_image(self.sequence, &payload))], SLOT_A)?;
-        self.sync()?;
-        self.ahead = Some(payload);
-        Ok(())
-    }
-
-    /// Brings slot B to what slot A has, durable on return.
-    pub(crate) fn settle(&mut self) -> Result<()> {
-        if let Some(payload) = &self.ahead {
-            self.file.write_at(&[IoSlice::new(&slot_image(self.sequence, payload))], SLOT_B)?;
+        let image = slot_image(self.sequence, payload);
+        for at in [SLOT_A, SLOT_B] {
+            self.file.write_at(&[IoSlice::new(&image)], at)?;
             self.sync()?;
-            self.ahead = None;
         }
         Ok(())
     }
@@ -187,10 +176,9 @@ mod tests {
         let path = dir.path().join("record");
         let (mut slots, none) = TwoSlots::open(&OsFileSystem, &path).expect("created");
         assert_eq!(none, None);
-        for value in [b"one".to_vec(), b"two".to_vec()] {
+        for value in [b"one", b"two"] {
             slots.write(value).expect("written");
         }
-        slots.settle().expect("settled");
         drop(slots);
         for slot in [0, SLOT_LEN] {
             for at in [0, 5, 9, 17, HEADER_LEN + 1] {
@@ -203,12 +191,12 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_between_the_slots_keeps_what_was_reported() {
+    fn a_crash_between_the_slots_keeps_the_newer_record() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let path = dir.path().join("record");
         let (mut slots, _) = TwoSlots::open(&OsFileSystem, &path).expect("created");
-        slots.write(b"old".to_vec()).expect("written");
-        slots.write(b"new".to_vec()).expect("written");
+        slots.write(b"old").expect("written");
+        slots.file.write_at(&[IoSlice::new(&slot_image(2, b"new"))], SLOT_A).expect("written");
         drop(slots);
         let (_, read) = TwoSlots::open(&OsFileSystem, &path).expect("opened");
         assert_eq!(read.as_deref(), Some(&b"new"[..]));

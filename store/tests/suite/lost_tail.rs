@@ -80,3 +80,23 @@ fn the_record_and_the_corrupt_bytes_survive_a_power_cut_at_any_step_of_recovery(
     }
     panic!("recovery never finished");
 }
+
+#[test]
+fn an_unreadable_flush_marker_is_replaced() {
+    let (fs, _) = written();
+    fs.break_block(&Path::new(GROUP).join("raft/flushed"), 0);
+    assert_eq!(recover(&fs), None);
+    fs.remove_file(&segment(0)).expect("removed");
+    assert_eq!(recover(&fs), last_batch_lost());
+}
+
+#[test]
+fn a_second_corruption_at_the_same_offset_gets_its_own_copy() {
+    let (fs, batch) = written();
+    for suffix in ["", "-2"] {
+        fs.flip_bit(&segment(0), batch.start + 100, 3);
+        append(&open(Arc::new(fs.clone())).expect("recovers").log, vec![entry(2, 1, 200)]).expect("synced");
+        let copy = Path::new(GROUP).join(format!("raft/corrupt-{:020}{suffix}", batch.start));
+        assert!(fs.exists(&copy).expect("listed"), "{copy:?}");
+    }
+}

@@ -14,6 +14,7 @@ mod lost_tail;
 mod queue_proof;
 mod recording;
 mod recovery;
+mod rollback;
 mod sealed;
 mod snapshot_install;
 mod staging;

@@ -229,8 +229,10 @@ fn a_vote_is_told_when_slot_a_is_synced_and_slot_b_is_synced_before_the_next_cha
             "vote {term} is told before slot A is synced"
         );
         assert!(calls.between(&Op::Sync(path.clone()), a.end, b.begin));
-        let next = writes.get(2 * at + 2).map_or(first_frame.begin, |c| c.begin);
-        assert!(calls.between(&Op::Sync(path.clone()), b.end, next), "slot B of vote {term}");
+        assert!(
+            calls.between(&Op::Sync(path.clone()), b.end, mark),
+            "vote {term} is reported before slot B is synced"
+        );
     }
     assert!(first_frame.begin > calls.mark("vote 3"), "an entry of a term comes after its vote");
 }

@@ -82,11 +82,10 @@ pub(super) fn record(files: &GroupFiles, lost: LostTail) -> Result<()> {
 /// Copies corrupt bytes to `raft/corrupt-<offset>` before they are truncated: they may be the only copy of some messages.
 pub(super) fn keep_copy(files: &GroupFiles, segment: &Segment, from: LogOffset, to: LogOffset) -> Result<()> {
     let (fs, dir) = (files.fs(), files.dir().join("raft"));
-    let path = dir.join(format!("corrupt-{:020}", from.0));
-    // If it exists, a crash interrupted the truncation, and the earlier copy is more complete.
-    if to <= from || fs.exists(&path)? {
+    if to <= from {
         return Ok(());
     }
+    let path = files.quarantine_path(from)?;
     let tmp = path.with_extension("tmp");
     let file = fs.open(&tmp, OpenMode::Create)?;
     file.write_at(&[IoSlice::new(&read(segment, from, to.0 - from.0)?)], 0)?;

@@ -1,0 +1,124 @@
+//! The operator's last resort for corruption that no member can repair: discards a stopped member's log from the corrupt
+//! entry on, together with the checkpoints that include it. The next start rebuilds state and queues from what is left.
+
+#[cfg(feature = "dump-command")]
+pub mod command;
+
+use std::io::IoSlice;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::commit_log::flush_marker::FlushMarker;
+use crate::fs::{OpenMode, create_dir_durably};
+use crate::segment::{Segment, Segments};
+use crate::{
+    CommitLog, CommitLogConfig, FileSystem, GroupFiles, LogOffset, Result, StateStore, StoreError, checkpoint,
+};
+
+const COPY_BYTES: usize = 1 << 20;
+
+/// Why a log cannot be rolled back.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RollbackError {
+    /// The directory cannot be read, or has a fault that a rollback does not remove.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Neither recovery nor an earlier read has found corruption.
+    #[error("found no corrupt entry to discard; if the running member waits, use mqadmin acceptDataLoss")]
+    NotCorrupt,
+    /// The state before the corrupt entry cannot be rebuilt.
+    #[error(
+        "the state before the corrupt entry at log offset {0} cannot be rebuilt: no checkpoint is that old and the start \
+         of the log is gone; replace this member or restore a backup"
+    )]
+    NoEarlierState(LogOffset),
+}
+
+/// A rollback that has been checked and not yet applied.
+#[derive(Debug)]
+pub struct Rollback {
+    files: Arc<GroupFiles>,
+    config: CommitLogConfig,
+    offset: LogOffset,
+    /// The checkpoints to remove, newest first.
+    checkpoints: Vec<PathBuf>,
+}
+
+impl Rollback {
+    /// Recovers the log of the group in `dir`, as a start does, and finds where to truncate it. The caller holds the
+    /// [`DataLock`](crate::DataLock).
+    pub fn plan(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Self, RollbackError> {
+        let files = Arc::new(GroupFiles::open(Arc::clone(&fs), dir)?);
+        crate::snapshot::finish_install(&files)?;
+        let config = CommitLogConfig::for_group(&files.meta().ok_or(RollbackError::NotCorrupt)?);
+        let state = dir.join("state");
+        let covered = StateStore::covered_log(&*fs, &state)?;
+        let offset = match CommitLog::open_covered(Arc::clone(&files), config.clone(), covered) {
+            Err(StoreError::Damaged { from, .. }) => from,
+            Err(error) => return Err(error.into()),
+            // The last range loses the least. An earlier one need not keep the group from running.
+            Ok(_) => files.damage().last().ok_or(RollbackError::NotCorrupt)?.offset,
+        };
+        let (base, checkpoints) = checkpoint::split_at(&*fs, &state, offset)?;
+        // The first entry is the initial membership.
+        if offset == LogOffset(0) || base < files.purged() {
+            return Err(RollbackError::NoEarlierState(offset));
+        }
+        Ok(Self { files, config, offset, checkpoints })
+    }
+
+    /// Returns the offset of the first entry that is discarded.
+    #[must_use]
+    pub fn offset(&self) -> LogOffset {
+        self.offset
+    }
+
+    /// Discards the entries and returns the directory that keeps the original segments. After a crash at any step the member
+    /// still reports the corruption or the lost entries, and the operator repeats the override.
+    pub fn apply(self) -> Result<PathBuf> {
+        let Self { files, config, offset, checkpoints } = self;
+        let fs = files.fs();
+        let segments = Segments::open(
+            Arc::clone(fs),
+            files.dir().join("commitlog"),
+            (config.segment_size, config.open_segments),
+            files.meta().unwrap_or_default().physical_start,
+        )?;
+        let saved = files.quarantine_path(offset)?;
+        create_dir_durably(&**fs, &saved)?;
+        for segment in segments.all().iter().filter(|segment| segment.base.0 + config.segment_size > offset.0)
+        {
+            fs.hard_link(segment.file.path(), &saved.join(format!("{:020}", segment.base.0)))?;
+        }
+        fs.sync_dir(&saved)?;
+        // Copied before anything is removed, because it can fail for lack of space.
+        let shortened = saved.join("shortened.tmp");
+        let last = segments.containing(offset).filter(|segment| segment.base < offset);
+        if let Some(last) = &last {
+            copy_prefix(&**fs, last, offset, &shortened)?;
+        }
+        checkpoint::discard(&**fs, &files.dir().join("state"), &checkpoints)?;
+        // Before the truncation: a later repair of these ranges would overwrite new entries.
+        files.update_meta(|meta| meta.damage.retain(|range| range.end() <= offset))?;
+        segments.remove_from(offset)?;
+        if let Some(last) = &last {
+            fs.rename(&shortened, last.file.path())?;
+            segments.sync_dir()?;
+        }
+        FlushMarker::open(&files)?.0.reset(None)?;
+        files.update_meta(|meta| meta.lost_tail = None)?;
+        Ok(saved)
+    }
+}
+
+/// Copies the part of `segment` before `end` to a new file, durably.
+fn copy_prefix(fs: &dyn FileSystem, segment: &Segment, end: LogOffset, to: &Path) -> Result<()> {
+    let file = fs.open(to, OpenMode::CreateNew)?;
+    for at in (segment.base.0..end.0).step_by(COPY_BYTES) {
+        let mut bytes = vec![0; (end.0 - at).min(COPY_BYTES as u64) as usize];
+        segment.read_at(&mut bytes, LogOffset(at))?;
+        file.write_at(&[IoSlice::new(&bytes)], at - segment.base.0)?;
+    }
+    file.sync_all()
+}

@@ -1,0 +1,114 @@
+//! A rollback discards the corrupt entry and what follows it, and nothing else.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mq_store::fs::{CrashingFs, Failure};
+use mq_store::rollback::{Rollback, RollbackError};
+use mq_store::{
+    Backend, CheckpointRecord, CommitLogConfig, EntryId, FileSystem, GroupFiles, GroupMeta, PlacedEntry,
+    StateStore, WriteBatch,
+};
+
+use crate::support::{GROUP, Open, append, entry, open_with, read_all, segment};
+
+const SEGMENT: u64 = 4096;
+
+fn meta() -> GroupMeta {
+    GroupMeta { segment_size: SEGMENT, frame_limit: 2048, ..GroupMeta::default() }
+}
+
+fn files(fs: &CrashingFs) -> GroupFiles {
+    GroupFiles::open(Arc::new(fs.clone()), GROUP.as_ref()).expect("opens")
+}
+
+fn open(fs: &CrashingFs) -> (Open, StateStore) {
+    let fs = Arc::new(fs.clone());
+    let state =
+        StateStore::open(fs.clone(), &Path::new(GROUP).join("state"), &[], Backend::Memory).expect("a state");
+    let config = CommitLogConfig { zero_ahead_bytes: 0, ..CommitLogConfig::for_group(&meta()) };
+    let open = open_with(fs, GROUP.as_ref(), config, state.checkpointed()).expect("a log");
+    state.check(&open.log, None).expect("the log continues the state");
+    (open, state)
+}
+
+/// Twelve entries in three segments, with checkpoints at entries 2 and 9.
+fn written() -> (CrashingFs, Vec<PlacedEntry>) {
+    let fs = CrashingFs::new();
+    files(&fs).save_meta(&meta()).expect("saved");
+    let (Open { log, .. }, state) = open(&fs);
+    for index in 0..12 {
+        append(&log, vec![entry(1, index, 900)]).expect("synced");
+        if [2, 9].contains(&index) {
+            let mut batch = WriteBatch::new();
+            batch.set_applied(EntryId::new(1, index));
+            state.state().write(&batch).expect("applied");
+            let record = CheckpointRecord { vote: None, log_end: log.end(), chain: log.chain_at_end() };
+            state.checkpoint(None, record).expect("a checkpoint");
+        }
+    }
+    let entries = read_all(&log).expect("intact");
+    log.stop();
+    (fs.kill(), entries)
+}
+
+/// Returns a copy of `fs` in which the entry's header is corrupt and recovery reads every header.
+fn corrupted(fs: &CrashingFs, entry: &PlacedEntry) -> CrashingFs {
+    let (fs, offset) = (fs.fork(), entry.offset.0);
+    fs.flip_bit(&segment(offset - offset % SEGMENT), offset % SEGMENT + 45, 0);
+    let raft = Path::new(GROUP).join("raft");
+    fs.remove_dir_all(&raft.join("sparse")).and_then(|()| fs.sync_dir(&raft)).expect("removed");
+    fs
+}
+
+fn plan(fs: &CrashingFs) -> Result<Rollback, RollbackError> {
+    Rollback::plan(Arc::new(fs.clone()), GROUP.as_ref())
+}
+
+#[test]
+fn the_log_and_the_state_end_before_the_corrupt_entry() {
+    let (fs, entries) = written();
+    for corrupt in 1..11 {
+        let fs = corrupted(&fs, &entries[corrupt]);
+        let saved = plan(&fs).expect("possible").apply().expect("applied");
+        let fs = fs.power_cut(1);
+        let (Open { log, files, .. }, state) = open(&fs);
+        assert_eq!(read_all(&log).expect("intact"), entries[..corrupt]);
+        let checkpoint = [9, 2].into_iter().find(|index| *index < corrupt as u64);
+        assert_eq!(state.checkpointed().map(|id| id.index.0), checkpoint);
+        assert_eq!(files.meta().expect("meta").lost_tail, None);
+        assert!(fs.exists(&saved.join(format!("{:020}", 2 * SEGMENT))).expect("listed"));
+    }
+}
+
+#[test]
+fn an_intact_log_or_one_without_an_earlier_state_is_rejected() {
+    let (fs, entries) = written();
+    assert!(matches!(plan(&fs), Err(RollbackError::NotCorrupt)));
+    assert!(matches!(plan(&corrupted(&fs, &entries[0])), Err(RollbackError::NoEarlierState(_))));
+    files(&fs).update_meta(|meta| meta.purged = Some(EntryId::new(1, 1))).expect("purged");
+    assert!(matches!(plan(&corrupted(&fs, &entries[2])), Err(RollbackError::NoEarlierState(_))));
+    plan(&corrupted(&fs, &entries[3])).expect("the older checkpoint precedes it");
+}
+
+#[test]
+fn a_rollback_can_be_repeated_after_a_power_cut_at_any_step() {
+    let (fs, entries) = written();
+    for call in 0..500 {
+        let crashed = corrupted(&fs, &entries[5]);
+        crashed.fail(Failure::ForEver(call));
+        let finished = plan(&crashed).is_ok_and(|rollback| rollback.apply().is_ok());
+        for seed in 0..4 {
+            let restarted = crashed.fork().power_cut(seed);
+            match plan(&restarted) {
+                Ok(rollback) => drop(rollback.apply().expect("applied")),
+                Err(error) => assert!(matches!(error, RollbackError::NotCorrupt), "call {call}: {error}"),
+            }
+            assert_eq!(read_all(&open(&restarted).0.log).expect("intact"), entries[..5], "call {call}");
+        }
+        if finished {
+            return;
+        }
+    }
+    panic!("the rollback never finished");
+}
