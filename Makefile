@@ -52,7 +52,7 @@ fix: setup-build
 long: setup
 	@bash .ci/stages long
 
-matrices: setup build
+matrices: setup release
 	@bash .ci/job matrices
 
 down:

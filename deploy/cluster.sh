@@ -27,7 +27,6 @@
 #          --wait SECONDS   how long up, start and restart (per node: rolling-restart, replace-node) wait for leaders (default 60; 0: not at all)
 # Options except --dir, --bin and --wait are fixed when the cluster is created; a different value is rejected later.
 #
-# Each server runs in a session of its own, unless RAFTMQ_SAME_SESSION=1 is set.
 # A process is known by its recorded pid and start time, never by its name.
 # Exit status: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader, 10 answered, but unhealthy.
 set -euo pipefail
@@ -45,7 +44,7 @@ json=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,33s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,32s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -253,9 +252,7 @@ launch() {
   rm -f "$dir/$node/pid"
   printf -- '---- %s: start\n' "$(date -u +%FT%TZ)" >>"$dir/$node/log"
   if [ -n "${ENTER:-}" ]; then enter=("$ENTER" "$node"); fi
-  local detach=(setsid nohup)
-  if [ "${RAFTMQ_SAME_SESSION:-}" = 1 ]; then detach=(nohup); fi
-  "${detach[@]}" ${enter[@]+"${enter[@]}"} "$BIN/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
+  setsid nohup ${enter[@]+"${enter[@]}"} "$BIN/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
     </dev/null >>"$dir/$node/log" 2>&1 &
   pid=$!
   if ! started=$(start_time "$pid"); then

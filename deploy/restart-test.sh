@@ -2,7 +2,7 @@
 # Client-visible state exists only in the log: after every kind of call all six processes are killed at once and
 # started again, and every queue and every family of the state has the digest that it had before. (The log itself goes
 # on: elections and the digests' own marks are entries.) What was handed out before a restart is good after it, at every node.
-#   deploy/restart-test.sh BIN
+#   [EXAMPLES=DIR] deploy/restart-test.sh BIN
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 bin=${1:?usage: deploy/restart-test.sh BIN}
@@ -15,7 +15,7 @@ calls=0
 raw() {
   local -a nodes
   IFS=, read -ra nodes <<<"$CLIENTS"
-  "$bin/examples/raw_calls" "${nodes[calls % ${#nodes[@]}]}" "$@"
+  "${EXAMPLES:-$bin/examples}/raw_calls" "${nodes[calls % ${#nodes[@]}]}" "$@"
 }
 next() { calls=$((calls + 1)); }
 says() { [ "$2" = "$3" ] || { echo "not ok - $1: $2 instead of $3"; exit 1; }; }

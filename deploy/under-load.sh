@@ -18,7 +18,7 @@ admin group create --group live >/dev/null
 
 numbers() {
   local n=$1
-  until [ -e "$work/stop" ]; do
+  until [ -e "$work/stop" ] || [ ! -d "$work" ]; do
     for _ in $(seq "$2"); do n=$((n + 1)); echo $n; done
     sleep 0.1
   done
