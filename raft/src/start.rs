@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_store::commit_log::{CommitLog, CommitLogConfig};
-use mq_store::{GroupMeta, StateStore, StoreError};
+use mq_store::{GroupMeta, LogIndex, StateStore, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot};
@@ -101,10 +101,10 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let new = Raft::new(me, config, network, storage, machine);
     let damage = inner.endpoint.damage.clone();
     log.on_damage(Box::new(move |_| damage.tell()));
-    // It reads the first entry, whose body recovery does not check if a checkpoint covers it.
+    // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;
-        () = damage::mend(inner.clone(), None) => return Err(raft_error("a repair of the log failed")),
+        () = damage::mend(inner.clone(), None) => return Err(StoreError::Stopped.into()),
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
     await_first_metrics(&raft).await?;
@@ -223,6 +223,10 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
     let log = open_log(inner)?;
     let (meta, limits) = (files.meta().unwrap_or_default(), &inner.config.limits);
     check_unjoined(inner, &meta, &log)?;
+    // Raft reads this entry when it starts, and recovery does not check bodies that a checkpoint covers.
+    if let Some(first) = log.first() {
+        log.read(first.index, LogIndex(first.index.0 + 1), 1)?;
+    }
     let fixed = [
         ("log.segment_size", inner.config.segment_size, meta.segment_size),
         ("log.frame_limit", inner.config.frame_limit.into(), meta.frame_limit.into()),

@@ -12,9 +12,11 @@ use std::sync::Arc;
 
 use crate::checkpoint::for_dump;
 use crate::commit_log::frame::{FRAME_HEADER_LEN, FrameHeader, NotAFrame};
+use crate::commit_log::next_frame;
 use crate::fs::{File, FileSystem, OpenMode};
 use crate::group_files::peek;
 use crate::item::{ItemView, items};
+use crate::segment::Segment;
 use crate::state::{applied, membership};
 use crate::{CheckpointRecord, FrameKind, LogEntry, LogOffset, StoreError};
 
@@ -212,17 +214,26 @@ fn log(
                 continue;
             }
         };
-        let mut at = LogOffset(*base);
+        let segment = Segment::new(LogOffset(*base), file);
+        let mut at = segment.base;
         loop {
-            let found = match frame_at(file.as_ref(), *base, at)? {
+            let found = match frame_at(segment.file.as_ref(), *base, at) {
+                Err(error) if error.is_unreadable() => Err(Some(error)),
+                found => found?,
+            };
+            let (header, entry) = match found {
                 Ok(found) => found,
-                Err(None) => break,
-                Err(Some(error)) => {
-                    show(damage(&error).with("offset", at.0))?;
-                    break;
+                Err(error) => {
+                    let next = next_frame(&segment, at)?;
+                    let gap = next.map(|_| StoreError::corrupt(&path, at.0 - base, "a frame", "zeros"));
+                    if let Some(error) = error.or(gap) {
+                        show(damage(&error).with("offset", at.0))?;
+                    }
+                    let Some(next) = next else { break };
+                    (at, chain) = (next, None);
+                    continue;
                 }
             };
-            let (header, entry) = found;
             if chain.is_some_and(|chain| chain != header.prev_crc) {
                 let problem = format!("the frame continues {:08x}, not the one before", header.prev_crc);
                 show(Line::new("damage").with("problem", problem).with("offset", at.0))?;

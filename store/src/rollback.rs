@@ -12,7 +12,8 @@ use crate::commit_log::flush_marker::FlushMarker;
 use crate::fs::{OpenMode, create_dir_durably};
 use crate::segment::{Segment, Segments};
 use crate::{
-    CommitLog, CommitLogConfig, FileSystem, GroupFiles, LogOffset, Result, StateStore, StoreError, checkpoint,
+    CommitLogConfig, FileSystem, GroupFiles, LogOffset, Result, StateStore, StoreError, checkpoint,
+    commit_log,
 };
 
 const COPY_BYTES: usize = 1 << 20;
@@ -25,12 +26,14 @@ pub enum RollbackError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Neither recovery nor an earlier read has found corruption.
-    #[error("found no corrupt entry to discard; if the running member waits, use mqadmin acceptDataLoss")]
+    #[error(
+        "found no corrupt entry that needs this command; start the node, and use mqadmin acceptDataLoss if it waits"
+    )]
     NotCorrupt,
     /// The state before the corrupt entry cannot be rebuilt.
     #[error(
         "the state before the corrupt entry at log offset {0} cannot be rebuilt: no checkpoint is that old and the start \
-         of the log is gone; replace this member or restore a backup"
+         of the log is deleted or corrupt; replace this member or restore a backup"
     )]
     NoEarlierState(LogOffset),
 }
@@ -38,34 +41,37 @@ pub enum RollbackError {
 /// A rollback that has been checked and not yet applied.
 #[derive(Debug)]
 pub struct Rollback {
-    files: Arc<GroupFiles>,
-    config: CommitLogConfig,
+    files: GroupFiles,
+    segments: Segments,
     offset: LogOffset,
     /// The checkpoints to remove, newest first.
     checkpoints: Vec<PathBuf>,
 }
 
 impl Rollback {
-    /// Recovers the log of the group in `dir`, as a start does, and finds where to truncate it. The caller holds the
+    /// Finds where to truncate the log of the group in `dir`, without changing it. The caller holds the
     /// [`DataLock`](crate::DataLock).
     pub fn plan(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Self, RollbackError> {
-        let files = Arc::new(GroupFiles::open(Arc::clone(&fs), dir)?);
-        crate::snapshot::finish_install(&files)?;
-        let config = CommitLogConfig::for_group(&files.meta().ok_or(RollbackError::NotCorrupt)?);
+        let files = GroupFiles::open(Arc::clone(&fs), dir)?;
+        // The files of an interrupted truncation or snapshot install are not a log until a start has finished it.
+        let meta = files.meta().filter(|meta| meta.intent.is_none()).ok_or(RollbackError::NotCorrupt)?;
+        let config = CommitLogConfig::for_group(&meta);
+        let limits = (config.segment_size, config.open_segments);
+        let segments = Segments::open(Arc::clone(&fs), dir.join("commitlog"), limits, meta.physical_start)?;
         let state = dir.join("state");
         let covered = StateStore::covered_log(&*fs, &state)?;
-        let offset = match CommitLog::open_covered(Arc::clone(&files), config.clone(), covered) {
+        let offset = match commit_log::inspect(&files, &config, &segments, covered) {
             Err(StoreError::Damaged { from, .. }) => from,
             Err(error) => return Err(error.into()),
             // The last range loses the least. An earlier one need not keep the group from running.
-            Ok(_) => files.damage().last().ok_or(RollbackError::NotCorrupt)?.offset,
+            Ok(()) => meta.damage.last().ok_or(RollbackError::NotCorrupt)?.offset,
         };
         let (base, checkpoints) = checkpoint::split_at(&*fs, &state, offset)?;
         // The first entry is the initial membership.
         if offset == LogOffset(0) || base < files.purged() {
             return Err(RollbackError::NoEarlierState(offset));
         }
-        Ok(Self { files, config, offset, checkpoints })
+        Ok(Self { files, segments, offset, checkpoints })
     }
 
     /// Returns the offset of the first entry that is discarded.
@@ -77,18 +83,11 @@ impl Rollback {
     /// Discards the entries and returns the directory that keeps the original segments. After a crash at any step the member
     /// still reports the corruption or the lost entries, and the operator repeats the override.
     pub fn apply(self) -> Result<PathBuf> {
-        let Self { files, config, offset, checkpoints } = self;
-        let fs = files.fs();
-        let segments = Segments::open(
-            Arc::clone(fs),
-            files.dir().join("commitlog"),
-            (config.segment_size, config.open_segments),
-            files.meta().unwrap_or_default().physical_start,
-        )?;
+        let Self { files, segments, offset, checkpoints } = self;
+        let (fs, segment_size) = (files.fs(), files.meta().unwrap_or_default().segment_size);
         let saved = files.quarantine_path(offset)?;
         create_dir_durably(&**fs, &saved)?;
-        for segment in segments.all().iter().filter(|segment| segment.base.0 + config.segment_size > offset.0)
-        {
+        for segment in segments.all().iter().filter(|segment| segment.base.0 + segment_size > offset.0) {
             fs.hard_link(segment.file.path(), &saved.join(format!("{:020}", segment.base.0)))?;
         }
         fs.sync_dir(&saved)?;

@@ -161,8 +161,9 @@ async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<Brok
     let (disk, majority) = (Arc::clone(disk), Arc::clone(&group.disk_of_majority));
     group.raft.watch_room(Arc::new(GroupRoom { disk, majority }));
     let (opened, settings) = (Arc::clone(&group), config.consume.clone());
+    let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {
-        if let Ok(view) = view.await {
+        if let Some(Ok(view)) = stopping.run_until_cancelled(view).await {
             let consumer = Consumer::new(&opened.name, opened.raft.clone(), view.clone(), settings);
             opened.opened(Open { view, consumer });
         }

@@ -123,12 +123,15 @@ fn a_range_of_it(dump: &mut Folder, some: &[u64]) {
     assert!(few.iter().all(|line| line.what != "row"));
 }
 
-/// Damage is shown with its place, and does not hide what is before it.
+/// Damage is shown with its place, and does not hide the other frames.
 fn with_damage(dump: &mut Folder, some: &[u64]) {
     let segment = dump.data.join("broker-a/commitlog/00000000000000000000");
     let mut bytes = std::fs::read(&segment).expect("read");
     let at = usize::try_from(some[5]).expect("small") + 80;
     bytes[at] ^= 1;
+    let [header, zeroed, next] = [8, 11, 12].map(|frame| usize::try_from(some[frame]).expect("small"));
+    bytes[header + 45] ^= 1;
+    bytes[zeroed..next].fill(0);
     #[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
     std::fs::write(&segment, bytes).expect("written");
     dump.wanted = Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX };
@@ -136,7 +139,8 @@ fn with_damage(dump: &mut Folder, some: &[u64]) {
     let problem = damaged.iter().find(|line| line.what == "damage").expect("it is seen");
     assert_eq!(field(problem, "offset"), some[5].to_string());
     assert!(field(problem, "problem").contains("body_crc"), "{problem:?}");
-    assert_eq!(damaged.iter().filter(|line| line.what == "frame").count(), 5);
+    let count = |what| damaged.iter().filter(|line| line.what == what).count();
+    assert_eq!((count("damage"), count("frame")), (3, some.len() - 3));
     dump.groups = vec!["nope".into()];
     assert!(matches!(all(dump), Err(DumpError::Nothing { .. })));
 }

@@ -92,12 +92,19 @@ impl RaftBulk for Handlers {
     ) -> Answer<wire::FetchFramesResponse> {
         let wire::FetchFramesRequest { header, from: offset, max_bytes } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        let log = endpoint.log().ok_or_else(|| Status::unavailable("the group does not run here"))?;
+        let (log, files) = (endpoint.log(), owner(&endpoint)?.files.clone());
+        if log.is_none() && endpoint.damage.waiting_for().is_none() {
+            return Err(Status::unavailable("the group does not run here"));
+        }
         if endpoint.faults.keeps_frames() {
             return Err(Status::unavailable("frames are kept back (a test)"));
         }
         let max = usize::try_from(max_bytes.clamp(1, FETCH_BYTES)).unwrap_or(1);
-        let run = tokio::task::spawn_blocking(move || log.read_frames(LogOffset(offset), max)).await;
+        let run = tokio::task::spawn_blocking(move || match log {
+            Some(log) => log.read_frames(LogOffset(offset), max),
+            None => mq_store::commit_log::read_unopened(&files, LogOffset(offset), max),
+        })
+        .await;
         let run = run.map_err(stopped)?.map_err(|e| Status::out_of_range(e.to_string()))?;
         endpoint.faults.pass(from).await;
         let header = Some(endpoint.local.header(from));

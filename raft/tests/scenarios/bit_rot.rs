@@ -294,3 +294,40 @@ async fn damage_below_the_checkpoint_that_the_start_meets_is_fetched_by_the_same
     are_equal(&cluster).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_start_with_different_corrupt_entries_repair_each_other() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, last, _) = filled_with(2, dir.path(), small_ring()).await;
+    let log = cluster.group(1).log().expect("formed");
+    let offset = |index| log.read(LogIndex(index), LogIndex(index + 1), 1).expect("reads")[0].offset.0;
+    let last_of_segment =
+        (0..last).map(offset).take_while(|offset| *offset < 64 << 10).last().expect("entries");
+    for (id, offset) in [(1, last_of_segment), (2, offset(last - 5))] {
+        cluster.kill(id).await;
+        flip(&cluster, id, offset);
+    }
+    for id in [1, 2] {
+        cluster.start(id).await.expect("starts or waits");
+    }
+    are_equal(&cluster).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_waits_for_its_first_entry_stops_cleanly() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, ..) = filled_with(2, dir.path(), super::purge::options()).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    flip(&cluster, 1, 0);
+    cluster.start(1).await.expect("waits");
+    assert!(cluster.group(1).status().waiting_for.starts_with("an intact copy from b2"));
+    cluster.shutdown(1).await;
+    assert!(cluster.member(1).fatal.lock().is_none());
+    for id in [1, 2] {
+        cluster.start(id).await.expect("starts or waits");
+    }
+    are_equal(&cluster).await;
+    cluster.stop().await;
+}

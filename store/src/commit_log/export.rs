@@ -5,18 +5,45 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::entry::CommitLogConfig;
-use super::frame::FrameHeader;
+use super::frame::{FrameHeader, NotAFrame};
 use super::frames::{FrameRun, SegmentSummary, clear_marks};
 use super::handle::CommitLog;
 use super::outline::SegmentOutline;
 use super::scan::Scanner;
 use crate::error::Result;
+use crate::fs::OpenMode;
 use crate::seeded::{self, Bug};
 use crate::segment::Segment;
-use crate::{LogIndex, LogOffset, StoreError};
+use crate::{GroupFiles, LogIndex, LogOffset, StoreError};
 
 /// Read at once when a segment is summed up, bytes.
 const STEP: usize = 1 << 20;
+
+/// Like [`CommitLog::read_frames`], for a log that recovery has rejected, so that members with different corrupt entries can
+/// repair each other. Nothing proves that the frames belong to the log: the receiver checks that with its own chain values.
+pub fn read_unopened(files: &GroupFiles, from: LogOffset, max_bytes: usize) -> Result<FrameRun> {
+    let size = files.meta().unwrap_or_default().segment_size.max(1);
+    let base = LogOffset(from.0 - from.0 % size);
+    let path = files.dir().join("commitlog").join(format!("{:020}", base.0));
+    let segment = Segment::new(base, files.fs().open(&path, OpenMode::Read)?);
+    let mut scanner = Scanner::new(&segment)?;
+    if from > base && matches!(scanner.header(from)?, Err(NotAFrame::Nothing)) {
+        return read_unopened(files, LogOffset(base.0 + size), max_bytes);
+    }
+    let (mut bytes, mut next) = (Vec::new(), from);
+    while let Ok(header) = scanner.header(next)?
+        && (next == from || header.end().0 - from.0 <= max_bytes as u64)
+        && let Some(frame) = scanner.frame(&header)?
+    {
+        bytes.extend_from_slice(frame);
+        next = header.end();
+    }
+    if bytes.is_empty() {
+        return Err(StoreError::corrupt(&path, from.0 - base.0, "a whole frame", "none"));
+    }
+    clear_marks(&mut bytes);
+    Ok(FrameRun { start: from, next, bytes: bytes.into() })
+}
 
 impl CommitLog {
     /// Frames from `from` on (a frame's first byte, or the end of a segment's last frame), as many as lie together and fit

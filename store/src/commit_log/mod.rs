@@ -37,11 +37,14 @@ pub use entry::{
     AppendEntry, CommitLogConfig, Covered, FlushCallback, FrameKind, ItemRead, LogEntry, PlacedEntry,
     RecoveryReport,
 };
+pub use export::read_unopened;
 pub use frame::FRAME_HEADER_LEN;
 pub use frames::{FrameRun, SegmentSummary, SegmentWriter, check_frames};
 pub use handle::CommitLog;
 pub(crate) use handle::Shared;
 pub use outline::{FrameTimes, SegmentOutline};
+pub(crate) use recover::inspect;
+pub(crate) use scan::next_frame;
 pub use watermark::FlushedWatermark;
 
 /// Greatest write batch. Recovery looks that far for what may stand behind a torn frame.

@@ -80,8 +80,7 @@ pub(super) fn recover(
         (config.segment_size, config.open_segments),
         meta.physical_start,
     )?;
-    let mut recovery = Recovery::new(config, &meta, covered.map(|covered| covered.last));
-    recovery.covered_end = covered.and_then(|covered| covered.end);
+    let mut recovery = Recovery::new(config, &meta, covered);
     if let Some(Intent::Truncate { cut, first, old_end: _, head_crc }) = meta.intent {
         finish(&segments, cut, first, head_crc)?;
         files.update_meta(|meta| meta.intent = None)?;
@@ -132,6 +131,23 @@ pub(super) fn recover(
     Ok(recovery.done(segments, marker))
 }
 
+/// Returns the error with which [`recover`] would reject the frames, without changing the log.
+pub(crate) fn inspect(
+    files: &GroupFiles,
+    config: &CommitLogConfig,
+    segments: &Segments,
+    covered: Option<Covered>,
+) -> Result<()> {
+    let mut recovery = Recovery::new(config, &files.meta().unwrap_or_default(), covered);
+    let all = segments.all();
+    let (last, Some(stop)) = recovery.read_all(files, segments, &all)? else {
+        return recovery.check_empty(segments);
+    };
+    recovery.judge(&all[last], &stop, &all[last + 1..])?;
+    recovery.check_checkpoint(&all[last], &stop)?;
+    stop.lost.map_or(Ok(()), Err)
+}
+
 /// Finishes a truncation. If another frame than the one to be cut stands there already, the intent was done and only its
 /// clearing was lost (one of its two slots is older): then nothing is touched.
 fn finish(segments: &Segments, cut: LogOffset, first: LogOffset, head_crc: u32) -> Result<()> {
@@ -149,7 +165,8 @@ fn finish(segments: &Segments, cut: LogOffset, first: LogOffset, head_crc: u32) 
 }
 
 impl<'a> Recovery<'a> {
-    fn new(config: &'a CommitLogConfig, meta: &GroupMeta, checkpointed: Option<EntryId>) -> Self {
+    fn new(config: &'a CommitLogConfig, meta: &GroupMeta, covered: Option<Covered>) -> Self {
+        let checkpointed = covered.map(|covered| covered.last);
         let chain = if meta.physical_start == LogOffset(0) { config.chain_start } else { meta.chain_start };
         let base = Base { end: meta.physical_start, chain };
         let tail = Tail {
@@ -171,7 +188,7 @@ impl<'a> Recovery<'a> {
         Self {
             config,
             checkpointed,
-            covered_end: None,
+            covered_end: covered.and_then(|covered| covered.end),
             tail,
             batch: BatchNumber::default(),
             batch_start: base.end,

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader, NotAFrame};
 use crate::error::Result;
-use crate::segment::Segment;
+use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
 const WINDOW: usize = 256 << 10;
@@ -181,7 +181,8 @@ impl<'a> Scanner<'a> {
             }
             let len = window.len();
             // Frames start at multiples of 8, and none begins with zeros.
-            let next = window.chunks(8).position(|c| c.iter().any(|b| *b != 0));
+            let blank = window.chunks(ZEROS.len()).all(|part| part == &ZEROS[..part.len()]);
+            let next = if blank { None } else { window.chunks(8).position(|c| c.iter().any(|b| *b != 0)) };
             let Some(skip) = next.map(|n| n * 8) else {
                 at = LogOffset(at.0 + len as u64);
                 continue;
@@ -195,4 +196,16 @@ impl<'a> Scanner<'a> {
         }
         Ok(found)
     }
+}
+
+/// Returns the offset of the first readable header after `offset`, skipping the frame there if its own header is readable.
+pub(crate) fn next_frame(segment: &Segment, offset: LogOffset) -> Result<Option<LogOffset>> {
+    let mut scanner = Scanner::new(segment)?;
+    let from = scanner.header(offset)?.map_or(offset, |header| header.end());
+    for at in (from.0..scanner.file_end.0).step_by(WRITE_BATCH_MAX) {
+        if let Some(header) = scanner.behind(LogOffset(at))?.frames.first() {
+            return Ok(Some(header.offset));
+        }
+    }
+    Ok(None)
 }

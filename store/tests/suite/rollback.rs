@@ -112,3 +112,11 @@ fn a_rollback_can_be_repeated_after_a_power_cut_at_any_step() {
     }
     panic!("the rollback never finished");
 }
+
+#[test]
+fn planning_leaves_a_corrupt_last_write_for_recovery() {
+    let (fs, entries) = written();
+    let fs = corrupted(&fs, &entries[11]);
+    assert!(matches!(plan(&fs), Err(RollbackError::NotCorrupt)));
+    assert!(open(&fs).0.report.torn_bytes > 0);
+}
