@@ -81,3 +81,27 @@ async fn times_never_fall_along_the_log_and_lease_time_goes_on_over_a_failover()
     }
     cluster.stop().await;
 }
+
+/// The old leader rejects writes from the start of a transfer until the next election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_resume_when_the_target_of_a_transfer_is_cut_off() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+    let before = cluster.propose_anywhere(b"before").await;
+    cluster.applied(before.id.index.0).await;
+    let (leader, _) = cluster.leader().await;
+    let target = leader % 3 + 1;
+    cluster.isolate(target);
+    let deadline = Instant::now() + Duration::from_millis(300);
+    cluster
+        .group(leader)
+        .transfer_leadership(Some(target), deadline)
+        .await
+        .expect_err("the target is cut off");
+    let after = cluster.propose_anywhere(b"after").await;
+    cluster.heal();
+    cluster.applied(after.id.index.0).await;
+    assert_eq!(cluster.member(target).applied.items(), ["before", "after"]);
+    cluster.stop().await;
+}

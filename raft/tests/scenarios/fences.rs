@@ -112,3 +112,37 @@ async fn without_a_majority_nothing_is_confirmed_and_the_refusal_is_typed() {
     common_log(&cluster.logs(), last).expect("equal logs");
     cluster.stop().await;
 }
+
+/// A leader that was paused and deposed finds such responses in its sockets when it resumes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_to_requests_sent_before_a_read_do_not_confirm_it() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+    let first = cluster.propose_anywhere(b"first").await;
+    cluster.applied(first.id.index.0).await;
+    let (leader, term) = cluster.leader().await;
+    let faults = |id| cluster.member(id).transport.as_ref().expect("running").faults();
+    let followers = || (1..=3).filter(|id| *id != leader);
+    let pause = || tokio::time::sleep(Duration::from_millis(60));
+
+    followers().for_each(|id| faults(id).cut(leader));
+    let read = async {
+        pause().await;
+        followers().for_each(|id| faults(leader).cut(id));
+        cluster.group(leader).read_barrier(Instant::now() + Duration::from_secs(2)).await
+    };
+    // The first response commits the entry, so the leader queues a newer request for the second follower that ends at the same entry.
+    let release_responses = async {
+        pause().await;
+        for id in followers() {
+            pause().await;
+            faults(id).heal();
+        }
+    };
+    let write = tokio::time::timeout(Duration::from_secs(1), cluster.propose(leader, term, b"second"));
+    let (_, read, ()) = tokio::join!(write, read, release_responses);
+    read.expect_err("no request reached a follower after the read began");
+    cluster.heal();
+    cluster.stop().await;
+}
