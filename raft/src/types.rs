@@ -175,6 +175,15 @@ pub(crate) enum Place {
     Local { offset: LogOffset, head_crc: u32 },
 }
 
+impl Place {
+    pub(crate) fn head_crc(self) -> Option<u32> {
+        match self {
+            Self::Peer { head_crc } | Self::Local { head_crc, .. } => Some(head_crc),
+            Self::New => None,
+        }
+    }
+}
+
 /// One Raft entry = one frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
@@ -236,11 +245,7 @@ impl Entry {
                 LogEntry { kind: FrameKind::Membership, body: bytes, body_crc: crc, ..blank }
             }
         };
-        let expected_head_crc = match self.place {
-            Place::Peer { head_crc } | Place::Local { head_crc, .. } => Some(head_crc),
-            Place::New => None,
-        };
-        AppendEntry { entry, expected_head_crc }
+        AppendEntry { entry, expected_head_crc: self.place.head_crc() }
     }
 
     /// The entry that a stored frame is.

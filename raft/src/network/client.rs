@@ -28,7 +28,7 @@ use crate::membership::Malformed;
 use crate::snapshot::pin::Pinned;
 use crate::snapshot::ship::ship;
 use crate::types::{
-    AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id,
 };
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -88,6 +88,17 @@ fn of_status(status: &Status) -> RPCError<TypeConfig> {
         }
         _ => broken(status),
     }
+}
+
+fn encode_append(
+    endpoint: &Endpoint,
+    target: NodeId,
+    request: AppendRequest,
+) -> Result<wire::AppendRequest, Malformed> {
+    let previous_head_crc = request.prev_log_id.and_then(|id| endpoint.log()?.cached_head_crc(entry_id(&id)));
+    let request =
+        convert::append_to_wire(request, endpoint.local.header(target), endpoint.clock.times_to_send())?;
+    Ok(wire::AppendRequest { previous_head_crc, ..request })
 }
 
 impl MemberClient {
@@ -159,8 +170,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
         let mut control = self.peer()?.control();
-        let times = self.endpoint.clock.times_to_send();
-        let request = convert::append_to_wire(rpc, self.header(), times).map_err(malformed)?;
+        let request = encode_append(&self.endpoint, self.target, rpc).map_err(malformed)?;
         let answer = self.call(option.hard_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
         self.observe(&answer);
         convert::append_result_from_wire(answer).map(AppendResponse::from).map_err(malformed)
@@ -282,8 +292,7 @@ impl MemberClient {
                     return None;
                 }
                 endpoint.faults.pass(target).await;
-                let (header, times) = (endpoint.local.header(target), endpoint.clock.times_to_send());
-                let request = match convert::append_to_wire(request, header, times) {
+                let request = match encode_append(&endpoint, target, request) {
                     Ok(request) => request,
                     Err(error) => {
                         tracing::error!("append to node {target}: {error}");

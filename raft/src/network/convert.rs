@@ -123,14 +123,23 @@ pub(crate) fn append_to_wire(
         entries: entries.into_iter().map(entry_to_wire).collect::<Result<_, _>>()?,
         committed: opt_to_wire(leader_commit.as_ref()),
         lease_time,
+        previous_head_crc: None,
         due_time,
     })
 }
 
-/// The request without its header and times, which the caller has looked at.
+/// The request without its header, times and chain value, which the caller has looked at.
 pub(crate) fn append_from_wire(request: wire::AppendRequest) -> Result<AppendRequest, Malformed> {
-    let wire::AppendRequest { header: _, vote, previous, entries, committed, lease_time: _, due_time: _ } =
-        request;
+    let wire::AppendRequest {
+        header: _,
+        vote,
+        previous,
+        entries,
+        committed,
+        lease_time: _,
+        previous_head_crc: _,
+        due_time: _,
+    } = request;
     Ok(AppendRequest {
         vote: vote_from_wire(vote)?,
         prev_log_id: opt_from_wire(previous.as_ref()),

@@ -1,9 +1,9 @@
-//! Stops a member whose committed history contradicts the leader's.
+//! Stops a member whose history contradicts the leader's.
 //!
 //! That happens only after a majority has forgotten something: a data directory was restored from an older copy, or an
 //! operator accepted data loss. openraft assumes that it cannot happen, and panics or acknowledges entries it does not have.
 
-use mq_store::{EntryId, LogIndex, VoteRecord};
+use mq_store::{CommitLog, EntryId, LogIndex, VoteRecord};
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 
@@ -12,22 +12,52 @@ use crate::error::Fatal;
 use crate::types::{AppendRequest, entry_id};
 
 /// Checks a request before Raft sees it. On a contradiction the group stops here, with its files unchanged.
-pub(super) fn check(endpoint: &Endpoint, request: &AppendRequest) -> Result<(), Status> {
+pub(super) async fn check(
+    endpoint: &Endpoint,
+    request: &AppendRequest,
+    previous_head_crc: Option<u32>,
+) -> Result<(), Status> {
     let (Some(inner), Some(raft), Some(log)) = (endpoint.owner(), endpoint.raft(), endpoint.log()) else {
         return Ok(());
     };
     // Read in this order, the vote is at least that of the leader which committed the applied entry.
     let applied = raft.data_metrics().borrow_watched().last_applied.as_ref().map(entry_id);
     let Some(vote) = inner.files.vote() else { return Ok(()) };
-    let Some(found) = contradiction(request, vote, applied, |index| log.entry_id(index)) else {
-        return Ok(());
-    };
+    let mut found = contradiction(request, vote, applied, |index| log.entry_id(index));
+    if found.is_none() && request.vote.leader_id.term >= vote.term {
+        found = reused_id(request, previous_head_crc, &log).await;
+    }
+    let Some(found) = found else { return Ok(()) };
     let error = format!(
         "{found}. The other members were restored from an older copy or lost data, and this member may hold acknowledged \
          entries that they lack. Save its data directory, then replace the member"
     );
     inner.fatal.raise(Fatal::Divergence { group: inner.config.group.clone(), error });
     Err(Status::unavailable(found))
+}
+
+/// Compares the last entry of the request that the log already holds; the chain covers all earlier ones. Raft compares ids
+/// only, which suffices unless a restored member has led the same term twice.
+async fn reused_id(
+    request: &AppendRequest,
+    previous_head_crc: Option<u32>,
+    log: &CommitLog,
+) -> Option<String> {
+    let entries = request.entries.iter().filter_map(|entry| Some((entry.log_id, entry.place.head_crc()?)));
+    let (id, head_crc) = (request.prev_log_id.zip(previous_head_crc).into_iter().chain(entries))
+        .map(|(id, head_crc)| (entry_id(&id), head_crc))
+        .take_while(|(id, _)| log.entry_id(id.index) == Some(*id))
+        .last()?;
+    let local = match log.cached_head_crc(id) {
+        Some(local) => local,
+        None => {
+            let log = log.clone();
+            let read = tokio::task::spawn_blocking(move || log.read(id.index, LogIndex(id.index.0 + 1), 1));
+            read.await.ok()?.ok()?.pop().filter(|placed| placed.entry.term == id.term)?.head_crc
+        }
+    };
+    let leader = request.vote.leader_id.voted_for;
+    (local != head_crc).then(|| format!("entry {id} of the leader, node {leader}, has other content here"))
 }
 
 fn contradiction(

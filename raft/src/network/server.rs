@@ -40,6 +40,14 @@ fn malformed(error: Malformed) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
+/// Decodes a request and checks it against the local log.
+async fn decode_append(endpoint: &Endpoint, request: wire::AppendRequest) -> Result<AppendRequest, Status> {
+    let previous_head_crc = request.previous_head_crc;
+    let request = convert::append_from_wire(request).map_err(malformed)?;
+    divergence::check(endpoint, &request, previous_head_crc).await?;
+    Ok(request)
+}
+
 impl Handlers {
     /// The group that a message is for, and its sender.
     fn group(
@@ -167,8 +175,7 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let times = (request.lease_time, request.due_time);
-        let request = convert::append_from_wire(request).map_err(malformed)?;
-        divergence::check(&endpoint, &request)?;
+        let request = decode_append(&endpoint, request).await?;
         let result = heartbeat::answer(&endpoint, &raft, request).await?;
         if result.is_ok() {
             endpoint.clock.observe_leader(times);
@@ -311,17 +318,16 @@ impl Handlers {
                     Some(first) => first,
                     None => stream.message().await.ok().flatten()?,
                 };
-                let checked = handlers.group(request.header.as_ref(), Uuid::Equal);
-                let converted = checked.and_then(|(endpoint, _)| {
+                let converted = async {
+                    let (endpoint, _) = handlers.group(request.header.as_ref(), Uuid::Equal)?;
                     let times = (request.lease_time, request.due_time);
-                    let request = convert::append_from_wire(request).map_err(malformed)?;
-                    divergence::check(&endpoint, &request)?;
+                    let request = decode_append(&endpoint, request).await?;
                     if !request.entries.is_empty() {
                         endpoint.check_room()?;
                     }
-                    Ok((times, request))
-                });
-                match converted {
+                    Ok::<_, Status>((times, request))
+                };
+                match converted.await {
                     Ok((times, request)) => {
                         leases.lock().push_back(times);
                         Some((request, (stream, None)))

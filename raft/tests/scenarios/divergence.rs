@@ -10,6 +10,8 @@ use mq_store::{
     LogEntry, LogIndex, OsFileSystem, StoreError,
 };
 
+use super::snapshots::until;
+
 /// Gives an entry of the log in `dir` another body under the same id, chain and all, and cuts what is behind it.
 fn replace_entry(dir: &std::path::Path, id: EntryId) {
     let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), dir).expect("files"));
@@ -62,4 +64,39 @@ async fn a_replica_that_differs_stops_with_code_71_and_the_others_go_on() {
     assert_eq!(cluster.group(follower).status().state, GroupState::Stopped);
     cluster.propose_anywhere(b"the others go on").await;
     cluster.stop().await;
+}
+
+/// A member restored from a backup can win the same term twice, and so give one id to two entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_does_not_acknowledge_an_id_that_it_holds_with_other_content() {
+    // The leader has the id already, or assigns it next; the member's entry is in memory, or only on disk.
+    let cases = [(0, 1 << 20), (1, 1 << 20), (0, 0), (1, 0)].map(async |(ahead, ring_bytes)| {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut cluster =
+            Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+        let last = cluster.propose_anywhere(b"the same everywhere").await.id;
+        cluster.applied(last.index.0).await;
+        let (leader, term) = cluster.leader().await;
+        let (stale, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        cluster.kill(stale).await;
+        let config = &mut cluster.members[stale as usize - 1].config;
+        config.limits.ring_bytes = ring_bytes;
+        let directory = config.dir.clone();
+        let forge = move || {
+            (ahead..3).for_each(|n| replace_entry(&directory, EntryId::new(term.0, last.index.0 + n)));
+        };
+        tokio::task::spawn_blocking(forge).await.expect("replaced");
+        cluster.start(stale).await.expect("it looks whole to itself");
+        if ahead > 0 {
+            cluster.kill(third).await;
+            let new =
+                tokio::time::timeout(Duration::from_secs(2), cluster.propose(leader, term, b"new")).await;
+            assert!(!matches!(new, Ok(Ok(_))), "acknowledged with one copy");
+        }
+        until("the member stops", 10, || cluster.member(stale).fatal.lock().is_some()).await;
+        let fatal = cluster.member(stale).fatal.lock().clone().expect("stopped");
+        assert!(matches!(fatal, Fatal::Divergence { .. }), "{fatal}");
+        cluster.stop().await;
+    });
+    futures::future::join_all(cases).await;
 }

@@ -238,6 +238,16 @@ impl CommitLog {
         tail.index.id(index).filter(|_| tail.purged.is_none_or(|p| index > p.index))
     }
 
+    /// Returns the chain value of entry `id` if it is in memory, which that of the last entry always is.
+    #[must_use]
+    pub fn cached_head_crc(&self, id: EntryId) -> Option<u32> {
+        let tail = self.shared().tail.lock();
+        if tail.index.last() == Some(id) {
+            return Some(tail.chain);
+        }
+        tail.ring.get(id.index).filter(|placed| placed.entry.term == id.term).map(|placed| placed.head_crc)
+    }
+
     /// First entry that is not purged.
     #[must_use]
     pub fn first(&self) -> Option<EntryId> {
