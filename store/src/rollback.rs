@@ -60,12 +60,10 @@ impl Rollback {
         let segments = Segments::open(Arc::clone(&fs), dir.join("commitlog"), limits, meta.physical_start)?;
         let state = dir.join("state");
         let covered = StateStore::covered_log(&*fs, &state)?;
-        let offset = match commit_log::inspect(&files, &config, &segments, covered) {
-            Err(StoreError::Damaged { from, .. }) => from,
-            Err(error) => return Err(error.into()),
+        let offset = commit_log::inspect(&files, &config, &segments, covered)?
             // The last range loses the least. An earlier one need not keep the group from running.
-            Ok(()) => meta.damage.last().ok_or(RollbackError::NotCorrupt)?.offset,
-        };
+            .or_else(|| Some(meta.damage.last()?.offset))
+            .ok_or(RollbackError::NotCorrupt)?;
         let (base, checkpoints) = checkpoint::split_at(&*fs, &state, offset)?;
         // The first entry is the initial membership.
         if offset == LogOffset(0) || base < files.purged() {

@@ -97,9 +97,7 @@ pub(super) fn recover(
             // Nothing behind it says what it was: refused, and left as it is.
             return Err(why);
         }
-        for unused in all[last..].iter().filter(|segment| segment.base >= stop.at) {
-            stop::check_unused(unused)?;
-        }
+        stop.check_unused(&all[last..])?;
         let corrupt = recovery.corrupt_entry(&all[last], &stop)?;
         if let Some(lost) = recovery.lost_tail(files, &remains, corrupt, marked) {
             lost_tail::record(files, lost)?;
@@ -131,21 +129,29 @@ pub(super) fn recover(
     Ok(recovery.done(segments, marker))
 }
 
-/// Returns the error with which [`recover`] would reject the frames, without changing the log.
+/// Returns where the corruption begins that keeps [`recover`] from opening the log, without changing the log. Fails if
+/// `recover` would reject the log for another reason.
 pub(crate) fn inspect(
     files: &GroupFiles,
     config: &CommitLogConfig,
     segments: &Segments,
     covered: Option<Covered>,
-) -> Result<()> {
+) -> Result<Option<LogOffset>> {
     let mut recovery = Recovery::new(config, &files.meta().unwrap_or_default(), covered);
     let all = segments.all();
-    let (last, Some(stop)) = recovery.read_all(files, segments, &all)? else {
-        return recovery.check_empty(segments);
+    let mut inspect = || {
+        let (last, Some(mut stop)) = recovery.read_all(files, segments, &all)? else {
+            return recovery.check_empty(segments).map(|()| None);
+        };
+        recovery.judge(&all[last], &stop, &all[last + 1..])?;
+        recovery.check_checkpoint(&all[last], &stop)?;
+        stop.lost.take().map_or(Ok(()), Err)?;
+        Ok(stop.check_unused(&all[last..]).is_err().then_some(stop.at))
     };
-    recovery.judge(&all[last], &stop, &all[last + 1..])?;
-    recovery.check_checkpoint(&all[last], &stop)?;
-    stop.lost.map_or(Ok(()), Err)
+    match inspect() {
+        Err(StoreError::Damaged { from, .. }) => Ok(Some(from)),
+        result => result,
+    }
 }
 
 /// Finishes a truncation. If another frame than the one to be cut stands there already, the intent was done and only its

@@ -82,6 +82,19 @@ fn the_log_and_the_state_end_before_the_corrupt_entry() {
 }
 
 #[test]
+fn a_last_segment_whose_only_header_is_corrupt_can_be_discarded() {
+    let (fs, entries) = written();
+    let (Open { log, .. }, _) = open(&fs);
+    append(&log, vec![entry(1, 12, 900)]).expect("synced");
+    let last = read_all(&log).expect("intact").pop().expect("appended");
+    assert_eq!(last.offset.0 % SEGMENT, 0);
+    log.stop();
+    let fs = corrupted(&fs.kill(), &last);
+    plan(&fs).expect("possible").apply().expect("applied");
+    assert_eq!(read_all(&open(&fs.power_cut(1)).0.log).expect("intact"), entries);
+}
+
+#[test]
 fn an_intact_log_or_one_without_an_earlier_state_is_rejected() {
     let (fs, entries) = written();
     assert!(matches!(plan(&fs), Err(RollbackError::NotCorrupt)));

@@ -45,6 +45,21 @@ impl Stop {
         Self { at, header: None, behind: at, chain, broken: true, lost: None, expected, found }
     }
 
+    /// A segment of which no frame is accepted must begin as a crash leaves one. Its first header lies in one sector: that is
+    /// there, or zeros. Anything else may stand in the place of any number of confirmed batches.
+    pub(super) fn check_unused(&self, segments: &[Segment]) -> Result<()> {
+        for segment in segments.iter().filter(|segment| segment.base >= self.at) {
+            let mut scanner = Scanner::new(segment)?;
+            let has_header = scanner.file_end.0 >= segment.base.0 + FRAME_HEADER_LEN as u64;
+            if let Err(NotAFrame::Unreadable { expected, found }) = scanner.certain_header(segment.base)?
+                && has_header
+            {
+                return Err(StoreError::corrupt(segment.file.path(), 0, expected, found));
+            }
+        }
+        Ok(())
+    }
+
     /// Damage in front of the readable frame `next`: fetched from another member, if the failure is a broken frame.
     fn before(&self, segment: &Segment, next: &FrameHeader, behind: &str) -> StoreError {
         if !self.broken {
@@ -143,18 +158,5 @@ impl Recovery<'_> {
             )),
             None => Ok(()),
         }
-    }
-}
-
-/// A segment of which no frame is accepted must begin as a crash leaves one. Its first header lies in one sector: that is
-/// there, or zeros. Anything else may stand in the place of any number of confirmed batches.
-pub(super) fn check_unused(segment: &Segment) -> Result<()> {
-    let mut scanner = Scanner::new(segment)?;
-    let has_header = scanner.file_end.0 >= segment.base.0 + FRAME_HEADER_LEN as u64;
-    match scanner.certain_header(segment.base)? {
-        Err(NotAFrame::Unreadable { expected, found }) if has_header => {
-            Err(StoreError::corrupt(segment.file.path(), 0, expected, found))
-        }
-        _ => Ok(()),
     }
 }
