@@ -27,14 +27,18 @@ pub struct GroupReadiness {
     pub waiting_for: String,
 }
 
-/// The present answer.
-pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
-    let absent = groups.absent().map(|(name, reason)| GroupReadiness {
+/// The groups that are still starting or have failed to start.
+pub(crate) fn absent(groups: &Groups) -> impl Iterator<Item = GroupReadiness> {
+    groups.absent().map(|(name, reason)| GroupReadiness {
         group: name.to_owned(),
         state: if reason.is_some() { "stopped" } else { "waiting" },
         leader: None,
         waiting_for: reason.unwrap_or("its files, or its members to give it what they lack").to_owned(),
-    });
+    })
+}
+
+/// The present answer.
+pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     let started = groups.iter().map(|group| {
         let status = group.raft.status();
         let leader = status.confirmed_leader();
@@ -42,7 +46,7 @@ pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
         let waiting_for = status.not_ready().or(opening).unwrap_or_default().to_owned();
         GroupReadiness { group: group.name.clone(), state: status.state.as_str(), leader, waiting_for }
     });
-    let groups: Vec<_> = started.chain(absent).collect();
+    let groups: Vec<_> = started.chain(absent(groups)).collect();
     let ready = !stopping && groups.iter().all(|group| group.waiting_for.is_empty());
     Readiness { ready, groups }
 }

@@ -114,6 +114,9 @@ async fn a_group_that_is_damaged_does_not_take_the_others_along() {
         !readiness.ready && of_a.state == "stopped" && of_a.waiting_for.contains("state"),
         "{readiness:?}"
     );
+    let request = mq_protocol::cluster::GetStatusRequest { group: "broker-a".into() };
+    let status = admin(&config).get_status(request).await.expect("a response").into_inner().groups.remove(0);
+    assert_eq!((status.state.as_str(), &status.waiting_for), ("stopped", &of_a.waiting_for));
     broker.stop().await;
 
     assert!(halve(&config.data.join("broker-b/state")) > 0, "there is something to cut");

@@ -30,6 +30,7 @@ use super::{
 use crate::error::BrokerError;
 use crate::forward::Answer;
 use crate::group::{BrokerGroup, encode_command};
+use crate::ready::{self, GroupReadiness};
 use crate::refusal::Refusal;
 use crate::registration::topic_info;
 use crate::retention::policy::Manual;
@@ -47,6 +48,16 @@ impl BrokerAdmin for AdminApi {
     ) -> Result<Response<GetStatusResponse>, Status> {
         let asked = request.into_inner().group;
         let groups = self.groups.iter().filter(|group| asked.is_empty() || group.name == asked);
+        // Only on request: clients discover groups and their members from the full list, and these have no members to report.
+        let absent = ready::absent(&self.groups).filter(|absent| absent.group == asked).map(|absent| {
+            let GroupReadiness { group, state, waiting_for, leader: _ } = absent;
+            mq_protocol::cluster::GroupStatus {
+                group,
+                state: state.to_owned(),
+                waiting_for,
+                ..Default::default()
+            }
+        });
         Ok(Response::new(GetStatusResponse {
             cluster: self.cluster.to_string(),
             node: self.forward.node().to_owned(),
@@ -57,6 +68,7 @@ impl BrokerAdmin for AdminApi {
                     registration_error: group.registration.reason().unwrap_or_default(),
                     ..group.raft.status().into_wire()
                 })
+                .chain(absent)
                 .collect(),
             disk_used_percent: self.disk.used_percent(),
             disk_refuse_percent: self.disk.refuse_percent(),
