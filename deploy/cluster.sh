@@ -26,6 +26,7 @@
 #          --bin DIR        folder of the binaries (default $CARGO_TARGET_DIR/debug, else release)
 #          --wait SECONDS   how long up, start and restart (per node: rolling-restart, replace-node) wait for leaders (default 60; 0: not at all)
 # Options except --dir, --bin and --wait are fixed when the cluster is created; a different value is rejected later.
+# A node keeps the --bin that it was last started with.
 #
 # A process is known by its recorded pid and start time, never by its name.
 # Exit status: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader, 10 answered, but unhealthy.
@@ -44,7 +45,7 @@ json=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,32s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,33s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -252,7 +253,8 @@ launch() {
   rm -f "$dir/$node/pid"
   printf -- '---- %s: start\n' "$(date -u +%FT%TZ)" >>"$dir/$node/log"
   if [ -n "${ENTER:-}" ]; then enter=("$ENTER" "$node"); fi
-  setsid nohup ${enter[@]+"${enter[@]}"} "$BIN/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
+  if [ -n "$bin" ] || [ ! -f "$dir/$node/bin" ]; then printf '%s\n' "$BIN" >"$dir/$node/bin"; fi
+  setsid nohup ${enter[@]+"${enter[@]}"} "$(<"$dir/$node/bin")/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
     </dev/null >>"$dir/$node/log" 2>&1 &
   pid=$!
   if ! started=$(start_time "$pid"); then
@@ -598,7 +600,7 @@ command_endpoints() {
 }
 
 command_down() {
-  if [ ! -d "$dir" ]; then return 0; fi
+  if [ ! -d "$dir" ]; then say "no cluster in $dir" >&2; return 0; fi
   load
   # shellcheck disable=SC2086 # the lists of nodes are words
   stop_nodes $NAME_NODES $BROKER_NODES
@@ -655,7 +657,7 @@ done
 case $port_base in
   "" | auto) ;;
   *[!0-9]*) fail $USAGE "--port-base takes a number or auto, not '$port_base'" ;;
-  *) if [ "$port_base" -lt 1024 ] || [ "$port_base" -gt 65000 ]; then fail $USAGE "--port-base must be between 1024 and 65000, not $port_base"; fi ;;
+  *) if [[ ! $port_base =~ ^0*[0-9]{1,5}$ ]] || [ "$port_base" -lt 1024 ] || [ "$port_base" -gt 65000 ]; then fail $USAGE "--port-base must be between 1024 and 65000, not $port_base"; fi ;;
 esac
 case $signal in KILL | STOP | CONT | TERM) ;; *) fail $USAGE "--signal takes KILL, STOP, CONT or TERM, not '$signal'" ;; esac
 case $network in
@@ -665,7 +667,7 @@ case $network in
   *) fail $USAGE "--network takes the first three numbers of an IPv4 address, not '$network'" ;;
 esac
 case $timers in "" | lan | wan | test) ;; *) fail $USAGE "--timers takes lan, wan or test, not '$timers'" ;; esac
-case $wait_s in "" | *[!0-9]*) fail $USAGE "--wait takes seconds, not '$wait_s'" ;; esac
+[[ $wait_s =~ ^[0-9]{1,9}$ ]] || fail $USAGE "--wait takes seconds, not '$wait_s'"
 # Shell arithmetic reads a leading zero as octal.
 wait_s=$((10#$wait_s))
 case $port_base in 0*) port_base=$((10#$port_base)) ;; esac

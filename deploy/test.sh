@@ -53,7 +53,9 @@ expect 2 "from 0 to 255" cluster prepare --network 127.0.300 --port-base 21000
 expect 3 "no mqbroker in that directory" cluster prepare --bin "$work"
 expect 2 "--port-base takes a number" cluster up --port-base x1
 expect 2 "--signal takes KILL, STOP, CONT or TERM" cluster kill b1 --signal HUP
+expect 2 "between 1024 and 65000" cluster prepare --port-base 99999999999999999999
 expect 3 "no cluster in" cluster status
+expect 0 "no cluster in" cluster down --purge
 expect 3 "no binaries found" env -u CARGO_TARGET_DIR HOME="$work" XDG_CACHE_HOME="$work" \
   bash -c "cp '$script' '$work/' && '$work/cluster.sh' up --dir '$dir'"
 [ ! -e "$dir" ] || refuse "wrong use left a folder"
@@ -69,6 +71,10 @@ expect 2 "was created with wan" "$script" endpoints "${prepared[@]}" --timers la
 expect 2 "was created with 21000" "$script" endpoints "${prepared[@]}" --port-base 22000
 expect 2 "was created with join=false" "$script" endpoints "${prepared[@]}" --set join=true
 ok "options that contradict an existing cluster are rejected"
+
+expect 64 "not created by a demo" "$script" demo "$script" "${prepared[@]}"
+expect 0 'profile = "wan"' cat "$work/prepared/b1/config.toml"
+ok "the demo does not erase an ordinary cluster"
 
 seq 8 | XDG_CACHE_HOME=$work xargs -P 8 -I{} "$script" prepare --dir "$work/range{}" --bin "$bin" --port-base auto
 [ "$(grep -h ^PORT_BASE= "$work"/range?/cluster.env | sort -u | wc -l)" -eq 8 ] || refuse "a port range was assigned twice"
@@ -136,7 +142,15 @@ expect 0 "" admin send --topic watched --key order-7 --body "found again"
 id=$(admin --json queryMsgByKey -t watched -k order-7 | grep -oE '"01[0-9A-F]{32}"' | sed -n '1s/"//gp')
 expect 0 "order-7" admin queryMsgById -t watched -i "$id"
 expect 0 '"messages":[]' admin --json queryMsgByKey -t watched -k order-8
+offset_id=$(printf '7F00000100002A9F%016X' "$(admin --json queryMsgByKey -t watched -k order-7 | jq .messages[0].log_offset)")
+expect 0 "order-7" admin queryMsgById -t watched -i "$offset_id"
+expect 0 "" admin topic create --topic other
+expect 3 "message $offset_id" admin queryMsgById -t other -i "$offset_id"
+expect 3 "typo" admin queryMsgByKey -t watched -k order-7 --brokerName typo
 ok "a message is found by its key and by its id"
+b2_raft=$(sed -n 's/^raft_listen *= *"\(.*\)"/\1/p' "$dir/b2/config.toml")
+expect 0 "nothing was removed" admin replaceMember --old 99 --node b2 --raftAddr "$b2_raft"
+ok "replaceMember says when the old member does not exist"
 expect 0 "log/00000000000000000000" admin verify --no-name-servers --parts --log-to 1
 parts=$(admin verify --no-name-servers --parts --log-from $((1 << 40)))
 case $parts in *log/*) refuse "segments below the range: $parts" ;; esac
@@ -173,6 +187,16 @@ expect 0 "running" cluster status
 expect 0 "" cluster restart n1
 expect 0 "running" cluster status
 ok "start and restart wait until the cluster is whole"
+mkdir "$work/upgraded" && cp "$bin"/mq{namesrv,broker,admin} "$work/upgraded"
+expect 0 "" cluster restart n1 --bin "$work/upgraded"
+expect 0 "" cluster restart n1
+expect 0 "$work/upgraded/mqnamesrv" readlink "/proc/$(pid_of n1)/exe"
+ok "a node keeps the binaries that it was last given"
+sed -i.original '/"n1"/s/api = "127.0.0.1/api = "localhost/' "$dir/n1/config.toml"
+expect 0 "" cluster restart n1
+expect 0 "updateMemberAddress" cat "$dir/n1/log"
+mv "$dir/n1/config.toml.original" "$dir/n1/config.toml"
+ok "a name server warns about a changed address"
 expect 3 "no node 'b9'" cluster start b9
 expect 0 "" cluster logs b1
 ok "logs"
@@ -212,8 +236,11 @@ expect 0 "" admin updateSubGroup -c local -g scoped
 expect 2 'belongs to cluster "local"' admin deleteTopic -c staging -t scoped
 expect 2 'belongs to cluster "staging"' "$bin/mqadmin" deleteTopic -b "$staging" -c local -t scoped
 expect 2 'belongs to cluster "staging"' admin --broker "$staging" topic delete -t scoped
+expect 2 'belongs to cluster "staging"' "$bin/mqadmin" --broker "$staging" deleteTopic -b "$second" -t scoped
 expect 2 "broker-a, broker-b" admin queryMsgByOffset -t scoped -i 0 -o 0
 expect 0 "in broker-a" admin updateTopic -t fifo -a +message.type=FIFO --broker-group broker-a
+admin bench -t fifo --in-flight 1 --warm-up 0s --duration 1ms >/dev/null 2>&1 || true
+[[ $(admin topicRoute -t fifo) != *broker-b* ]] || refuse "bench extended an existing topic to another broker group"
 only_second_group() {
   local output
   output=$(admin "$@" -c local)

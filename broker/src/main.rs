@@ -94,7 +94,8 @@ fn run(cli: Cli) -> Result<Exit, NotStarted> {
     let (config, dev, warnings) = match cli.command {
         Some(Command::Dev(dev)) => {
             let prepared = dev.prepare()?;
-            (prepared.config.clone(), Some(prepared), dev::environment_warnings())
+            let warnings = [dev::environment_warnings(), prepared.config.warnings("")].concat();
+            (prepared.config.clone(), Some(prepared), warnings)
         }
         Some(Command::Dump(_) | Command::AcceptDataLoss(_)) | None => {
             let Run { config, namesrv, mut set, join } = cli.run;

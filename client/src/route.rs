@@ -125,7 +125,7 @@ impl Core {
             }
             return Ok(route);
         }
-        let mut last = Cause::Closed;
+        let mut last = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
         while Instant::now() < deadline {
             let asked = async {
                 let _one = self.routes.asking.lock().await;

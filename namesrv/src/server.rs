@@ -127,6 +127,12 @@ impl NameServer {
                 return Err(error.into());
             }
         };
+        let own = config.name.members.iter().find(|member| member.node == config.node);
+        if let Some(warning) =
+            own.and_then(|own| raft.status().address_warning(&own.node, [&own.raft, &own.api, ""]))
+        {
+            tracing::warn!("{warning}");
+        }
         let node = Arc::new(Node {
             cluster: config.cluster.clone(),
             name: config.node.clone(),

@@ -185,6 +185,22 @@ impl MemberView {
 }
 
 impl GroupStatusView {
+    /// Describes how the configured Raft, API and client addresses of `node` differ from the stored membership, which wins.
+    #[must_use]
+    pub fn address_warning(&self, node: &str, configured: [&str; 3]) -> Option<String> {
+        let member = self.members.iter().rfind(|member| member.node == node)?;
+        let stored = [&member.raft_address, &member.api_address, &member.client_address];
+        let (configured, stored) = configured
+            .into_iter()
+            .zip(stored)
+            .find(|(configured, stored)| configured != stored && !configured.ends_with(":0"))?;
+        Some(format!(
+            "{} still has {stored} for this node instead of the configured {configured}; apply the change with \
+             `mqadmin updateMemberAddress`",
+            self.group
+        ))
+    }
+
     /// Why this member is not ready to serve; `None` if it is.
     #[must_use]
     pub fn not_ready(&self) -> Option<&str> {

@@ -35,19 +35,12 @@ impl Config {
     pub fn membership_warnings(&self, broker: &Broker) -> Vec<String> {
         let warning = |GroupSection { name, members }: &GroupSection| {
             let own = members.iter().find(|member| member.node == self.node)?;
-            let status = broker.groups().named(name)?.raft.status();
-            let stored = status.members.iter().rfind(|member| member.node == self.node)?;
-            let (configured, stored) = [
-                (&own.client, &stored.client_address),
-                (&own.api, &stored.api_address),
-                (&own.raft, &stored.raft_address),
-            ]
-            .into_iter()
-            .find(|(configured, stored)| configured != stored && !configured.ends_with(":0"))?;
-            Some(format!(
-                "{name} still has {stored} for this node instead of the configured {configured}; apply the change \
-                 with `mqadmin updateMemberAddress`"
-            ))
+            broker
+                .groups()
+                .named(name)?
+                .raft
+                .status()
+                .address_warning(&self.node, [&own.raft, &own.api, &own.client])
         };
         self.broker.group.iter().filter_map(warning).collect()
     }

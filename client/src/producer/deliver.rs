@@ -39,7 +39,7 @@ pub(crate) async fn deliver(producer: &Arc<Shared>, lane: &Lane, request: Vec<Pe
         outstanding: VecDeque::with_capacity(granted),
         given_up: Vec::new(),
         request_max: usize::MAX,
-        last: Cause::Closed,
+        last: Cause::Deadline { after: producer.timeout },
     };
     delivery.number(first, granted, request);
     delivery.run().await;

@@ -97,6 +97,7 @@ fn ambiguous_and_future_times_are_rejected() {
         (SHANGHAI, "2999-01-01#00:00:00:000", "in the future"),
         (SHANGHAI, "1764450191000000", "in the future"),
         (SHANGHAI, "20251129", "expected `now`"),
+        (SHANGHAI, "20251129210311", "expected `now`"),
         (SHANGHAI, "2025-13-01#00:00:00:000", "expected `now`"),
         (SHANGHAI, "2025-11-29#21:03:11:1000", "expected `now`"),
         (SHANGHAI, "1969-01-01T00:00:00Z", "before 1970"),
@@ -115,6 +116,8 @@ fn contradictory_and_empty_options_are_rejected() {
     for (arguments, reason) in [
         ("topicList --namesrv=", "at least one host:port"),
         ("topicList --namesrvAddr localhost", "the port is missing"),
+        ("-c staging topic delete -c local -t t", "--clusterName is given twice"),
+        ("topic --timeout 1s list --timeout 2s", "--timeout is given twice"),
         ("topicList --timeout 0s", "between 1ms and 24h"),
         ("updateTopic -t t -o true -a +message.type=DELAY", "contradicts"),
         ("updateTopic -t t -a +message.type=DELAY,+message.type=FIFO", "twice"),
@@ -139,6 +142,17 @@ fn options_without_effect_cause_a_warning() {
     expect(&mut mqadmin(&standin, "updateTopic -t t -o false"), 0, "does not change");
     expect(&mut mqadmin(&standin, "group create -g g"), 0, "created");
     expect(&mut mqadmin(&standin, "group create -g g --from-latest"), 0, "has no effect");
+    expect(
+        &mut mqadmin(&standin, "receive -t demo -g g --max 0 --filter a,b"),
+        0,
+        "\"a,b\" is read as one tag",
+    );
+    for (table, warning) in [
+        ("name\t# queues\na\t2\n", "\"# queues\" is a comment column"),
+        ("note\tname\nok\tb\n#4711\tc\n", ":3: skipped as a comment"),
+    ] {
+        expect(mqadmin(&standin, "topic create --from -").stdin(input(table)), 0, warning);
+    }
 }
 
 #[test]
@@ -200,7 +214,13 @@ fn send_decodes_input_with_a_byte_order_mark() {
 fn send_rejects_utf16_without_a_byte_order_mark() {
     let standin = Standin::with_nodes(1);
     for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-        expect(mqadmin(&standin, "send -t demo").stdin(input(utf16("a\nb\n", to_bytes))), 1, "without a BOM");
+        for text in ["a", "a\nb\n", "你好\n世界\n", "привет\r\nмир\r\n", "早上\n"] {
+            expect(
+                mqadmin(&standin, "send -t demo").stdin(input(utf16(text, to_bytes))),
+                1,
+                "UTF-16 without a BOM",
+            );
+        }
     }
     assert!(standin.log().is_empty());
 }
@@ -241,6 +261,14 @@ fn send_honours_the_global_timeout() {
     let output = mqadmin(&standin, "send -t demo --body x --timeout 200ms").output().expect("runs");
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("0 confirmed"), "{output:?}");
     assert!(started.elapsed() < Duration::from_secs(9), "the default of 10 s was used");
+}
+
+#[test]
+fn a_send_that_times_out_before_its_first_response_names_the_deadline() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let mut send = Command::new(env!("CARGO_BIN_EXE_mqadmin"));
+    send.args(["--broker", &silent.local_addr().expect("bound").to_string()]);
+    expect(send.args("send -t demo --body x --timeout 1ms".split(' ')), 4, "within");
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use mq_protocol::message::BODY_LIMIT;
 
 /// Both kills must happen while sends are in flight. At the default rate, this many messages leave
 /// two thirds of a second for each.
@@ -35,10 +36,13 @@ impl Input {
             "its lines are too long: repeating them to {MESSAGES_MIN} messages takes {total} bytes, \
              and the limit is {REPEATED_BYTES_MAX}"
         );
-        let messages = (1u64..)
+        let messages: Vec<_> = (1u64..)
             .zip(lines.repeat(copies))
             .map(|(number, line)| [format!("{number}\t").as_bytes(), line].concat())
             .collect();
+        if let Some((number, long)) = (1..).zip(&messages).find(|(_, message)| message.len() > BODY_LIMIT) {
+            bail!("line {number} makes a message of {} bytes, and the limit is {BODY_LIMIT}", long.len());
+        }
         Ok(Self { messages, copies })
     }
 }
@@ -68,5 +72,6 @@ mod tests {
         let error = |bytes: &[u8]| Input::from_bytes(bytes).expect_err("rejected").to_string();
         assert!(error(b"").contains("is empty"));
         assert!(error(&vec![b'x'; 1 << 20]).contains("the limit is 268435456"));
+        assert!(error(&[b"x\n".repeat(MESSAGES_MIN), vec![b'x'; BODY_LIMIT]].concat()).contains("line 2001"));
     }
 }

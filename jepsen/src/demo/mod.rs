@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use mq_client::Client;
 
 use crate::cluster::{Cluster, Observer, Options};
@@ -30,6 +30,10 @@ use send::Sender;
 const TOPIC: &str = "demo";
 const QUEUES: u32 = 8;
 const CONSUMER_GROUP: &str = "demo-readers";
+/// The directory that `make demo` uses.
+const DEFAULT_DIR: &str = "demo-data";
+/// A file that marks any other directory as a demo's, which the next demo may erase.
+const MARKER: &str = "demo";
 const WHOLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// What to do.
@@ -59,6 +63,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
 
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&settings.cluster).await?);
+    #[expect(clippy::disallowed_methods, reason = "the marker need not be durable")]
+    std::fs::write(cluster.dir().join(MARKER), "")?;
     let observer = Arc::new(Observer::new(&cluster));
     observer.await_whole(WHOLE_LIMIT).await?;
     let leaders = (observer.name_leader().await, observer.broker_leader().await);
@@ -133,10 +139,16 @@ async fn work(
     Ok(judgement.good() && equal && aimed && received.unsettled == 0)
 }
 
-/// Removes the folder of an older demonstration; anything else in its place is an error of the script.
+/// Erases the cluster of an earlier demo. `cluster.sh` rejects a non-empty directory that holds no cluster.
 async fn clear(options: &Options) -> anyhow::Result<()> {
-    if options.dir.join("cluster.env").exists() {
-        Cluster::purge(options).await?;
+    let dir = &options.dir;
+    if !dir.join("cluster.env").exists() {
+        return Ok(());
     }
-    Ok(())
+    ensure!(
+        dir.ends_with(DEFAULT_DIR) || dir.join(MARKER).exists(),
+        "the cluster in {0} was not created by a demo; use another --dir, or erase it with `deploy/cluster.sh down --purge --dir {0}`",
+        dir.display()
+    );
+    Cluster::purge(options).await
 }

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Arg, Args, Command};
 use mq_client::Client;
 use mq_client::admin::Admin;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
@@ -67,12 +67,16 @@ impl Connection {
         self.timeout.unwrap_or(Duration::from_secs(10))
     }
 
-    /// Fails if a server belongs to another cluster than `-c` names, or if name servers and brokers are both given
-    /// and belong to different clusters.
+    /// Fails if `-c` is given, or both name servers and brokers are, and they do not agree on the cluster.
     pub(crate) async fn check_cluster(&self) -> Outcome {
         if self.cluster_name.is_none() && (self.namesrv.is_none() || self.broker.is_none()) {
             return Ok(());
         }
+        self.compare_cluster_names().await
+    }
+
+    /// Fails if the servers that respond belong to different clusters, or to another one than `-c` names.
+    pub(crate) async fn compare_cluster_names(&self) -> Outcome {
         let reported = match self.admin()?.cluster_names().await {
             Ok(reported) => reported,
             Err(error) if self.cluster_name.is_some() => return Err(error.into()),
@@ -91,6 +95,29 @@ impl Connection {
             ))),
         }
     }
+}
+
+/// Fails if a global option has different values before and after a subcommand. clap would keep only the last one, which
+/// defeats a shell alias that pins `-c`.
+pub(crate) fn check_repeated_options(command: Command) -> Outcome {
+    fn declare_everywhere(command: Command, options: &[Arg]) -> Command {
+        command.mut_subcommands(|subcommand| declare_everywhere(subcommand.args(options), options))
+    }
+    let local = |option: &Arg| option.clone().global(false);
+    let options: Vec<_> =
+        command.get_arguments().filter(|option| option.is_global_set()).map(local).collect();
+    let matches = declare_everywhere(command.mut_args(|option| option.global(false)), &options).get_matches();
+    for option in options.iter().filter(|option| option.get_action().takes_values()) {
+        let levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
+        let mut values = levels.filter_map(|level| level.get_raw(option.get_id().as_str())).flatten();
+        if let Some(first) = values.next()
+            && let Some(other) = values.find(|value| *value != first)
+        {
+            let name = option.get_long().unwrap_or_default();
+            return Err(Failure::wrong_use(format!("--{name} is given twice, as {first:?} and {other:?}")));
+        }
+    }
+    Ok(())
 }
 
 /// Validates a list of addresses. An empty one, typically an unset shell variable, must not select the default servers.

@@ -104,7 +104,18 @@ pub(crate) async fn run(connection: &Connection, arguments: BenchArguments) -> O
 }
 
 async fn create(admin: &Admin, topic: &str) -> Outcome {
-    for group in broker_groups(admin, &[]).await? {
+    let groups = broker_groups(admin, &[]).await?;
+    for group in &groups {
+        if admin
+            .topics(group, false)
+            .await?
+            .iter()
+            .any(|known| known.name == topic && known.namespace.is_empty())
+        {
+            return Ok(());
+        }
+    }
+    for group in groups {
         let request = cluster::PutTopicRequest { group, name: topic.to_owned(), ..Default::default() };
         admin.put_topic(request).await?;
     }

@@ -72,8 +72,10 @@ async fn find(admin: &Admin, at: &Where, request: FindMessagesRequest) -> Outcom
     let named: Vec<String> =
         Some(at.broker_group.clone()).filter(|name| !name.is_empty()).into_iter().collect();
     let groups = match &at.local {
-        Some(_) => vec![at.broker_group.clone()],
-        None => broker_groups(admin, &named).await?,
+        Some(address) if named.is_empty() => {
+            admin.broker_status(address, "").await?.groups.into_iter().map(|status| status.group).collect()
+        }
+        _ => broker_groups(admin, &named).await?,
     };
     let (mut found, mut more, mut known) = (Vec::new(), false, false);
     for group in groups {
@@ -89,7 +91,7 @@ async fn find(admin: &Admin, at: &Where, request: FindMessagesRequest) -> Outcom
                 found.extend(answer.messages.into_iter().map(|message| (group.clone(), message)));
             }
             // Another broker group may have the topic.
-            Err(AdminError::NotFound(_)) => {}
+            Err(AdminError::NotFound(_)) if named.is_empty() => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -152,7 +154,8 @@ pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outc
     if arguments.topic.is_none() && !arguments.namespace.is_empty() {
         output::warning("--namespace has no effect without --topic");
     }
-    let by = match (&arguments.topic, offset_of_message_id(&arguments.id)) {
+    let offset = offset_of_message_id(&arguments.id);
+    let by = match (&arguments.topic, offset) {
         (Some(_), _) => By::MessageId(arguments.id.clone()),
         (None, Some(offset)) => By::LogOffset(offset),
         (None, None) => {
@@ -163,11 +166,20 @@ pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outc
     };
     let request = FindMessagesRequest {
         namespace: arguments.namespace,
-        topic: arguments.topic.unwrap_or_default(),
+        topic: arguments.topic.clone().unwrap_or_default(),
         by: Some(by),
         ..FindMessagesRequest::default()
     };
-    let (found, _) = find(&connection.admin()?, &arguments.at, request).await?;
+    let admin = connection.admin()?;
+    let (mut found, _) = find(&admin, &arguments.at, request.clone()).await?;
+    // RocketMQ requires the topic for an offset id too.
+    if found.is_empty()
+        && let (Some(topic), Some(offset)) = (&arguments.topic, offset)
+    {
+        let by_offset = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..request.clone() };
+        (found, _) = find(&admin, &arguments.at, by_offset).await?;
+        found.retain(|(_, message)| message.topic == *topic && message.namespace == request.namespace);
+    }
     if found.is_empty() {
         return Err(Failure::not_found(format!("message {}", arguments.id)));
     }

@@ -19,7 +19,7 @@ enum Encoding {
 /// The lines of one input, without their terminators. An error names the input and the line.
 pub(crate) struct Lines {
     name: String,
-    reader: Box<dyn BufRead>,
+    reader: BufReader<Box<dyn Read>>,
     encoding: Encoding,
     number: usize,
     seen_text: bool,
@@ -31,12 +31,12 @@ impl Lines {
         let opened = if path == Path::new("-") {
             Self::new("standard input".to_owned(), io::stdin().lock())
         } else {
-            File::open(path).and_then(|file| Self::new(path.display().to_string(), BufReader::new(file)))
+            File::open(path).and_then(|file| Self::new(path.display().to_string(), file))
         };
         opened.map_err(|error| Failure::wrong_use(format!("{}: {error}", path.display())))
     }
 
-    fn new(name: String, mut reader: impl BufRead + 'static) -> io::Result<Self> {
+    fn new(name: String, mut reader: impl Read + 'static) -> io::Result<Self> {
         let mut start = Vec::new();
         reader.by_ref().take(2).read_to_end(&mut start)?;
         let encoding = match start[..] {
@@ -46,7 +46,7 @@ impl Lines {
         };
         Ok(Self {
             name,
-            reader: Box::new(Cursor::new(start).chain(reader)),
+            reader: BufReader::new(Box::new(Cursor::new(start).chain(reader))),
             encoding,
             number: 0,
             seen_text: false,
@@ -60,7 +60,7 @@ impl Lines {
             Encoding::Utf8 => {
                 let mut bytes = Vec::new();
                 reader.read_until(b'\n', &mut bytes)?;
-                String::from_utf8(bytes).map_err(|_| "invalid UTF-8; convert the input to UTF-8")
+                String::from_utf8(bytes).map_err(|_| "invalid UTF-8 (a legacy encoding, or UTF-16 without a BOM?); convert the input to UTF-8")
             }
             Encoding::Utf16(code_unit) => {
                 let mut units = Vec::new();
@@ -80,14 +80,22 @@ impl Lines {
         decoded.map_err(io::Error::other)
     }
 
+    /// UTF-16 is often valid UTF-8 too, but has a NUL beside each line feed, and in every other byte of Latin text.
+    /// Looks ahead only as far as the buffer, so that a slow pipe does not delay the line.
+    fn looks_like_utf16(&self, raw: &str, line: &str) -> bool {
+        let bytes = [raw.as_bytes(), self.reader.buffer()].concat();
+        let wide_line_feed = bytes.windows(2).any(|pair| matches!(pair, b"\n\0" | b"\0\n"));
+        (matches!(self.encoding, Encoding::Utf8) && wide_line_feed)
+            || line.matches('\0').count() * 2 >= line.len()
+    }
+
     fn read_line(&mut self) -> io::Result<Option<String>> {
         let decoded = self.decode_line()?;
         let raw = decoded.strip_prefix('\u{FEFF}').filter(|_| self.number == 1).unwrap_or(&decoded);
         let Some(line) = raw.lines().next() else { return Ok(None) };
         if !self.seen_text && !line.is_empty() {
             self.seen_text = true;
-            // Latin text in UTF-16 is also valid UTF-8, with a NUL in every other byte.
-            if line.matches('\0').count() * 2 >= line.len() {
+            if self.looks_like_utf16(raw, line) {
                 return Err(io::Error::other(
                     "this looks like UTF-32, or UTF-16 without a BOM; convert it to UTF-8",
                 ));

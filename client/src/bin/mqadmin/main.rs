@@ -30,7 +30,7 @@ mod transactions;
 use std::process::ExitCode;
 
 use arguments::Connection;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use outcome::Outcome;
 
 /// Administration of a RaftMQ cluster.
@@ -82,7 +82,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let outcome = run(cli);
+    let outcome = arguments::check_repeated_options(Cli::command()).and_then(|()| run(cli));
     if let Err(failure) = &outcome {
         eprintln!("{}: {failure}", failure.heading());
     }
@@ -109,8 +109,11 @@ async fn select_servers(mut connection: Connection, command: &Command) -> Outcom
     let brokers_take_precedence = match command {
         Command::Dump(_) => return Ok(connection),
         Command::Compatible(command) => {
-            if let Some(address) = command.broker_address() {
-                connection.broker = Some(address.to_owned());
+            if let Some(address) = command.broker_address()
+                && let Some(overridden) = connection.broker.replace(address.to_owned())
+            {
+                let broker = Some(format!("{overridden},{address}"));
+                Connection { broker, ..connection.clone() }.compare_cluster_names().await?;
             }
             !command.needs_name_servers()
         }
@@ -150,8 +153,6 @@ async fn dispatch(cli: Cli) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

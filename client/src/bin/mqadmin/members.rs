@@ -220,10 +220,10 @@ fn find(group: &GroupStatus, member: &str) -> Outcome<u64> {
 async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember) -> Outcome {
     let ReplaceMember { group, old, node, raft_address, within } = replace;
     let group = group.group();
-    // After an earlier call the old one may be gone: an id says it all.
-    let old = match old.parse() {
-        Ok(id) => id,
-        Err(_) => find(&admin.members(&group).await?, &old)?,
+    // An id is accepted even if it is not a member: an earlier, interrupted run may have removed it.
+    let (old, absent) = match old.parse() {
+        Ok(id) => (id, admin.members(&group).await.is_ok_and(|status| find(&status, &old).is_err())),
+        Err(_) => (find(&admin.members(&group).await?, &old)?, false),
     };
     let replacement = Replacement { old, node, raft_address, within };
     let json = connection.json;
@@ -234,8 +234,14 @@ async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember)
             }
         })
         .await?;
+    if absent {
+        output::warning(format!("node {old} is not a member; nothing was removed"));
+    }
     if json {
         return output::json(&json!({ "old": old, "member": id }));
+    }
+    if absent {
+        return output::line(format!("node {id} is a voter"));
     }
     output::line(format!("node {id} has taken the place of node {old}"))
 }
@@ -261,7 +267,10 @@ fn lacks(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
     if member.node_id == group.leader_id {
         return Some(0);
     }
-    member.matched_index.map(|matched| group.last_index.saturating_sub(matched))
+    member
+        .matched_index
+        .filter(|_| group.leader_id != 0)
+        .map(|matched| group.last_index.saturating_sub(matched))
 }
 
 fn row(group: &GroupStatus, member: &MemberStatus) -> Vec<String> {

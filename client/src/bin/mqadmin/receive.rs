@@ -51,6 +51,12 @@ fn tag_filter(text: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) async fn run(connection: &Connection, arguments: ReceiveArguments) -> Outcome {
+    let tags = arguments.filter.split("||").map(str::trim);
+    for tag in tags.filter(|tag| tag.contains([',', ';', ' ', '&', '='])) {
+        output::warning(format!(
+            "{tag:?} is read as one tag, and the group skips messages without it; separate tags with `||`"
+        ));
+    }
     let consumer = connection
         .client()?
         .simple_consumer(arguments.group.clone())

@@ -36,13 +36,20 @@ pub(crate) fn read<T: PartialEq>(
     known: &[&str],
     parse_row: impl Fn(&Row<'_>) -> Result<T, String>,
 ) -> Outcome<Vec<T>> {
-    let mut heading = None;
+    let mut heading: Option<Vec<String>> = None;
     let mut rows = Vec::new();
     let mut first_use = HashMap::new();
     for (number, line) in (1_usize..).zip(Lines::open(path)?) {
         let invalid = |reason: String| Failure::wrong_use(format!("{}:{number}: {reason}", path.display()));
         let line = line.map_err(Failure::wrong_use)?;
         let cells: Vec<_> = line.split('\t').map(unquote).collect();
+        let first_column = heading.as_ref().and_then(|columns| columns.first());
+        if line.starts_with('#') && cells.len() > 1 && first_column.is_some_and(|column| is_comment(column)) {
+            output::warning(format!(
+                "{}:{number}: skipped as a comment, because the row starts with #",
+                path.display()
+            ));
+        }
         if line.starts_with('#') || cells.iter().all(|cell| cell.is_empty()) {
             continue;
         }
@@ -80,6 +87,10 @@ fn unquote(cell: &str) -> &str {
     cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell).trim()
 }
 
+fn is_comment(column: &str) -> bool {
+    column.starts_with('#') || COMMENT_COLUMNS.contains(&column)
+}
+
 fn parse_heading(cells: &[&str], known: &[&str]) -> Result<Vec<String>, String> {
     let mut columns = Vec::new();
     for cell in cells {
@@ -88,13 +99,12 @@ fn parse_heading(cells: &[&str], known: &[&str]) -> Result<Vec<String>, String> 
             if columns.contains(&column) {
                 return Err(format!("duplicate column {cell:?}"));
             }
-        } else if !(column.is_empty()
-            || column.starts_with('#')
-            || COMMENT_COLUMNS.contains(&column.as_str()))
-        {
+        } else if known.contains(&column.trim_start_matches(['#', '_'])) && is_comment(&column) {
+            output::warning(format!("{cell:?} is a comment column; remove the # to use its values"));
+        } else if !(column.is_empty() || is_comment(&column)) {
             let shown: String = cell.chars().take(80).collect();
             return Err(format!(
-                "unknown column {shown:?}; expected {}, separated by tabs (start a comment line or column with #)",
+                "unknown column {shown:?}; expected {}, separated by tabs (# starts a comment line, or a comment column other than the first)",
                 known.join(", ")
             ));
         }
