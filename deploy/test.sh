@@ -72,7 +72,7 @@ expect 2 "was created with 21000" "$script" endpoints "${prepared[@]}" --port-ba
 expect 2 "was created with join=false" "$script" endpoints "${prepared[@]}" --set join=true
 ok "options that contradict an existing cluster are rejected"
 
-expect 64 "not created by a demo" "$script" demo "$script" "${prepared[@]}"
+expect 3 "not created by a demo" "$script" demo "$script" "${prepared[@]}"
 expect 0 'profile = "wan"' cat "$work/prepared/b1/config.toml"
 ok "the demo does not erase an ordinary cluster"
 
