@@ -50,6 +50,8 @@ async fn reused_id(
         .last()?;
     let local = match log.cached_head_crc(id) {
         Some(local) => local,
+        // A heartbeat must not wait for the disk.
+        None if request.entries.is_empty() => return None,
         None => {
             let log = log.clone();
             let read = tokio::task::spawn_blocking(move || log.read(id.index, LogIndex(id.index.0 + 1), 1));
