@@ -214,7 +214,8 @@ impl Broker {
         client.abort();
         api.abort();
         futures::future::join_all(self.groups.iter().map(|group| group.raft.kill())).await;
-        self.transport.stop().await;
+        // The ports are free only when the aborted tasks have ended.
+        tokio::join!(client.stop(), api.stop(), self.transport.stop());
     }
 }
 
