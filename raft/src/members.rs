@@ -222,7 +222,14 @@ impl RaftGroup {
         write: impl Future<Output = Written>,
     ) -> Result<LogIndex, MemberError> {
         match tokio::time::timeout_at(deadline.into(), write).await {
-            Ok(Ok(done)) => Ok(LogIndex(done.log_id.index)),
+            Ok(Ok(done)) => {
+                // The next step is decided on the metrics, which the core may publish after this response.
+                if let Some(running) = self.inner.running() {
+                    let wait = running.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
+                    wait.applied_index_at_least(Some(done.log_id.index), "membership change").await.ok();
+                }
+                Ok(LogIndex(done.log_id.index))
+            }
             Ok(Err(RaftError::APIError(error))) => Err(self.refusal(error)),
             Ok(Err(RaftError::Fatal(_))) => Err(MemberError::Unknown(Lost::Stopped)),
             Err(_) => Err(MemberError::Unknown(Lost::Deadline)),
