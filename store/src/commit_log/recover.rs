@@ -146,7 +146,12 @@ pub(crate) fn inspect(
         recovery.judge(&all[last], &stop, &all[last + 1..])?;
         recovery.check_checkpoint(&all[last], &stop)?;
         stop.lost.take().map_or(Ok(()), Err)?;
-        Ok(stop.check_unused(&all[last..]).is_err().then_some(stop.at))
+        match stop.check_unused(&all[last..]) {
+            Err(error) if matches!(error, StoreError::Corrupt { .. }) || error.is_unreadable() => {
+                Ok(Some(stop.at))
+            }
+            result => result.map(|()| None),
+        }
     };
     match inspect() {
         Err(StoreError::Damaged { from, .. }) => Ok(Some(from)),

@@ -1,9 +1,10 @@
 //! A rollback discards the corrupt entry and what follows it, and nothing else.
 
+use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use mq_store::fs::{CrashingFs, Failure};
+use mq_store::fs::{CrashingFs, Failure, OpenMode};
 use mq_store::rollback::{Rollback, RollbackError};
 use mq_store::{
     Backend, CheckpointRecord, CommitLogConfig, EntryId, FileSystem, GroupFiles, GroupMeta, PlacedEntry,
@@ -132,4 +133,18 @@ fn planning_leaves_a_corrupt_last_write_for_recovery() {
     let fs = corrupted(&fs, &entries[11]);
     assert!(matches!(plan(&fs), Err(RollbackError::NotCorrupt)));
     assert!(open(&fs).0.report.torn_bytes > 0);
+}
+
+#[test]
+fn a_transient_read_error_is_not_taken_for_corruption() {
+    let (fs, _) = written();
+    // The next segment is allocated before its first entry is written.
+    let unused = fs.open(&segment(3 * SEGMENT), OpenMode::CreateNew).expect("created");
+    unused.write_at(&[IoSlice::new(&[0; 512])], 0).expect("zeroed");
+    fs.fail(Failure::Read(u64::MAX));
+    assert!(matches!(plan(&fs), Err(RollbackError::NotCorrupt)));
+    for read in 0..fs.reads() {
+        fs.fail(Failure::Read(read));
+        assert!(plan(&fs).is_err(), "read {read} failed once and an intact log would be truncated");
+    }
 }
