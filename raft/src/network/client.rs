@@ -23,6 +23,7 @@ use super::endpoint::Endpoint;
 use super::in_flight::InFlight;
 use super::local::Uuid;
 use super::peers::Peer;
+use super::revocable::revocable;
 use crate::config::NodeId;
 use crate::membership::Malformed;
 use crate::snapshot::pin::Pinned;
@@ -242,7 +243,9 @@ impl MemberClient {
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
         let account = self.endpoint.in_flight_to(self.target);
         let in_flight = Arc::new(InFlight::on(account));
-        let outgoing = self.outgoing(input, window.clone(), in_flight.clone());
+        // openraft's request streams to one member share a cursor. The connection polls a request stream after its
+        // responses are dropped, and would take entries that the next stream then never sends.
+        let (outgoing, guard) = revocable(self.outgoing(input, window.clone(), in_flight.clone()).boxed());
         let opened = async {
             self.endpoint.faults.pass(self.target).await;
             append.append(Request::new(outgoing)).await
@@ -253,6 +256,7 @@ impl MemberClient {
             .map_err(|status| of_status(&status))?
             .into_inner();
         let incoming = futures::stream::unfold(Some((answers, Instant::now())), move |state| {
+            let _owned_by_responses = &guard;
             let (window, in_flight) = (window.clone(), in_flight.clone());
             async move {
                 let (mut answers, last_ack) = state?;
@@ -335,5 +339,38 @@ impl MemberClient {
             .map_err(unreachable)?;
         self.observe(&answer);
         convert::append_result_from_wire(answer).map(Some).map_err(malformed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::channel::mpsc;
+
+    use super::*;
+    use crate::testkit::{Cluster, Options};
+    use crate::types::Vote;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_abandoned_stream_takes_no_more_requests() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut cluster = Cluster::started(3, dir.path().into(), Options::default()).await.expect("a group");
+        let (leader, term) = cluster.leader().await;
+        let follower = leader % 3 + 1;
+        let client = MemberClient {
+            endpoint: cluster.group(leader).inner.endpoint.clone(),
+            target: follower,
+            address: cluster.address(follower),
+            purpose: Purpose::Replication,
+        };
+        let (requests, input) = mpsc::unbounded();
+        let vote = Vote::new_committed(term.0, leader);
+        let empty = AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        requests.unbounded_send(empty).expect("queued");
+        let mut responses = client.open_stream(input).await.expect("opened");
+        assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+
+        drop(responses);
+        assert!(requests.is_closed(), "the connection can still take requests");
+        cluster.stop().await;
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod local;
 pub(crate) mod peers;
 pub(crate) mod presence;
 pub(crate) mod probe;
+mod revocable;
 mod server;
 pub(crate) mod transport;
 pub(crate) mod unfit;
