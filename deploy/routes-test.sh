@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 bin=${1:?usage: deploy/routes-test.sh BIN}
 work=$(mktemp -d)
 cluster() { bash deploy/cluster.sh "$@" --dir "$work/cluster"; }
-trap 'cluster down --purge >/dev/null 2>&1 || true; rm -rf "$work"' EXIT
+trap 'status=$?; cluster down >/dev/null 2>&1 || true; if [ $status -eq 0 ]; then rm -rf "$work"; else cluster logs >&2; echo "kept: $work" >&2; fi' EXIT
 refuse() { echo "not ok - $*"; exit 1; }
 
 readonly LIMIT_S=10

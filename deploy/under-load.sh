@@ -6,7 +6,7 @@
 #   end_load, end_consumer    no call of theirs failed
 work=$(mktemp -d)
 cluster() { bash deploy/cluster.sh "$@" --dir "$work/cluster"; }
-trap 'cluster down --purge >/dev/null 2>&1 || true; rm -rf "$work"' EXIT
+trap 'status=$?; cluster down >/dev/null 2>&1 || true; if [ $status -eq 0 ]; then rm -rf "$work"; else cluster logs >&2; echo "kept: $work" >&2; fi' EXIT
 admin() { "$bin/mqadmin" "$@"; }
 check() { if "${@:2}"; then echo "ok - $1"; else echo "not ok - $1"; exit 1; fi; }
 
