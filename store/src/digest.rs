@@ -1,8 +1,9 @@
 //! Digests of everything that must be equal on all members, taken at a mark in the log.
 //!
 //! Where the mark is applied a snapshot of the state is opened, which costs nothing; everything else is computed by a thread
-//! beside the traffic: first the state's families from the snapshot, which ends then, afterwards log and queues from their
-//! files, whose bytes before the mark never change.
+//! beside the traffic: first the state's families from the snapshot, which ends then, afterwards queues and log from their
+//! files, whose bytes before the mark never change. Retention or a topic deletion can remove units before they are read; the
+//! mark is then [outdated](DigestError::Outdated).
 //!
 //! Parts, in this order:
 //! * `log/<segment>`: every frame of a segment, read and checked, without the field that is a member's own. Members may
@@ -55,6 +56,19 @@ pub struct DigestReport {
     pub parts: Vec<DigestPart>,
 }
 
+/// Why a mark has no digests.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DigestError {
+    /// Units were removed before they were read. A new mark can succeed.
+    #[error("queue {0} was trimmed or deleted after the mark")]
+    Outdated(QueueId),
+    /// A read failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+type Outcome = Result<DigestReport, DigestError>;
+
 /// First and next position of queues.
 pub type QueueRanges = BTreeMap<QueueId, (QueueOffset, QueueOffset)>;
 
@@ -78,7 +92,7 @@ pub struct DigestSource {
 /// The digests of the last marks; a mark that is still being computed has none yet.
 #[derive(Debug, Default)]
 pub struct Digests {
-    reports: Mutex<VecDeque<(u64, Option<DigestReport>)>>,
+    reports: Mutex<VecDeque<(u64, Option<Outcome>)>>,
     computing: AtomicUsize,
 }
 
@@ -86,14 +100,23 @@ impl Digests {
     /// The digests of a mark; `None` while it is not applied here, not computed, or forgotten.
     #[must_use]
     pub fn report(&self, mark: u64) -> Option<DigestReport> {
-        let reports = self.reports.lock();
-        reports.iter().find(|(found, _)| *found == mark).and_then(|(_, report)| report.clone())
+        self.outcome(mark)?.ok()
+    }
+
+    /// Returns the error that ended the computation for a mark.
+    #[must_use]
+    pub fn error(&self, mark: u64) -> Option<DigestError> {
+        self.outcome(mark)?.err()
+    }
+
+    fn outcome(&self, mark: u64) -> Option<Outcome> {
+        self.reports.lock().iter().find(|(found, _)| *found == mark)?.1.clone()
     }
 
     /// Whether the digests of a mark are being computed.
     #[must_use]
     pub fn is_computing(&self, mark: u64) -> bool {
-        self.reports.lock().contains(&(mark, None))
+        self.reports.lock().iter().any(|(found, outcome)| *found == mark && outcome.is_none())
     }
 
     /// Takes the digests of `source` as it is now. Only the apply thread calls it; it goes on at once.
@@ -116,15 +139,16 @@ impl Digests {
             });
             // The log may take long: nothing holds back what RocksDB could free, nor a restart of the group in place.
             drop(state);
-            match of_state
-                .and_then(|of_state| parts(log_parts(&log, index, &log_range)?, queues.as_ref(), of_state))
-            {
-                Ok(parts) => digests.store(&marks, &DigestReport { index: index.0, parts }),
-                Err(error) => {
-                    tracing::warn!(?marks, %index, %error, "digests not computed");
-                    digests.forget(&marks);
-                }
+            let outcome = of_state.map_err(DigestError::from).and_then(|of_state| {
+                // Queues first: retention could overtake them while a long log is read.
+                let of_queues = queue_parts(queues.as_ref())?;
+                let parts = [log_parts(&log, index, &log_range)?, of_queues, of_state].concat();
+                Ok(DigestReport { index: index.0, parts })
+            });
+            if let Err(DigestError::Store(error)) = &outcome {
+                tracing::warn!(?marks, %index, %error, "digests not computed");
             }
+            digests.store(&marks, &outcome);
             digests.computing.fetch_sub(1, Ordering::AcqRel);
         };
         match std::thread::Builder::new().name("digest".to_owned()).spawn(compute) {
@@ -153,25 +177,16 @@ impl Digests {
         self.reports.lock().retain(|(found, _)| !marks.contains(found));
     }
 
-    fn store(&self, marks: &[u64], report: &DigestReport) {
+    fn store(&self, marks: &[u64], outcome: &Outcome) {
         for (_, slot) in self.reports.lock().iter_mut().filter(|(found, _)| marks.contains(found)) {
-            *slot = Some(report.clone());
+            *slot = Some(outcome.clone());
         }
     }
 }
 
-fn parts(
-    mut parts: Vec<DigestPart>,
-    queues: Option<&(QueueTable, QueueRanges)>,
-    of_state: Vec<DigestPart>,
-) -> Result<Vec<DigestPart>, StoreError> {
-    if let Some((queues, ranges)) = queues {
-        for (queue, range) in ranges {
-            parts.push(queue_part(queues, *queue, *range)?);
-        }
-    }
-    parts.extend(of_state);
-    Ok(parts)
+fn queue_parts(queues: Option<&(QueueTable, QueueRanges)>) -> Result<Vec<DigestPart>, DigestError> {
+    let Some((queues, ranges)) = queues else { return Ok(Vec::new()) };
+    ranges.iter().map(|(queue, range)| queue_part(queues, *queue, *range)).collect()
 }
 
 fn part(name: String, count: u64, hash: Sha256) -> DigestPart {
@@ -199,14 +214,16 @@ fn queue_part(
     queues: &QueueTable,
     queue: QueueId,
     (first, next): (QueueOffset, QueueOffset),
-) -> Result<DigestPart, StoreError> {
+) -> Result<DigestPart, DigestError> {
     let (mut hash, mut count, mut at) = (Sha256::new(), 0, first);
+    let contains = |(min, max), at| (min..max).contains(&at);
     while at < next {
         let want = usize::try_from(next.0 - at.0).unwrap_or(READ_UNITS).min(READ_UNITS);
-        let units = queues.read(queue, at, want)?;
-        if units.is_empty() {
-            break; // The topic was deleted since.
-        }
+        let units = match queues.read(queue, at, want) {
+            Ok(units) if !units.is_empty() => units,
+            Err(error) if contains(queues.range(queue), at) => return Err(error.into()),
+            _ => return Err(DigestError::Outdated(queue)),
+        };
         units.iter().for_each(|unit| hash.update(unit.encode()));
         at.0 += units.len() as u64;
         count += units.len() as u64;
@@ -226,6 +243,7 @@ fn log_parts(
     };
     let began = Instant::now();
     loop {
+        let start = log.physical_start();
         match log.summaries_within(last, range) {
             // The writer says that an entry is flushed a moment before it lets readers look it up in the files.
             Err(StoreError::Missing { .. }) if began.elapsed() < FLUSH_SHOWN => {
@@ -233,7 +251,14 @@ fn log_parts(
             }
             // The read has told of the damage; what is fetched is what the others have.
             Err(StoreError::Damaged { .. }) if began.elapsed() < REPAIR => std::thread::sleep(REPAIR_LOOK),
-            summaries => return Ok(summaries?.into_iter().map(part).collect()),
+            // Retention deleted the segment that was being read.
+            Err(StoreError::Limit { .. }) if log.physical_start() > start => {}
+            summaries => {
+                // A segment that was read and then deleted may precede one that was deleted unread.
+                let start = log.physical_start();
+                let retained = summaries?.into_iter().filter(|summary| summary.outline.base >= start);
+                return Ok(retained.map(part).collect());
+            }
         }
     }
 }

@@ -37,7 +37,7 @@ pub use consume_queue::{
     Missing, QueueConfig, QueueId, QueueRun, QueueSource, QueueTable, Unit, running_digest,
 };
 pub use data_lock::DataLock;
-pub use digest::{DigestPart, DigestReport, DigestSource, Digests};
+pub use digest::{DigestError, DigestPart, DigestReport, DigestSource, Digests};
 pub use error::{Result, StoreError};
 pub use fs::{FileSystem, OsFileSystem};
 pub use group_files::{DamagedRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};

@@ -193,6 +193,16 @@ pub async fn stored(config: &Config, topic: &str) -> u64 {
 
 /// The digest of each member at one mark.
 pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
+    for _ in 0..10 {
+        if let Some(all) = digests_at_new_mark(configs).await {
+            return all;
+        }
+    }
+    panic!("every mark was outdated");
+}
+
+/// `None` if retention or a topic deletion made the mark outdated.
+async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, DigestPart>>> {
     let marked =
         admin(&configs[0]).mark_digest(MarkDigestRequest::default()).await.expect("answered").into_inner();
     assert_eq!(marked.result.as_ref().map(|result| result.code), Some(OK), "{:?}", marked.result);
@@ -205,6 +215,9 @@ pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
             if read.result.as_ref().is_some_and(|result| result.code == OK) {
                 all.push(read.parts.into_iter().map(|part| (part.name.clone(), part)).collect());
                 break;
+            }
+            if read.result.as_ref().is_some_and(|result| result.code == v2::Code::PreconditionFailed as i32) {
+                return None;
             }
             assert!(
                 began.elapsed() < Duration::from_secs(20),
@@ -222,7 +235,7 @@ pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
     for parts in &mut all {
         parts.retain(|name, _| !name.starts_with("log/") || *name >= latest);
     }
-    all
+    Some(all)
 }
 
 pub fn resource(name: &str) -> Option<v2::Resource> {

@@ -3,17 +3,20 @@
 
 use std::time::Duration;
 
-use mq_protocol::cluster;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
+use mq_protocol::{cluster, v2};
 use tokio::time::Instant;
 
 use super::{Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
+use crate::Cause;
 use crate::core::CallError;
 
 const PAUSE: Duration = Duration::from_millis(20);
 /// Longest wait for a member that reads its log: some terabytes.
 const COMPUTING_MAX: Duration = Duration::from_secs(12 * 3_600);
+/// Marks tried for one comparison.
+const MARKS_MAX: usize = 3;
 
 /// What one member computed.
 #[derive(Debug, Clone)]
@@ -22,6 +25,19 @@ pub struct MemberDigest {
     pub node: String,
     /// Its parts in its order, or why there are none.
     pub parts: Result<Vec<cluster::DigestPart>, String>,
+}
+
+type Parts = Result<Vec<cluster::DigestPart>, AdminError>;
+
+impl MemberDigest {
+    fn new(node: String, parts: Parts) -> Self {
+        Self { node, parts: parts.map_err(|error| error.to_string()) }
+    }
+}
+
+/// Whether retention or a topic deletion removed data before the member had read it.
+fn is_outdated(error: &AdminError) -> bool {
+    matches!(error, AdminError::Failed(Cause::Status { code, .. }) if *code == v2::Code::PreconditionFailed as i32)
 }
 
 /// The first part in which two members differ.
@@ -141,6 +157,24 @@ impl Admin {
         log_to: Option<u64>,
     ) -> Result<DigestReport, AdminError> {
         let request = cluster::MarkDigestRequest { group: group.to_owned(), log_from, log_to };
+        let mut marks = 1;
+        loop {
+            let (index, members) = self.digests_at_new_mark(&request).await?;
+            if marks == MARKS_MAX || !members.iter().any(|(_, parts)| parts.as_ref().is_err_and(is_outdated))
+            {
+                let members = members.into_iter().map(|(node, parts)| MemberDigest::new(node, parts));
+                return Ok(DigestReport::new(request.group, index, members.collect()));
+            }
+            marks += 1;
+        }
+    }
+
+    /// Proposes a mark. Returns its index and each member's name and digests.
+    async fn digests_at_new_mark(
+        &self,
+        request: &cluster::MarkDigestRequest,
+    ) -> Result<(u64, Vec<(String, Parts)>), AdminError> {
+        let group = request.group.as_str();
         let mark = self
             .ask_group(group, |mut broker, core| {
                 let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
@@ -161,10 +195,9 @@ impl Admin {
                     |channel| async move { BrokerAdminClient::new(channel).read_digest(request).await };
                 self.core.call(&member.api_address, CHANGE_TIMEOUT, call).await
             };
-            let parts = self.parts(&member.api_address, ask).await;
-            MemberDigest { node: member.node.clone(), parts }
+            (member.node.clone(), self.parts(&member.api_address, ask).await)
         });
-        Ok(DigestReport::new(group.to_owned(), mark.index, futures::future::join_all(asked).await))
+        Ok((mark.index, futures::future::join_all(asked).await))
     }
 
     /// Compares the name servers.
@@ -195,23 +228,22 @@ impl Admin {
                     |channel| async move { RegistryClient::new(channel).read_name_digest(request).await };
                 self.core.call(address, CHANGE_TIMEOUT, call).await
             };
-            MemberDigest { node: view.member.node.clone(), parts: self.parts(address, ask).await }
+            MemberDigest::new(view.member.node.clone(), self.parts(address, ask).await)
         });
         Ok(DigestReport::new(group.name.clone(), mark.index, futures::future::join_all(asked).await))
     }
 
     /// Asks one member until it has applied the mark or the time is over.
-    async fn parts<R>(&self, address: &str, ask: impl Fn() -> R) -> Result<Vec<cluster::DigestPart>, String>
+    async fn parts<R>(&self, address: &str, ask: impl Fn() -> R) -> Parts
     where
         R: Future<Output = Result<cluster::ReadDigestResponse, CallError>>,
     {
-        let from_now = || self.deadline().map_err(|error| error.to_string());
-        let (began, mut deadline) = (Instant::now(), from_now()?);
+        let (began, mut deadline) = (Instant::now(), self.deadline()?);
         loop {
             let error = match ask().await {
                 Ok(answer) if answer.computing && began.elapsed() < COMPUTING_MAX => {
                     tokio::time::sleep((began.elapsed() / 10).clamp(PAUSE, 50 * PAUSE)).await;
-                    deadline = from_now()?;
+                    deadline = self.deadline()?;
                     continue;
                 }
                 Ok(answer) => match check(answer.result.as_ref()) {
@@ -222,7 +254,7 @@ impl Admin {
             };
             let not_yet = matches!(error, AdminError::NotFound(_) | AdminError::Unavailable(_));
             if !not_yet || Instant::now() >= deadline {
-                return Err(error.to_string());
+                return Err(error);
             }
             tokio::time::sleep(PAUSE).await;
         }

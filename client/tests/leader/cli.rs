@@ -254,6 +254,12 @@ fn replicas_are_compared() {
     let values = json(&run(&standin, &["digest", "--json"]));
     assert_eq!(values[0][0]["equal"], false);
     standin.state.lock().differs = None;
+    standin.state.lock().outdated_marks = 2;
+    exits(&run(&standin, &["digest"]), 0);
+    standin.state.lock().outdated_marks = 3;
+    let outdated = run(&standin, &["digest", "--json"]);
+    exits(&outdated, 4);
+    assert!(String::from_utf8_lossy(&outdated.stderr).contains("42800"), "{outdated:?}");
     standin.kill(2);
     exits(&run(&standin, &["digest"]), 4);
 }

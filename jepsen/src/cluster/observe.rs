@@ -147,6 +147,20 @@ impl Observer {
     /// Proposes a mark and compares the digests of all members of a broker group.
     pub async fn digest(&self, group: &str, limit: Duration) -> anyhow::Result<Digest> {
         let end = Instant::now() + limit;
+        loop {
+            if let Some(digest) = self.digest_at_new_mark(group, end, limit).await? {
+                return Ok(digest);
+            }
+        }
+    }
+
+    /// Returns `None` if retention or a topic deletion made the mark outdated before `end`.
+    async fn digest_at_new_mark(
+        &self,
+        group: &str,
+        end: Instant,
+        limit: Duration,
+    ) -> anyhow::Result<Option<Digest>> {
         let (mark, index) = self.mark(group, end).await?;
         let mut answers: Vec<(String, ReadDigestResponse)> = Vec::new();
         for (node, address) in &self.brokers {
@@ -158,6 +172,7 @@ impl Observer {
                     Ok(Ok(answer)) => {
                         let answer = answer.into_inner();
                         match answer.result.as_ref() {
+                            Some(result) if result.code == 42_800 && Instant::now() < end => return Ok(None),
                             Some(result) if result.code != 20_000 => result.message.clone(),
                             _ => {
                                 answers.push((node.clone(), answer));
@@ -175,7 +190,7 @@ impl Observer {
             }
         }
         let members = u32::try_from(answers.len()).unwrap_or(u32::MAX);
-        Ok(Digest { group: group.into(), index, members, difference: difference(&answers) })
+        Ok(Some(Digest { group: group.into(), index, members, difference: difference(&answers) }))
     }
 
     async fn mark(&self, group: &str, end: Instant) -> anyhow::Result<(u64, u64)> {

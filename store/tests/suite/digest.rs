@@ -1,10 +1,14 @@
-//! Digests hold the state no longer than they read it.
+//! Digests are computed while the log, the queues and the state change.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_store::fs::CrashingFs;
-use mq_store::{DigestSource, Digests, LogIndex, LogOffset, MemoryState, State, WriteBatch};
+use mq_store::{
+    DigestError, DigestSource, Digests, LogIndex, LogOffset, MemoryState, QueueId, QueueOffset, QueueTable,
+    State, Unit, WriteBatch,
+};
 
 use crate::support::{append, entry, open};
 
@@ -66,4 +70,37 @@ fn a_range_of_the_log_is_the_segments_that_hold_a_byte_of_it() {
         digests.report(7).expect("there it is").parts.into_iter().map(|part| part.name).collect();
     assert_eq!(names, ["log/00000000000000004096", "log/00000000000000008192"]);
     log.stop();
+}
+
+#[test]
+fn a_queue_that_was_trimmed_or_removed_after_the_mark_makes_it_outdated() {
+    for removed in [false, true] {
+        let fs = Arc::new(CrashingFs::new());
+        let log = open(fs.clone()).expect("opens").log;
+        append(&log, vec![entry(1, 0, 10)]).expect("appends");
+        let queues = QueueTable::open(fs.clone(), "/queues".as_ref()).expect("opens");
+        queues.cut(&BTreeMap::new()).expect("is empty");
+        let queue = QueueId::new(1, 1, 0);
+        for at in 0..4 {
+            let unit = Unit { offset: LogOffset(100 * at), size: 50, tag_hash: 0 };
+            queues.append(queue, QueueOffset(at), unit).expect("appends");
+        }
+        queues.publish().expect("publishes");
+        let ranges = BTreeMap::from([(queue, queues.range(queue))]);
+        if removed { queues.remove(1, 1) } else { queues.drop_below(LogOffset(200)) }.expect("changes");
+        let source = DigestSource {
+            index: LogIndex(0),
+            state: Arc::new(MemoryState::new(fs, &[])),
+            families: &[],
+            log: log.clone(),
+            log_range: LogOffset::ALL,
+            queues: Some((queues, ranges)),
+        };
+        let digests = Arc::new(Digests::default());
+        digests.take(&[7], source);
+        until("still computing", || !digests.is_computing(7));
+        assert_eq!(digests.report(7), None, "a part of a queue would differ from the other members");
+        assert!(matches!(digests.error(7), Some(DigestError::Outdated(found)) if found == queue));
+        log.stop();
+    }
 }

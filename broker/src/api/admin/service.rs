@@ -19,7 +19,7 @@ use mq_protocol::cluster::{
 use mq_protocol::token::ReceiptHandle;
 use mq_protocol::{command, v2};
 use mq_raft::TransferError;
-use mq_store::QueueId;
+use mq_store::{DigestError, QueueId};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
@@ -206,9 +206,14 @@ impl BrokerAdmin for AdminApi {
         let computing = group.open().is_ok_and(|open| open.view.shared().digests.is_computing(request.mark));
         let report = group.open().ok().and_then(|open| open.view.digest(request.mark));
         let Some(report) = report else {
-            let code = v2::Code::NotFound as i32;
-            let message = format!("mark {} is not computed here (yet)", request.mark);
-            let refused = ReadDigestResponse::refused(v2::Status { code, message });
+            let mark = request.mark;
+            let error = group.open().ok().and_then(|open| open.view.shared().digests.error(mark));
+            let (code, message) = match error {
+                None => (v2::Code::NotFound, format!("mark {mark} is not computed here (yet)")),
+                Some(error @ DigestError::Outdated(_)) => (v2::Code::PreconditionFailed, error.to_string()),
+                Some(error) => (v2::Code::InternalServerError, format!("cannot compute digests: {error}")),
+            };
+            let refused = ReadDigestResponse::refused(v2::Status { code: code as i32, message });
             return Ok(Response::new(ReadDigestResponse { computing, ..refused }));
         };
         Ok(Response::new(ReadDigestResponse {

@@ -68,7 +68,10 @@ fn verdict(reports: &[DigestReport]) -> Outcome {
     }
     let incomplete = named(|report| !report.is_complete());
     if !incomplete.is_empty() {
-        return Err(Failure::unavailable(format!("not all members answered: {incomplete}")));
+        let reasons: String = (reports.iter().flat_map(|report| &report.members))
+            .filter_map(|member| Some(format!("; {}: {}", member.node, member.parts.as_ref().err()?)))
+            .collect();
+        return Err(Failure::unavailable(format!("not all members answered: {incomplete}{reasons}")));
     }
     Ok(())
 }

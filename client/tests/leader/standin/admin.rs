@@ -13,6 +13,8 @@ fn result(code: i32, changed: bool) -> cluster::AdminResult {
     cluster::AdminResult { code, message: format!("code {code}"), changed }
 }
 
+const OUTDATED_MARK: u64 = 4;
+
 impl Node {
     /// The code that the script has for this change.
     fn code(&self) -> i32 {
@@ -137,14 +139,21 @@ impl BrokerAdmin for Node {
         _: Request<cluster::MarkDigestRequest>,
     ) -> Answer<cluster::MarkDigestResponse> {
         let result = Some(result(self.code(), true));
-        Ok(Response::new(cluster::MarkDigestResponse { result, mark: 5, index: 5 }))
+        let mut state = self.state.lock();
+        let mark = if state.outdated_marks > 0 { OUTDATED_MARK } else { 5 };
+        state.outdated_marks = state.outdated_marks.saturating_sub(1);
+        Ok(Response::new(cluster::MarkDigestResponse { result, mark, index: 5 }))
     }
 
     async fn read_digest(
         &self,
         request: Request<cluster::ReadDigestRequest>,
     ) -> Answer<cluster::ReadDigestResponse> {
-        let known = request.into_inner().mark == 5;
+        let code = match request.into_inner().mark {
+            5 => 20_000,
+            OUTDATED_MARK => 42_800,
+            _ => 40_400,
+        };
         let own = u8::from(self.state.lock().differs == Some(self.id));
         let part = |name: &str, byte: u8| cluster::DigestPart {
             name: name.to_owned(),
@@ -153,7 +162,7 @@ impl BrokerAdmin for Node {
         };
         Ok(Response::new(cluster::ReadDigestResponse {
             computing: false,
-            result: Some(result(if known { 20_000 } else { 40_400 }, false)),
+            result: Some(result(code, false)),
             node_id: self.id as u64 + 1,
             index: 5,
             parts: vec![part("frames", 7), part("queue 1-0/0", own)],

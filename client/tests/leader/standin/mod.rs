@@ -86,6 +86,8 @@ pub struct State {
     pub groups: Vec<mq_protocol::cluster::SubscriptionGroupInfo>,
     /// The member whose digest differs from the others'.
     pub differs: Option<usize>,
+    /// How many of the next digest marks are outdated.
+    pub outdated_marks: u32,
     addresses: Vec<String>,
 }
 
