@@ -94,12 +94,21 @@ fn of_status(status: &Status) -> RPCError<TypeConfig> {
 fn encode_append(
     endpoint: &Endpoint,
     target: NodeId,
-    request: AppendRequest,
+    mut request: AppendRequest,
 ) -> Result<wire::AppendRequest, Malformed> {
+    // openraft reads the commit index after it has checked the vote. If leadership changed in between, a follower of the old
+    // term would commit entries that the later term replaced.
+    request.leader_commit.take_if(|commit| commit.leader_id.term > request.vote.leader_id.term);
     let previous_head_crc = request.prev_log_id.and_then(|id| endpoint.log()?.cached_head_crc(entry_id(&id)));
     let request =
         convert::append_to_wire(request, endpoint.local.header(target), endpoint.clock.times_to_send())?;
     Ok(wire::AppendRequest { previous_head_crc, ..request })
+}
+
+/// Whether the request is empty because the entries that it should carry are purged.
+fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
+    let purged = || Some(endpoint.log()?.purged()?.index.0);
+    request.entries.is_empty() && request.prev_log_id.map(|id| id.index) < purged()
 }
 
 impl MemberClient {
@@ -287,14 +296,17 @@ impl MemberClient {
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         let (endpoint, target) = (self.endpoint.clone(), self.target);
-        futures::stream::unfold(input, move |mut input| {
+        futures::stream::unfold(Some(input), move |input| {
             let (endpoint, window, in_flight) = (endpoint.clone(), window.clone(), in_flight.clone());
             async move {
+                let mut input = input?;
                 window.acquire().await.ok()?.forget();
                 let request = input.next().await?;
                 if endpoint.is_closed() {
                     return None;
                 }
+                // openraft would repeat this request forever. It looks for newer instructions only when the stream ends.
+                let input = (!is_behind_purge(&endpoint, &request)).then_some(input);
                 endpoint.faults.pass(target).await;
                 let request = match encode_append(&endpoint, target, request) {
                     Ok(request) => request,
@@ -343,34 +355,4 @@ impl MemberClient {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::channel::mpsc;
-
-    use super::*;
-    use crate::testkit::{Cluster, Options};
-    use crate::types::Vote;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_abandoned_stream_takes_no_more_requests() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut cluster = Cluster::started(3, dir.path().into(), Options::default()).await.expect("a group");
-        let (leader, term) = cluster.leader().await;
-        let follower = leader % 3 + 1;
-        let client = MemberClient {
-            endpoint: cluster.group(leader).inner.endpoint.clone(),
-            target: follower,
-            address: cluster.address(follower),
-            purpose: Purpose::Replication,
-        };
-        let (requests, input) = mpsc::unbounded();
-        let vote = Vote::new_committed(term.0, leader);
-        let empty = AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        requests.unbounded_send(empty).expect("queued");
-        let mut responses = client.open_stream(input).await.expect("opened");
-        assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
-
-        drop(responses);
-        assert!(requests.is_closed(), "the connection can still take requests");
-        cluster.stop().await;
-    }
-}
+mod tests;
