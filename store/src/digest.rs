@@ -120,13 +120,19 @@ impl Digests {
     }
 
     /// Takes the digests of `source` as it is now. Only the apply thread calls it; it goes on at once.
-    pub fn take(self: &Arc<Self>, marks: &[u64], source: DigestSource) {
+    pub fn take(self: &Arc<Self>, marks: &[u64], mut source: DigestSource) {
         if self.computing.fetch_add(1, Ordering::AcqRel) >= KEPT {
             self.computing.fetch_sub(1, Ordering::AcqRel);
             tracing::warn!(?marks, "digests not computed: {KEPT} others are being computed");
             return;
         }
         self.await_reports(marks);
+        // Units that are missing now lower the count. Only those that disappear later make the mark outdated.
+        if let Some((queues, ranges)) = &mut source.queues {
+            for (queue, (_, next)) in ranges {
+                *next = queues.range(*queue).1.min(*next);
+            }
+        }
         let (digests, awaited, marks) = (Arc::clone(self), marks, marks.to_vec());
         let (opened, is_open) = sync_channel(1);
         let compute = move || {

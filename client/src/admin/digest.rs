@@ -97,7 +97,9 @@ pub fn comparable(members: &[&[cluster::DigestPart]]) -> Vec<Vec<cluster::Digest
         |parts: &&[cluster::DigestPart]| parts.iter().find(|part| part.name == latest).map(|part| part.count);
     let counts: Vec<Option<u64>> = members.iter().map(first).collect();
     let elsewhere = counts.iter().flatten().any(|count| Some(*count) != counts[0]);
-    let kept = |part: &&cluster::DigestPart| !is_log(part) || part.name >= latest;
+    // A member has no log parts if it has dropped the whole requested range.
+    let all_have_log = members.iter().all(|parts| begins(parts).is_some());
+    let kept = |part: &&cluster::DigestPart| !is_log(part) || (all_have_log && part.name >= latest);
     let shown = |part: &cluster::DigestPart| {
         let mut part = part.clone();
         if elsewhere && part.name == latest {
@@ -302,6 +304,8 @@ mod tests {
         let short = member("b3", &[("log/00", 3, 1), ("queue/1-0/0", 5, 2)]);
         let report = DigestReport::new("a".into(), 9, vec![short, one.clone()]);
         assert_eq!(report.difference.expect("the newest segment is no matter of retention").part, "log/10");
+        let beyond_the_range = member("b5", &[("queue/1-0/0", 5, 2)]);
+        assert!(DigestReport::new("a".into(), 9, vec![one.clone(), beyond_the_range]).is_equal());
         let wrong = member("b4", &[("log/10", 3, 9), ("queue/1-0/0", 5, 2)]);
         let report = DigestReport::new("a".into(), 9, vec![one, wrong]);
         assert_eq!(report.difference.expect("they differ").part, "log/10");

@@ -1,13 +1,15 @@
 //! Digests are computed while the log, the queues and the state change.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use mq_store::fs::CrashingFs;
+use mq_store::state::Rows;
 use mq_store::{
     DigestError, DigestSource, Digests, LogIndex, LogOffset, MemoryState, QueueId, QueueOffset, QueueTable,
-    State, Unit, WriteBatch,
+    State, StoreError, Unit, WriteBatch,
 };
 
 use crate::support::{append, entry, open};
@@ -72,35 +74,90 @@ fn a_range_of_the_log_is_the_segments_that_hold_a_byte_of_it() {
     log.stop();
 }
 
+/// An empty state that holds the digest thread after its snapshot.
+#[derive(Debug)]
+struct PausingState {
+    state: MemoryState,
+    resumed: Mutex<mpsc::Receiver<()>>,
+}
+
+impl State for PausingState {
+    fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows)) {
+        self.state.snapshot(read);
+        self.resumed.lock().expect("not poisoned").recv().expect("resumed");
+    }
+
+    fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        self.state.get(family, key)
+    }
+
+    fn scan(
+        &self,
+        family: usize,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        self.state.scan(family, from, to, visit)
+    }
+
+    fn write(&self, batch: &WriteBatch) -> Result<(), StoreError> {
+        self.state.write(batch)
+    }
+
+    fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
+        self.state.checkpoint(path)
+    }
+
+    fn families(&self) -> usize {
+        self.state.families()
+    }
+}
+
+/// Digests a queue of four units whose state expects `next` units. `change` runs after the mark, before the queue is read.
+fn digest_queue(next: u64, change: impl FnOnce(&QueueTable)) -> Arc<Digests> {
+    let fs = Arc::new(CrashingFs::new());
+    let log = open(fs.clone()).expect("opens").log;
+    append(&log, vec![entry(1, 0, 10)]).expect("appends");
+    let queues = QueueTable::open(fs.clone(), "/queues".as_ref()).expect("opens");
+    queues.cut(&BTreeMap::new()).expect("is empty");
+    let queue = QueueId::new(1, 1, 0);
+    for at in 0..4 {
+        let unit = Unit { offset: LogOffset(100 * at), size: 50, tag_hash: 0 };
+        queues.append(queue, QueueOffset(at), unit).expect("appends");
+    }
+    queues.publish().expect("publishes");
+    let (resume, resumed) = mpsc::channel();
+    let source = DigestSource {
+        index: LogIndex(0),
+        state: Arc::new(PausingState { state: MemoryState::new(fs, &[]), resumed: Mutex::new(resumed) }),
+        families: &[],
+        log: log.clone(),
+        log_range: LogOffset::ALL,
+        queues: Some((queues.clone(), BTreeMap::from([(queue, (QueueOffset(0), QueueOffset(next)))]))),
+    };
+    let digests = Arc::new(Digests::default());
+    digests.take(&[7], source);
+    change(&queues);
+    resume.send(()).expect("the digest thread waits");
+    until("still computing", || !digests.is_computing(7));
+    log.stop();
+    digests
+}
+
 #[test]
 fn a_queue_that_was_trimmed_or_removed_after_the_mark_makes_it_outdated() {
-    for removed in [false, true] {
-        let fs = Arc::new(CrashingFs::new());
-        let log = open(fs.clone()).expect("opens").log;
-        append(&log, vec![entry(1, 0, 10)]).expect("appends");
-        let queues = QueueTable::open(fs.clone(), "/queues".as_ref()).expect("opens");
-        queues.cut(&BTreeMap::new()).expect("is empty");
-        let queue = QueueId::new(1, 1, 0);
-        for at in 0..4 {
-            let unit = Unit { offset: LogOffset(100 * at), size: 50, tag_hash: 0 };
-            queues.append(queue, QueueOffset(at), unit).expect("appends");
-        }
-        queues.publish().expect("publishes");
-        let ranges = BTreeMap::from([(queue, queues.range(queue))]);
-        if removed { queues.remove(1, 1) } else { queues.drop_below(LogOffset(200)) }.expect("changes");
-        let source = DigestSource {
-            index: LogIndex(0),
-            state: Arc::new(MemoryState::new(fs, &[])),
-            families: &[],
-            log: log.clone(),
-            log_range: LogOffset::ALL,
-            queues: Some((queues, ranges)),
-        };
-        let digests = Arc::new(Digests::default());
-        digests.take(&[7], source);
-        until("still computing", || !digests.is_computing(7));
+    let trimmed = digest_queue(4, |queues| queues.drop_below(LogOffset(200)).expect("trims"));
+    let removed = digest_queue(4, |queues| queues.remove(1, 1).expect("removes"));
+    for digests in [trimmed, removed] {
         assert_eq!(digests.report(7), None, "a part of a queue would differ from the other members");
-        assert!(matches!(digests.error(7), Some(DigestError::Outdated(found)) if found == queue));
-        log.stop();
+        assert!(matches!(digests.error(7), Some(DigestError::Outdated(_))));
     }
+}
+
+#[test]
+fn a_queue_that_lacks_units_at_the_mark_has_a_lower_count() {
+    let report = digest_queue(6, |_| {}).report(7).expect("computed");
+    let part = report.parts.iter().find(|part| part.name == "queue/1-1/0").expect("the queue");
+    assert_eq!(part.count, 4);
 }
