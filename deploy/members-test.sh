@@ -5,9 +5,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 bin=${1:?usage: deploy/members-test.sh BIN}
-work=$(mktemp -d)
-cluster() { bash deploy/cluster.sh "$@" --dir "$work/cluster"; }
-trap 'status=$?; cluster down >/dev/null 2>&1 || true; if [ $status -eq 0 ]; then rm -rf "$work"; else cluster logs >&2; echo "kept: $work" >&2; fi' EXIT
+. deploy/test-cluster.sh
 admin() { "$bin/mqadmin" "$@"; }
 check() { if "${@:2}"; then echo "ok - $1"; else echo "not ok - $1"; exit 1; fi; }
 refused() { local code=0; "$@" >"$work/out" 2>&1 || code=$?; printf '%s' $code; }

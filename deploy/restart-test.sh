@@ -6,9 +6,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 bin=${1:?usage: deploy/restart-test.sh BIN}
-work=$(mktemp -d)
-cluster() { bash deploy/cluster.sh "$@" --dir "$work/cluster"; }
-trap 'status=$?; cluster down >/dev/null 2>&1 || true; if [ $status -eq 0 ]; then rm -rf "$work"; else cluster logs >&2; echo "kept: $work" >&2; fi' EXIT
+. deploy/test-cluster.sh
 admin() { "$bin/mqadmin" "$@"; }
 # Calls that mqadmin does not make, each at the next node.
 calls=0

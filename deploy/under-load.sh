@@ -4,9 +4,7 @@
 #   consume WAIT      a consumer of the group live that ends when nothing came for WAIT
 #   running WHAT      fails when the sender has ended
 #   end_load, end_consumer    no call of theirs failed
-work=$(mktemp -d)
-cluster() { bash deploy/cluster.sh "$@" --dir "$work/cluster"; }
-trap 'status=$?; cluster down >/dev/null 2>&1 || true; if [ $status -eq 0 ]; then rm -rf "$work"; else cluster logs >&2; echo "kept: $work" >&2; fi' EXIT
+. deploy/test-cluster.sh
 admin() { "$bin/mqadmin" "$@"; }
 check() { if "${@:2}"; then echo "ok - $1"; else echo "not ok - $1"; exit 1; fi; }
 
