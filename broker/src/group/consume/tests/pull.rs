@@ -1,0 +1,94 @@
+//! Reading by position, and positions.
+
+use super::*;
+use crate::group::consume::{Pull, QueueName, SearchBy};
+
+fn pull(offset: u64, poll_ms: u64) -> Pull {
+    Pull {
+        namespace: String::new(),
+        group_namespace: String::new(),
+        group: "g".to_owned(),
+        topic: "t".to_owned(),
+        queue: 0,
+        offset,
+        filter: Filter::all(),
+        batch: 3,
+        poll_until: soon(poll_ms),
+        deadline: soon(poll_ms + 10_000),
+    }
+}
+
+fn texts(messages: &[v2::Message]) -> Vec<String> {
+    messages.iter().map(|message| String::from_utf8_lossy(&message.body).into_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pull_reads_from_a_position_and_leaves_nothing_in_flight() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let node = Node::with_topic(dir.path(), 1).await;
+    node.send((0..5).map(|number| (0, if number == 4 { "x" } else { "" }, number.to_string()))).await;
+    let found = node.consumer.pull(pull(1, 2_000)).await.expect("read");
+    assert_eq!((texts(&found.messages), found.next_offset), (vec!["1".into(), "2".into(), "3".into()], 4));
+    let system = found.messages[0].system_properties.as_ref().expect("always there");
+    assert_eq!((system.queue_offset(), system.receipt_handle.as_ref()), (1, None));
+    let tagged = Pull { filter: Filter::tags("x").expect("a tag"), ..pull(0, 2_000) };
+    let found = node.consumer.pull(tagged).await.expect("read");
+    assert_eq!((texts(&found.messages), found.next_offset), (vec!["4".to_owned()], 5));
+    let none = node.consumer.pull(pull(5, 300)).await.expect("read");
+    assert_eq!((none.messages.len(), none.next_offset, none.out_of_range), (0, 5, false));
+    let above = node.consumer.pull(pull(9, 5_000)).await.expect("answered at once");
+    assert!(above.out_of_range && above.next_offset == 5);
+    let waiting = node.consumer.pull(pull(5, 5_000));
+    let sending = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        node.send([(0, "", "5".to_owned())]).await;
+    };
+    let (woken, ()) = tokio::join!(waiting, sending);
+    assert_eq!(texts(&woken.expect("read").messages), ["5"]);
+    assert_eq!(node.view.in_flight(), 0);
+    node.stop().await;
+}
+
+/// An offset that was answered OK is there after a kill; what POP hands out goes on from it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_committed_offset_outlives_the_process() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let node = Node::with_topic(dir.path(), 1).await;
+    node.send((0..5).map(|number| (0, "", number.to_string()))).await;
+    assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), None);
+    let commit = |offset| node.consumer.commit_offset(SUBSCRIPTION, 0, offset, soon(5_000));
+    assert!(matches!(commit(6).await, Err(BrokerError::OffsetOutOfRange { .. })));
+    commit(3).await.expect("committed");
+    let unknown = node.consumer.commit_offset(SUBSCRIPTION, 1, 0, soon(5_000)).await;
+    assert!(matches!(unknown, Err(BrokerError::Invalid { .. })), "{unknown:?}");
+    node.kill().await;
+    let node = Node::start(dir.path()).await;
+    assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3));
+    assert_eq!(bodies(&node.receive(poll(2_000)).await), ["3", "4"]);
+    assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3), "not settled yet");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn positions_are_found_by_time() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let node = Node::with_topic(dir.path(), 1).await;
+    let mut times = Vec::new();
+    for number in 0..6 {
+        node.send([(0, "", number.to_string())]).await;
+        let stored = node.consumer.pull(pull(number, 2_000)).await.expect("read");
+        let time = stored.messages[0].system_properties.clone().and_then(|system| system.store_timestamp);
+        times.push(mq_protocol::convert::timestamp_ms(&time.expect("stored")).expect("valid") as u64);
+        tokio::time::sleep(Duration::from_millis(3)).await;
+    }
+    let name = QueueName { namespace: "", topic: "t", queue: 0 };
+    let search = |by| node.consumer.search(name, by);
+    assert_eq!(search(SearchBy::First).await.expect("found"), 0);
+    assert_eq!(search(SearchBy::End).await.expect("found"), 6);
+    assert_eq!(search(SearchBy::Time(0)).await.expect("found"), 0);
+    for (position, time) in times.iter().enumerate() {
+        assert_eq!(search(SearchBy::Time(*time)).await.expect("found"), position as u64);
+    }
+    assert_eq!(search(SearchBy::Time(times[5] + 1)).await.expect("found"), 6);
+    node.stop().await;
+}

@@ -1,0 +1,123 @@
+//! Subscription groups for administrators: their list, and where they go on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use mq_protocol::cluster::{
+    ClientFilter, ContradictingFilters, ExponentialPolicy, ListSubscriptionGroupsRequest,
+    ListSubscriptionGroupsResponse, ResetOffsetRequest, ResetOffsetResponse, SubscriptionGroupInfo,
+    reset_offset_request::To,
+};
+use mq_protocol::{names, v2};
+
+use super::done;
+use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
+use crate::group::BrokerGroup;
+use crate::group::produce::admit;
+use crate::model::{Error, InvalidRequest};
+use crate::state::{StateView, SubscriptionGroup};
+
+/// All subscription groups, with what somebody should know of them; or the attributes of the named one.
+pub(super) fn list(
+    group: &BrokerGroup,
+    request: &ListSubscriptionGroupsRequest,
+) -> Result<ListSubscriptionGroupsResponse, Error> {
+    let view = &group.open()?.view;
+    if !request.name.is_empty() {
+        let named = view.group(&request.namespace, &request.name).map(|group| info(&group, Vec::new()));
+        return Ok(ListSubscriptionGroupsResponse {
+            result: Some(done(false)),
+            groups: Vec::from_iter(named),
+        });
+    }
+    let mut received = received(view);
+    let contradictions = group.open()?.consumer.contradictions();
+    let groups = view.groups().into_iter().map(|group| {
+        let topics = received.remove(&(group.id, group.incarnation)).unwrap_or_default();
+        let mut info = info(&group, unordered(view, &group, topics));
+        let own = contradictions
+            .iter()
+            .filter(|found| (found.group.id, found.group.incarnation) == (group.id, group.incarnation));
+        info.contradicting_filters = own.map(contradicting).collect();
+        info
+    });
+    Ok(ListSubscriptionGroupsResponse { result: Some(done(false)), groups: groups.collect() })
+}
+
+/// Topics of which each group life has a position.
+fn received(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
+    let keys = view.shared().deliveries.lock().keys();
+    let mut topics: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
+    for key in keys {
+        topics.entry((key.group.id, key.group.incarnation)).or_default().insert(key.queue.topic_id);
+    }
+    topics
+}
+
+fn unordered(view: &StateView, group: &SubscriptionGroup, topics: BTreeSet<u32>) -> Vec<String> {
+    let shared = view.shared();
+    let catalog = shared.catalog.read();
+    let topics = topics.into_iter().filter_map(|id| catalog.topic_by_id(id));
+    let losing = topics.filter(|topic| loses_order(topic, group));
+    losing.map(|topic| names::resource_key(&topic.namespace, &topic.name)).collect()
+}
+
+fn contradicting(found: &Contradiction) -> ContradictingFilters {
+    let client = |(client_id, filter): &(String, String)| ClientFilter {
+        client_id: client_id.clone(),
+        filter: filter.clone(),
+    };
+    ContradictingFilters {
+        topic: names::resource_key(&found.topic.namespace, &found.topic.name),
+        clients: found.filters.iter().map(client).collect(),
+    }
+}
+
+fn info(group: &SubscriptionGroup, unordered_fifo_topics: Vec<String>) -> SubscriptionGroupInfo {
+    SubscriptionGroupInfo {
+        namespace: group.namespace.clone(),
+        name: group.name.clone(),
+        id: group.id,
+        ordered: group.ordered,
+        max_attempts: group.max_attempts,
+        retry_pauses_ms: group.retry_pauses_ms.clone(),
+        consume_enabled: group.consume_enabled,
+        broadcast_enabled: group.broadcast_enabled,
+        exponential: group.exponential.map(|pauses| ExponentialPolicy {
+            initial_ms: pauses.initial_ms,
+            max_ms: pauses.max_ms,
+            multiplier_percent: pauses.multiplier_percent,
+        }),
+        from_latest: group.from_latest,
+        unordered_fifo_topics,
+        contradicting_filters: Vec::new(),
+    }
+}
+
+/// Moves a group's positions; on the leader.
+pub(super) async fn reset_offset(
+    group: &BrokerGroup,
+    request: ResetOffsetRequest,
+    deadline: Instant,
+) -> Result<ResetOffsetResponse, Error> {
+    let name =
+        |name: &str| v2::Resource { resource_namespace: request.namespace.clone(), name: name.to_owned() };
+    admit::topic_name(&name(&request.topic))?;
+    admit::group_name(&name(&request.subscription_group))?;
+    let to = match request.to {
+        Some(To::StoreTime(time)) => ResetTo::StoredAt(time),
+        Some(To::Offset(offset)) if request.queue.is_some() => ResetTo::Offset(offset),
+        Some(To::Offset(_)) => {
+            return Err(InvalidRequest::BadRequest("an offset is one of a queue: name the queue".into()).into());
+        }
+        None => return Err(InvalidRequest::BadRequest("neither a store time nor an offset is given".into()).into()),
+    };
+    let subscription = Subscription {
+        namespace: &request.namespace,
+        group_namespace: &request.namespace,
+        group: &request.subscription_group,
+        topic: &request.topic,
+    };
+    let queues = group.open()?.consumer.reset(subscription, request.queue, to, deadline).await?;
+    Ok(ResetOffsetResponse { result: Some(done(true)), queues })
+}

@@ -1,0 +1,183 @@
+//! Figures that are read about every second rather than counted.
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashSet;
+
+use super::{
+    BrokerGroupLabel, Connection, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel, TransferLabel,
+    UNKNOWN_GROUP, label_value, signed,
+};
+use crate::service::clients::Clients;
+use crate::group::Groups;
+use crate::state::{StateView, SubscriptionGroup};
+
+impl Metrics {
+    /// Refreshes what is read rather than counted. Called about every second.
+    pub fn refresh(&self, groups: &Groups, clients: &Clients) {
+        let mut topics = FxHashSet::default();
+        let mut subscription_groups = 0;
+        let mut group_names = FxHashSet::default();
+        self.skipped.clear();
+        self.filters.clear();
+        self.snapshot_done.clear();
+        self.snapshot_bytes.clear();
+        for group in groups.iter() {
+            let label = BrokerGroupLabel { group: group.name.clone() };
+            if let Ok(open) = group.open() {
+                let known = open.view.topics();
+                topics.extend(known.iter().map(|t| mq_protocol::names::resource_key(&t.namespace, &t.name)));
+                let known = open.view.groups();
+                subscription_groups += known.len();
+                let name =
+                    |g: &Arc<SubscriptionGroup>| mq_protocol::names::resource_key(&g.namespace, &g.name);
+                group_names.extend(known.iter().map(name));
+                self.refresh_retention(&label, &open.view);
+                self.refresh_filters(group, &label);
+                self.in_flight_messages.get_or_create(&label).set(signed(open.view.in_flight()));
+                self.index_lag_bytes.get_or_create(&label).set(signed(open.view.index_lag()));
+                for (figure, value) in
+                    [&self.delayed, &self.halves, &self.given_up].into_iter().zip(open.view.waiting())
+                {
+                    figure.get_or_create(&label).set(signed(value));
+                }
+            }
+            self.refresh_log(group, &label);
+        }
+        if let Some(group) = groups.iter().next() {
+            self.disk_used.set(signed(group.disk.used_percent()));
+        }
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            self.tasks.set(signed(runtime.metrics().num_alive_tasks() as u64));
+        }
+        if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+            self.open_files.set(signed(open.count() as u64));
+        }
+        self.topics.set(signed(topics.len() as u64));
+        self.subscription_groups.set(signed(subscription_groups as u64));
+        self.forget_topics(&topics);
+        self.refresh_lag(groups);
+        self.refresh_clients(clients, &group_names);
+    }
+
+    fn refresh_retention(&self, label: &BrokerGroupLabel, view: &StateView) {
+        self.log_floor.get_or_create(label).set(signed(view.floor().offset.0));
+        let key = mq_protocol::names::resource_key;
+        for (consumer, topic, count) in view.skipped() {
+            let labels = SubscriptionLabel {
+                group: label.group.clone(),
+                topic: key(&topic.namespace, &topic.name),
+                consumer_group: key(&consumer.namespace, &consumer.name),
+            };
+            self.skipped.get_or_create(&labels).set(signed(count));
+        }
+    }
+
+    fn refresh_filters(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
+        let Ok(open) = group.open() else { return };
+        let key = mq_protocol::names::resource_key;
+        for found in open.consumer.contradictions() {
+            let labels = SubscriptionLabel {
+                group: label.group.clone(),
+                topic: key(&found.topic.namespace, &found.topic.name),
+                consumer_group: key(&found.group.namespace, &found.group.name),
+            };
+            self.filters.get_or_create(&labels).set(signed(found.count() as u64));
+        }
+    }
+
+    fn refresh_log(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
+        let status = group.raft.status();
+        let index = |found: Option<mq_store::LogIndex>| found.map_or(0, |index| index.0);
+        self.feature_level.get_or_create(label).set(status.feature_level.into());
+        self.max_feature_level.set(status.max_feature_level.into());
+        self.term.get_or_create(label).set(signed(status.term.0));
+        self.leader
+            .get_or_create(label)
+            .set(i64::from(status.leader_ready && status.quorum == mq_raft::Quorum::Reached));
+        self.last_index.get_or_create(label).set(signed(index(status.last)));
+        self.committed_index.get_or_create(label).set(signed(index(status.committed)));
+        self.applied_index.get_or_create(label).set(signed(index(status.applied)));
+        self.uncommitted_bytes.get_or_create(label).set(signed(status.uncommitted_bytes));
+        self.uncommitted_bytes_max.get_or_create(label).set(signed(status.uncommitted_bytes_max));
+        self.unflushed_bytes.get_or_create(label).set(signed(status.unflushed_bytes));
+        let lag = index(status.committed).saturating_sub(index(status.applied));
+        self.apply_lag.get_or_create(label).set(signed(lag));
+        self.log_bytes.get_or_create(label).set(signed(status.log_end.0.saturating_sub(status.log_start.0)));
+        for transfer in &status.transfers {
+            let direction = if transfer.incoming { "in" } else { "out" };
+            let label = TransferLabel { group: group.name.clone(), member: transfer.peer, direction };
+            self.snapshot_done.get_or_create(&label).set(signed(transfer.done));
+            self.snapshot_bytes.get_or_create(&label).set(signed(transfer.of));
+        }
+        for member in &status.members {
+            let label = MemberLabel { group: group.name.clone(), member: member.id };
+            match member.matched.filter(|_| status.leader_ready) {
+                Some(matched) => {
+                    let lag = index(status.last).saturating_sub(matched.0);
+                    self.member_lag.get_or_create(&label).set(signed(lag));
+                    self.member_in_flight.get_or_create(&label).set(signed(member.in_flight_bytes));
+                }
+                None => {
+                    self.member_lag.remove(&label);
+                    self.member_in_flight.remove(&label);
+                }
+            }
+        }
+        let mut terms = self.last_terms.lock();
+        match terms.iter_mut().find(|(name, _)| *name == group.name) {
+            Some((_, before)) => {
+                self.leader_changes.get_or_create(label).inc_by(status.term.0.saturating_sub(*before));
+                *before = status.term.0;
+            }
+            None => terms.push((group.name.clone(), status.term.0)),
+        }
+    }
+
+    fn forget_topics(&self, living: &FxHashSet<String>) {
+        let mut used = self.used.lock();
+        used.ins.retain(|labels| {
+            let keep = living.contains(&labels.topic);
+            if !keep {
+                self.messages_in.remove(labels);
+                self.bytes_in.remove(labels);
+                self.message_size.remove(labels);
+            }
+            keep
+        });
+        used.outs.retain(|labels| {
+            let keep = living.contains(&labels.topic);
+            if !keep {
+                self.messages_out.remove(labels);
+                self.bytes_out.remove(labels);
+            }
+            keep
+        });
+    }
+
+    fn refresh_clients(&self, clients: &Clients, groups: &FxHashSet<String>) {
+        self.producer_connections.clear();
+        self.consumer_connections.clear();
+        let short = |text: &str| label_value(&text.chars().take(LABEL_CHARS_MAX).collect::<String>());
+        clients.visit(|_, client| {
+            let labels = Connection {
+                // A label is made of what exists, not of what a client says.
+                consumer_group: match client.group.is_empty() || groups.contains(&client.group) {
+                    true => client.group.clone(),
+                    false => UNKNOWN_GROUP.to_owned(),
+                },
+                language: match client.language.as_str() {
+                    // What the Node.js client sends as its language.
+                    "HTTP" => "node_js".to_owned(),
+                    language => short(language).to_lowercase(),
+                },
+                version: short(&client.version),
+                protocol_type: "gRPC",
+            };
+            match client.is_consumer() {
+                true => self.consumer_connections.get_or_create(&labels).inc(),
+                false => self.producer_connections.get_or_create(&labels).inc(),
+            };
+        });
+    }
+}
