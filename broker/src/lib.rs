@@ -4,7 +4,7 @@
 //! know: how entries are replicated (`mq_raft`), how bytes reach the disk (`mq_store`), the name servers' state.
 //!
 //! The way of a message: [`api`] translates, [`produce`] admits and encodes, the log replicates, [`state`] applies
-//! and [`dispatch`] makes it visible, [`consume`] hands it out.
+//! and makes it visible, [`consume`] hands it out.
 
 // Handlers nest: a call, its forwarding, the client of the generated code.
 #![recursion_limit = "256"]
@@ -14,7 +14,6 @@ pub mod clients;
 pub mod config;
 pub mod consume;
 pub mod disk;
-pub mod dispatch;
 pub mod dump;
 pub mod error;
 pub mod forward;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::delay::{COMMIT_MAX, POINTERS};
 use crate::error::BrokerError;
 use crate::group::{BrokerGroup, encode_command};
-use crate::state::places::Target;
+use crate::state::pointers::Target;
 use crate::state::schedule::Entry;
 
 /// Entries that one step looks at.

@@ -18,7 +18,7 @@ use crate::consume::read;
 use crate::error::BrokerError;
 use crate::group::{BrokerGroup, encode_command};
 use crate::state::Topic;
-use crate::state::places::Target;
+use crate::state::pointers::Target;
 use crate::state::schedule::{Due, Entry, time_key};
 
 /// Pointers in one frame: about 10 KiB, below the smallest frame limit that can be set.

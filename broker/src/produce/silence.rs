@@ -71,7 +71,7 @@ mod tests {
     use mq_store::{LogOffset, QueueId, Unit};
 
     use super::*;
-    use crate::state::places::Target;
+    use crate::state::pointers::Target;
 
     const AGE: u64 = 1_000;
 

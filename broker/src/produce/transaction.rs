@@ -27,7 +27,7 @@ use crate::error::BrokerError;
 use crate::forward::Forward;
 use crate::group::{BrokerGroup, decode_result, encode_command};
 use crate::state::Topic;
-use crate::state::places::Outcome;
+use crate::state::pointers::Outcome;
 use crate::state::schedule::{Due, Entry, ItemAt};
 use crate::state::transactions::Half;
 use crate::streams::Streams;

@@ -23,14 +23,14 @@ use tokio::sync::watch;
 
 use super::keys::FAMILIES;
 use super::machine::{Effects, FrameHead, Machine, MachineError, Skipped, Windows};
-use super::places::TIMER_FAMILIES;
+use super::pointers::TIMER_FAMILIES;
 use super::records::Records;
 use super::retention::LogFloor;
-use super::rolls::{self, StateQueues};
+use super::queue_ranges::{self, StateQueues};
 use super::schedule::{Schedule, ScheduleView};
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
 use super::view::{Shared, StateView};
-use crate::dispatch::{Dispatch, Rebuild};
+use super::dispatch::{Dispatch, Rebuild};
 
 /// The state of a broker group behind its log.
 pub struct BrokerApply {
@@ -122,7 +122,7 @@ fn open_parts(
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
     let records = Records::new(log.clone(), &store.state());
     let logs = (log.clone(), records.clone());
-    let index = crate::dispatch::index(fs, &dir, logs, (meta.segment_size, applied_end))?;
+    let index = super::dispatch::index(fs, &dir, logs, (meta.segment_size, applied_end))?;
     let applied = store.applied()?.unwrap_or_default();
     machine.catalog.write().opened_at(applied.index.0);
     let floor = machine.retained.read().floor();
@@ -280,7 +280,7 @@ impl BrokerApply {
         let mut effects = Effects::default();
         let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);
         let state = self.store.state();
-        rolls::drop_below(&*state, minimums.into_keys(), floor.offset, &mut self.batch)?;
+        queue_ranges::drop_below(&*state, minimums.into_keys(), floor.offset, &mut self.batch)?;
         self.machine.drop_below(floor.offset, &mut self.batch).map_err(failed)?;
         self.batch.set_applied(id);
         state.write(&self.batch)?;

@@ -6,9 +6,9 @@
 //! * Every item gets one answer. A command that makes no sense is answered, never an error: the log holds it for ever.
 //!   The exception, from feature level 2, is an unknown or undecodable command: another member may understand it.
 
-mod answers;
+mod results;
 mod effects;
-mod positions;
+mod consume;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun, State, StoreError, Wri
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-pub(super) use self::answers::{code_only, refused, stored, undecodable};
-use self::answers::{decoded, legacy_feature_level, try_decoded, unknown};
+pub(super) use self::results::{code_only, refused, stored, undecodable};
+use self::results::{decoded, legacy_feature_level, try_decoded, unknown};
 pub(crate) use self::effects::{Effects, Skipped};
 use super::catalog::Catalog;
 use super::delivery::{At, Deliveries};
@@ -32,11 +32,11 @@ use super::groups::Groups;
 use super::keys::{BadState, Place};
 use super::message::{self, Facts};
 use super::pins::Needs;
-use super::places::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
+use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
 use super::producers::{MAX_PRODUCERS, Producers, Verdict};
-use super::repeats::{MAX_REPEATS, Repeats};
+use super::dedup::{MAX_REPEATS, Repeats};
 use super::retention::Retained;
-use super::rolls::{self, Rolls};
+use super::queue_ranges::{self, Rolls};
 use super::schedule::{ItemAt, Schedule};
 use super::topics::Topics;
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
@@ -307,7 +307,7 @@ impl Machine {
         let at_once = facts.release == Release::AtOnce;
         if let Some(answer) = self.repeated(&facts, batch) {
             if at_once {
-                rolls::unplaced(unit.offset, batch);
+                queue_ranges::unplaced(unit.offset, batch);
             }
             return answer;
         }
@@ -320,7 +320,7 @@ impl Machine {
             Ok(queue_offset) => queue_offset,
             Err(code) => {
                 if at_once {
-                    rolls::unplaced(unit.offset, batch);
+                    queue_ranges::unplaced(unit.offset, batch);
                 }
                 return code_only(code);
             }

@@ -7,7 +7,7 @@ use mq_protocol::message::{MessageItem, NativeSend, Origin, Place, Record, Relea
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, QueueId, Unit};
 
-use super::places::unit_of;
+use super::pointers::unit_of;
 
 /// A message as far as apply looks at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

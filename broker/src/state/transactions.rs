@@ -24,7 +24,7 @@ use super::keys::{
 };
 use super::machine::{Effects, Machine, MachineError, code_only};
 use super::message::Facts;
-use super::places::{Outcome, TARGET_LEN, Target, item_at};
+use super::pointers::{Outcome, TARGET_LEN, Target, item_at};
 use super::schedule::{Entry, Families, ItemAt};
 
 /// Half messages, by the lease time of the next check.

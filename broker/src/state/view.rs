@@ -17,7 +17,7 @@ use super::pins::{Need, needed_below, needed_between};
 use super::records::Records;
 use super::retention::{LogFloor, Retained, SealedSegment};
 use super::schedule::ScheduleView;
-use crate::dispatch::Arrivals;
+use super::dispatch::Arrivals;
 
 /// Read side of the state. Cheap to clone. Shows what is applied here, which may be behind the leader. Goes on showing
 /// it when the state is opened again under it.

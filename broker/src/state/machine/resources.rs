@@ -6,7 +6,7 @@ use mq_protocol::cluster::{
 };
 use mq_store::{LogOffset, WriteBatch};
 
-use super::answers::{code_only, refused};
+use super::results::{code_only, refused};
 use super::{Effects, Machine, MachineError};
 use crate::state::delivery::At;
 use crate::state::groups;

@@ -19,10 +19,10 @@ fn rows_of_a_used_state_are_understood_to_the_last_byte() {
         assert_eq!(bench.one(message(1, 1, 1, "", origin)).code(), Code::Ok);
     }
     assert_eq!(bench.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
-    let _ = bench.one(places::delayed((1, 1, 0), 9, Origin::Anonymous));
-    let later = places::delayed((1, 1, 0), 19, Origin::Anonymous);
+    let _ = bench.one(pointers::delayed((1, 1, 0), 9, Origin::Anonymous));
+    let later = pointers::delayed((1, 1, 0), 19, Origin::Anonymous);
     assert_eq!(bench.one(later).code(), Code::Ok);
-    assert_eq!(bench.one(rescue::rescue_any(&bench, 1).expect("one waits")).code(), Code::Ok);
+    assert_eq!(bench.one(relocation::rescue_any(&bench, 1).expect("one waits")).code(), Code::Ok);
     let _ = transactions::prepare(&mut bench);
     let rows = dump(&*bench.state);
     for (family, key, value) in &rows {

@@ -274,11 +274,11 @@ impl Random {
     /// Messages that wait, and what ends their waiting; positions, marks and levels.
     fn of_what_waits(&self, index: u64) -> EncodedItem {
         match self.clone() {
-            Self::Delayed { topic, life, due } => places::delayed((topic, life, 0), due, Origin::Anonymous),
+            Self::Delayed { topic, life, due } => pointers::delayed((topic, life, 0), due, Origin::Anonymous),
             Self::Place { topic, life, due, back, item } => {
-                places::place_of((topic, life, 0), due, (index.saturating_sub(back), item))
+                pointers::place_of((topic, life, 0), due, (index.saturating_sub(back), item))
             }
-            Self::Recall { back, item } => places::recall((index.saturating_sub(back), item)),
+            Self::Recall { back, item } => pointers::recall((index.saturating_sub(back), item)),
             Self::Half { topic, life, after } => {
                 transactions::half((topic, life, 0), after, Origin::Anonymous)
             }
@@ -289,7 +289,7 @@ impl Random {
             Self::Check { back, item, checks, asked } => {
                 transactions::check((index.saturating_sub(back), item), checks, asked)
             }
-            Self::Time(due_time) => places::time(due_time),
+            Self::Time(due_time) => pointers::time(due_time),
             Self::Commit { group, queue, offset } => {
                 let command = CommitOffsetCommand {
                     group_id: group.0,
@@ -327,8 +327,8 @@ fn run(frames: &[Vec<Random>]) -> (Bench, Vec<Vec<ItemResult>>) {
                 change_of(&bench, *which, (*invisible, *renewal)).into_iter().collect()
             }
             Random::CheckHalf(which, asked) => check_of(&bench, *which, *asked).into_iter().collect(),
-            Random::Show(due) => places::due_pointers(&bench, *due),
-            Random::Rescue(which) => rescue::rescue_any(&bench, *which).into_iter().collect(),
+            Random::Show(due) => pointers::due_pointers(&bench, *due),
+            Random::Rescue(which) => relocation::rescue_any(&bench, *which).into_iter().collect(),
             random => vec![random.item(index)],
         });
         let items: Vec<_> = items.take(8).collect();

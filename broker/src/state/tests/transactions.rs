@@ -6,7 +6,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::message::place::Source;
 
-use super::super::places::Outcome;
+use super::super::pointers::Outcome;
 use super::super::schedule::{ItemAt, ScheduleView};
 use super::super::transactions::{HALF_FAMILIES, Half};
 use super::*;

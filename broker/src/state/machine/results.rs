@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::MachineError;
 use crate::state::keys::Place;
-use crate::state::places::NO_OFFSET;
+use crate::state::pointers::NO_OFFSET;
 
 /// Decodes a command and applies it.
 pub(super) fn decoded<C: Message + Default>(

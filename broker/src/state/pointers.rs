@@ -26,7 +26,7 @@ use super::keys::{
 };
 use super::machine::{Effects, FrameHead, Machine, MachineError, code_only, stored, undecodable};
 use super::message::Facts;
-use super::rolls;
+use super::queue_ranges;
 use super::schedule::{Entry, Families, ItemAt, decode_time_key};
 
 /// Delayed messages, by due time.
@@ -170,7 +170,7 @@ impl Machine {
         let offset = match ended.and_then(|()| self.topics.assign_to(queue, &unit)) {
             Ok(offset) => offset,
             Err(code) => {
-                rolls::unplaced(unit.offset, batch);
+                queue_ranges::unplaced(unit.offset, batch);
                 return Ok(code_only(code));
             }
         };

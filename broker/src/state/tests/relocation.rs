@@ -6,7 +6,7 @@ use mq_store::item::{ITEM_HEADER_LEN, items};
 
 use super::super::keys::{MOVED, NEEDED};
 use super::super::pins::{moved_to, needed_between};
-use super::places::{at, delayed, due_pointers, fill_segments, recall, send_delayed, time};
+use super::pointers::{at, delayed, due_pointers, fill_segments, recall, send_delayed, time};
 use super::transactions::{commit, end, prepare};
 use super::*;
 

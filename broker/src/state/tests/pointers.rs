@@ -6,10 +6,10 @@ use mq_store::item::items;
 
 use super::super::machine::FrameHead;
 use super::super::message;
-use super::super::places::{NO_OFFSET, Target};
+use super::super::pointers::{NO_OFFSET, Target};
 use super::super::schedule::{ItemAt, ScheduleView, time_key};
 use super::*;
-use crate::state::places::TIMER_FAMILIES;
+use crate::state::pointers::TIMER_FAMILIES;
 
 /// A message for (topic, incarnation, queue) that is due then.
 pub(super) fn delayed(
