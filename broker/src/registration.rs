@@ -125,7 +125,7 @@ impl Reporter {
         let changed = told
             .index
             .filter(|told| *told != present)
-            .map(|told| (told, view.topics_changed_behind(told).filter(fits)));
+            .map(|told| (told, view.topics_changed_since(told).filter(fits)));
         let (index, outcome) = match (told.index, changed) {
             (Some(index), None) => (index, self.report(base(index)).await),
             (_, Some((from, Some(changed)))) => {
@@ -212,11 +212,11 @@ impl Reporter {
 
 /// More than that goes in the parts of a full report.
 fn fits(changed: &ChangedTopics) -> bool {
-    changed.present.len() + changed.gone.len() <= PART
+    changed.present.len() + changed.deleted.len() <= PART
 }
 
 fn increment(from: u64, changed: ChangedTopics) -> IncrementReport {
-    let ChangedTopics { index: to, present, gone } = changed;
+    let ChangedTopics { index: to, present, deleted: gone } = changed;
     let removed = gone.into_iter().map(|(namespace, name)| TopicName { namespace, name }).collect();
     IncrementReport { from, to, changed: present.iter().map(|topic| topic_info(topic)).collect(), removed }
 }

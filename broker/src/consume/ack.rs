@@ -125,9 +125,9 @@ impl Consumer {
         let deliveries = shared.deliveries.lock();
         let entry = deliveries.progress(&key).and_then(|progress| progress.in_flight.get(&handle.position));
         match entry {
-            Some(entry) if entry.auto_renew && entry.last => Duration::ZERO,
+            Some(entry) if entry.auto_renew && entry.last_attempt => Duration::ZERO,
             Some(entry) if entry.auto_renew && !group.ordered => {
-                asked.max(Duration::from_millis(group.pause_ms(entry.attempt)))
+                asked.max(Duration::from_millis(group.backoff_ms(entry.attempt)))
             }
             _ => asked,
         }
@@ -139,7 +139,7 @@ impl Consumer {
     /// As of any proposal; then its deliveries come again after their invisible time.
     pub async fn client_gone(&self, client_id: &str, deadline: Instant) -> Result<(), BrokerError> {
         let term = self.leading()?;
-        if !self.view.shared().deliveries.lock().has_renewed(client_id) {
+        if !self.view.shared().deliveries.lock().has_auto_renewed(client_id) {
             return Ok(());
         }
         let gone = ClientGoneCommand {

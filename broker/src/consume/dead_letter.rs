@@ -18,7 +18,7 @@ use super::ack::item;
 use super::read::{self, Stored};
 use super::{Consumer, Subscription};
 use crate::error::{BrokerError, HANDLE_OVER};
-use crate::state::dead_letters::{DeadLetter, Why, dead_letter_topic};
+use crate::state::dead_letters::{DeadLetter, DeadLetterReason, dead_letter_topic};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{READ, StateView, SubscriptionGroup, Topic, WRITE};
 
@@ -63,9 +63,9 @@ impl Consumer {
         };
         let letter = DeadLetter {
             key,
-            position: handle.position,
+            queue_offset: handle.position,
             deliver_index: handle.deliver_index,
-            why: Why::GivenUp,
+            reason: DeadLetterReason::ClientRequest,
         };
         let results =
             self.make_dead_letters(term, &group, vec![Burial { letter, attempts }], deadline).await?;
@@ -96,10 +96,14 @@ impl Consumer {
         most: usize,
         deadline: Instant,
     ) -> Result<usize, BrokerError> {
-        let dead = self.view.shared().deliveries.lock().dead(self.raft.lease_now(), most);
+        let dead = self.view.shared().deliveries.lock().exhausted(self.raft.lease_now(), most);
         let burials = dead.into_iter().map(|(key, position, entry)| {
-            let letter =
-                DeadLetter { key, position, deliver_index: entry.deliver_index, why: Why::NoAttemptLeft };
+            let letter = DeadLetter {
+                key,
+                queue_offset: position,
+                deliver_index: entry.deliver_index,
+                reason: DeadLetterReason::AttemptsExhausted,
+            };
             Burial { letter, attempts: entry.attempt }
         });
         self.bury_all(term, burials.collect(), deadline).await
@@ -208,7 +212,7 @@ enum Held {
 fn pointer(view: &StateView, topic: &Topic, burial: &Burial) -> Result<Option<EncodedItem>, BrokerError> {
     let Burial { letter, attempts } = burial;
     let shared = view.shared();
-    let unit = match shared.queues.read(letter.key.queue, QueueOffset(letter.position), 1) {
+    let unit = match shared.queues.read(letter.key.queue, QueueOffset(letter.queue_offset), 1) {
         Err(StoreError::BelowMinimum { .. }) => None,
         units => units?.pop(),
     };

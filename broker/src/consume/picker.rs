@@ -148,7 +148,7 @@ impl Picker {
         }
         // Others may have found these positions reserved and gone to sleep; for what was handed out apply rings.
         if pick.reserved.gives_back(chain_moved) {
-            self.view.shared().arrivals.ring(topic_id);
+            self.view.shared().arrivals.notify(topic_id);
         }
     }
 

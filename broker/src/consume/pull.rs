@@ -80,7 +80,7 @@ impl Consumer {
                 return Err(BrokerError::NoBroadcast { group: subject.group.name.clone() });
             }
             let id = queue_id(&subject.topic, call.queue)?;
-            let bell = self.view.shared().arrivals.bell(id.topic_id);
+            let bell = self.view.shared().arrivals.notifier(id.topic_id);
             // Before the look: what comes between look and wait rings.
             let mut ring = pin!(bell.notified());
             ring.as_mut().enable();

@@ -9,7 +9,7 @@ use mq_store::{ItemRead, LogOffset, StoreError};
 
 use super::pick::PickError;
 use crate::error::BrokerError;
-use crate::state::Records;
+use crate::state::RecordReader;
 
 /// A stored message, as its queue shows it.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ type Found = Result<Option<Stored>, BrokerError>;
 /// The messages at these places, in this order, or the first error. What memory does not hold is read on a thread that may
 /// wait.
 pub(crate) async fn read(
-    records: &Records,
+    records: &RecordReader,
     places: Vec<LogOffset>,
 ) -> Result<Vec<Option<Stored>>, BrokerError> {
     read_each(records, places).await?.into_iter().collect()
@@ -69,7 +69,7 @@ pub(crate) async fn read(
 
 /// The same for messages that are on their way already: one that cannot be read is left out, unless all are such.
 pub(crate) async fn read_readable(
-    records: &Records,
+    records: &RecordReader,
     places: Vec<LogOffset>,
 ) -> Result<Vec<Option<Stored>>, BrokerError> {
     let mut found = read_each(records, places.clone()).await?;
@@ -87,8 +87,9 @@ pub(crate) async fn read_readable(
     Ok(readable.collect())
 }
 
-async fn read_each(records: &Records, places: Vec<LogOffset>) -> Result<Vec<Found>, BrokerError> {
-    let hot: Vec<Found> = places.iter().map(|place| resolve(*place, |at| Ok(records.hot(at)))).collect();
+async fn read_each(records: &RecordReader, places: Vec<LogOffset>) -> Result<Vec<Found>, BrokerError> {
+    let hot: Vec<Found> =
+        places.iter().map(|place| resolve(*place, |at| Ok(records.read_cached(at)))).collect();
     if !hot.iter().any(|found| matches!(found, Ok(None))) {
         return Ok(hot);
     }
@@ -109,11 +110,11 @@ async fn read_each(records: &Records, places: Vec<LogOffset>) -> Result<Vec<Foun
 /// The message at a place, read here and now: `Cold` when that would have to wait for a file and may not. `None` = the
 /// log was given up there meanwhile.
 pub(crate) fn read_now(
-    records: &Records,
+    records: &RecordReader,
     place: LogOffset,
     may_block: bool,
 ) -> Result<Option<Stored>, PickError> {
-    match resolve(place, |at| Ok(records.hot(at))).map_err(PickError::Record)? {
+    match resolve(place, |at| Ok(records.read_cached(at))).map_err(PickError::Record)? {
         Some(stored) => Ok(Some(stored)),
         None if may_block => read_one(records, place).map_err(PickError::Record),
         None => Err(PickError::Cold),
@@ -121,8 +122,8 @@ pub(crate) fn read_now(
 }
 
 /// The message at one place; `None` = the log was given up there meanwhile. Waits for the disk.
-pub(crate) fn read_one(records: &Records, place: LogOffset) -> Result<Option<Stored>, BrokerError> {
-    resolve(place, |at| records.item(at))
+pub(crate) fn read_one(records: &RecordReader, place: LogOffset) -> Result<Option<Stored>, BrokerError> {
+    resolve(place, |at| records.read(at))
 }
 
 /// The message that the item at `place` is or points to, if `item` has all that this takes.

@@ -52,7 +52,7 @@ impl Consumer {
             let subject = self.subject(&call)?;
             let Receive { client_id, filter, .. } = &call;
             self.notices.receiving(&subject.topic, &subject.group, client_id, filter);
-            let bell = self.view.shared().arrivals.bell(subject.topic.id);
+            let bell = self.view.shared().arrivals.notifier(subject.topic.id);
             // Before the look: what comes between look and wait rings.
             let mut ring = pin!(bell.notified());
             ring.as_mut().enable();

@@ -45,7 +45,7 @@ pub(super) fn standing(
     let due = progress.due.range(..=(now, u64::MAX));
     let due = due.filter_map(|(_, position)| Some((*position, progress.in_flight.get(position)?)));
     // What was handed out for the last time becomes a dead letter.
-    let due = due.filter(|(_, entry)| !entry.last).take(enough);
+    let due = due.filter(|(_, entry)| !entry.last_attempt).take(enough);
     let mut due: Vec<DueRetry> = due
         .filter(|(position, _)| !reservation.holds(*position))
         .map(|(position, entry)| DueRetry {
@@ -59,7 +59,8 @@ pub(super) fn standing(
     let repeats = match wanted.group.ordered && !wanted.attempt_id.is_empty() {
         true => {
             let held = progress.in_flight.iter().filter(|(position, _)| !reservation.holds(**position));
-            let repeats = held.filter(|(_, entry)| entry.repeats(wanted.client_id, wanted.attempt_id, now));
+            let repeats =
+                held.filter(|(_, entry)| entry.matches_retry(wanted.client_id, wanted.attempt_id, now));
             repeats.map(|(position, entry)| (*position, entry.deliver_index, entry.attempt)).collect()
         }
         false => Vec::new(),

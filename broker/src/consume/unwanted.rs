@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::dead_letter::Burial;
-use crate::state::dead_letters::{DeadLetter, Why};
+use crate::state::dead_letters::{DeadLetter, DeadLetterReason};
 use crate::state::delivery::Deliveries;
 use crate::state::keys::ProgressKey;
 
@@ -56,7 +56,8 @@ impl Unwanted {
         let deliveries = deliveries.lock();
         let burials = noted.into_iter().filter_map(|((key, position), deliver_index)| {
             let entry = deliveries.progress(&key)?.in_flight.get(&position)?;
-            let letter = DeadLetter { key, position, deliver_index, why: Why::Unwanted };
+            let letter =
+                DeadLetter { key, queue_offset: position, deliver_index, reason: DeadLetterReason::Filtered };
             let same = entry.deliver_index == deliver_index;
             let over = now.saturating_sub(entry.invisible_end) >= self.after_ms;
             (same && over).then_some(Burial { letter, attempts: entry.attempt })

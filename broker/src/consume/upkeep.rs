@@ -75,13 +75,13 @@ impl Consumer {
         for _ in 0..ROUNDS {
             let now = self.raft.lease_now();
             let mut known: BTreeMap<Arc<str>, bool> = BTreeMap::new();
-            let ending = self.view.shared().deliveries.lock().to_renew(
+            let ending = self.view.shared().deliveries.lock().renewal_candidates(
                 (now, self.settings.renew_ahead_ms),
                 AT_ONCE,
                 |entry| {
                     let young = now < entry.delivered_at.saturating_add(self.settings.renew_ms_max);
                     young
-                        && entry.held
+                        && entry.received
                         && *known.entry(Arc::clone(&entry.client)).or_insert_with(|| {
                             leading_since.elapsed() < silence || clients.heard_within(&entry.client, silence)
                         })
@@ -128,7 +128,7 @@ impl Consumer {
             };
             let entry = deliveries.progress(&key)?.in_flight.get(&handle.position)?;
             let meant = entry.deliver_index == handle.deliver_index && now < entry.invisible_end;
-            let news = entry.auto_renew && !entry.held;
+            let news = entry.auto_renew && !entry.received;
             (meant && news).then(|| self.renewal(key, handle.position, entry, now))
         });
         items.collect()

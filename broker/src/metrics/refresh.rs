@@ -37,7 +37,7 @@ impl Metrics {
                 self.in_flight_messages.get_or_create(&label).set(signed(open.view.in_flight()));
                 self.index_lag_bytes.get_or_create(&label).set(signed(open.view.index_lag()));
                 for (figure, value) in
-                    [&self.delayed, &self.halves, &self.given_up].into_iter().zip(open.view.waiting())
+                    [&self.delayed, &self.halves, &self.given_up].into_iter().zip(open.view.pending_counts())
                 {
                     figure.get_or_create(&label).set(signed(value));
                 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::delay::{COMMIT_MAX, POINTERS};
 use crate::error::BrokerError;
 use crate::group::{BrokerGroup, encode_command};
-use crate::state::pointers::Target;
+use crate::state::pointers::PointerTarget;
 use crate::state::schedule::Entry;
 
 /// Entries that one step looks at.
@@ -55,13 +55,13 @@ impl Abandoned {
         let Some(from) = self.from.clone() else { return Ok(false) };
         // Whatever waits in the state, its topic was there before; if it is not there now, it never comes back.
         let gone = move |entry: &Entry| {
-            let life = |Target { queue, .. }| {
+            let life = |PointerTarget { queue, .. }| {
                 view.topic_by_id(queue.topic_id).is_some_and(|topic| topic.incarnation == queue.incarnation)
             };
-            Target::decode(&entry.value).is_some_and(|target| !life(target))
+            PointerTarget::decode(&entry.value).is_some_and(|target| !life(target))
         };
         let looking =
-            tokio::task::spawn_blocking(move || timers.some_of(&from, (POINTERS, SEEN), gone)).await;
+            tokio::task::spawn_blocking(move || timers.scan_page(&from, (POINTERS, SEEN), gone)).await;
         let (found, next) = looking??;
         let items: Vec<_> = found.iter().filter_map(recall).collect();
         if !items.is_empty() {
@@ -73,8 +73,8 @@ impl Abandoned {
 }
 
 fn recall(entry: &Entry) -> Option<mq_store::item::EncodedItem> {
-    let queue = Target::decode(&entry.value)?.queue;
-    let message = Some(ItemRef { index: entry.at.index, item: entry.at.item });
+    let queue = PointerTarget::decode(&entry.value)?.queue;
+    let message = Some(ItemRef { index: entry.id.index, item: entry.id.item });
     let command =
         RecallCommand { message, topic_id: queue.topic_id, incarnation: queue.incarnation, abandoned: true };
     Some(encode_command(command::RECALL, &command))

@@ -18,7 +18,7 @@ use crate::consume::read;
 use crate::error::BrokerError;
 use crate::group::{BrokerGroup, encode_command};
 use crate::state::Topic;
-use crate::state::pointers::Target;
+use crate::state::pointers::PointerTarget;
 use crate::state::schedule::{Due, Entry, time_key};
 
 /// Pointers in one frame: about 10 KiB, below the smallest frame limit that can be set.
@@ -50,7 +50,7 @@ async fn lead(group: &BrokerGroup) {
         if term.replace(now.term) != Some(now.term) {
             abandoned = Abandoned::default();
         }
-        let Ok(bell) = group.open().map(|open| Arc::clone(&open.view.shared().timers.bell)) else {
+        let Ok(bell) = group.open().map(|open| Arc::clone(&open.view.shared().timers.notifier)) else {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
@@ -113,8 +113,8 @@ async fn show_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>, B
 
 fn pointer(entry: &Entry) -> Result<EncodedItem, BrokerError> {
     let damaged = |what: String| BrokerError::Internal { detail: format!("a timer: {what}") };
-    let target = Target::decode(&entry.value).ok_or_else(|| damaged("no target".to_owned()))?;
-    let key = time_key(entry.time, entry.at);
+    let target = PointerTarget::decode(&entry.value).ok_or_else(|| damaged("no target".to_owned()))?;
+    let key = time_key(entry.time, entry.id);
     let body = target.pointer(Source::Delay, &key).encode().map_err(|error| damaged(error.to_string()))?;
     Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use crate::state::transactions::Half;
+use crate::state::transactions::HalfMessage;
 
 /// Topics without a producer.
 #[derive(Debug)]
@@ -52,9 +52,14 @@ impl Silence {
     }
 
     /// Whether there is something to do about a half message whose time has come: a producer may be there, or it is too old.
-    pub(super) fn wants(&mut self, half: &Half, time: u64, (lease_now, age_ms_max): (u64, u64)) -> bool {
+    pub(super) fn wants(
+        &mut self,
+        half: &HalfMessage,
+        time: u64,
+        (lease_now, age_ms_max): (u64, u64),
+    ) -> bool {
         let Some(passed) = self.topics.get_mut(&half.target.queue.topic_id) else { return true };
-        let aged_at = half.since.saturating_add(age_ms_max);
+        let aged_at = half.stored_at.saturating_add(age_ms_max);
         if aged_at <= lease_now {
             return true;
         }
@@ -71,13 +76,17 @@ mod tests {
     use mq_store::{LogOffset, QueueId, Unit};
 
     use super::*;
-    use crate::state::pointers::Target;
+    use crate::state::pointers::PointerTarget;
 
     const AGE: u64 = 1_000;
 
-    fn half(topic: u32, since: u64) -> Half {
+    fn half(topic: u32, since: u64) -> HalfMessage {
         let unit = Unit { offset: LogOffset(0), size: 1, tag_hash: 0 };
-        Half { target: Target { queue: QueueId::new(topic, 1, 0), unit }, checks: 0, since }
+        HalfMessage {
+            target: PointerTarget { queue: QueueId::new(topic, 1, 0), unit },
+            checks: 0,
+            stored_at: since,
+        }
     }
 
     #[test]

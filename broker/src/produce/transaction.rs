@@ -28,8 +28,9 @@ use crate::forward::Forward;
 use crate::group::{BrokerGroup, decode_result, encode_command};
 use crate::state::Topic;
 use crate::state::pointers::Outcome;
-use crate::state::schedule::{Due, Entry, ItemAt};
-use crate::state::transactions::Half;
+use crate::state::schedule::{Due, Entry};
+use crate::state::transactions::HalfMessage;
+use crate::state::types::ItemId;
 use crate::streams::Streams;
 
 /// Half messages that one look takes.
@@ -65,7 +66,7 @@ impl BrokerGroup {
         end: End,
         (term, deadline): (Term, Instant),
     ) -> Result<(), BrokerError> {
-        let at = ItemAt { index: message.index, item: message.item };
+        let at = ItemId { index: message.index, item: message.item };
         let resolution = match end {
             End::Commit => {
                 if let Some(half) = self.half(at).await?.filter(|half| half.target.queue.topic_id == topic.id)
@@ -102,12 +103,12 @@ impl BrokerGroup {
             Some(outcome) if outcome == wanted => Ok(()),
             Some(Outcome::Committed) => Err(over("it was committed before")),
             Some(Outcome::RolledBack) => Err(over("it was rolled back before")),
-            Some(Outcome::GivenUp) => Err(over("it was given up, after all checks")),
+            Some(Outcome::Expired) => Err(over("it was given up, after all checks")),
             _ => Err(over("it is not known")),
         }
     }
 
-    async fn half(&self, at: ItemAt) -> Result<Option<Half>, BrokerError> {
+    async fn half(&self, at: ItemId) -> Result<Option<HalfMessage>, BrokerError> {
         let halves = Arc::clone(&self.open()?.view.shared().halves);
         let entry = blocking(move || halves.get(at)).await?;
         entry.map(|entry| half_of(&entry)).transpose()
@@ -118,9 +119,9 @@ fn over(how: &'static str) -> BrokerError {
     BrokerError::TransactionOver { how }
 }
 
-fn half_of(entry: &Entry) -> Result<Half, BrokerError> {
+fn half_of(entry: &Entry) -> Result<HalfMessage, BrokerError> {
     let damaged = || BrokerError::Internal { detail: "a half message of another shape".to_owned() };
-    Half::decode(&entry.value).ok_or_else(damaged)
+    HalfMessage::decode(&entry.value).ok_or_else(damaged)
 }
 
 async fn blocking<T: Send + 'static>(
@@ -131,7 +132,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// The pointer that commits.
-fn pointer(half: &Half, at: ItemAt) -> Result<EncodedItem, BrokerError> {
+fn pointer(half: &HalfMessage, at: ItemId) -> Result<EncodedItem, BrokerError> {
     let key = at.encode();
     let body = half.target.pointer(Source::Transaction, &key).encode();
     let body = body.map_err(|error| BrokerError::Internal { detail: format!("a half message: {error}") })?;
@@ -188,7 +189,8 @@ impl Checks {
             if term.replace(now.term) != Some(now.term) {
                 silence = Silence::default();
             }
-            let Ok(bell) = self.group.open().map(|open| Arc::clone(&open.view.shared().halves.bell)) else {
+            let Ok(bell) = self.group.open().map(|open| Arc::clone(&open.view.shared().halves.notifier))
+            else {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             };
@@ -264,8 +266,8 @@ impl Checks {
             if let Some(time) = known.begin(Instant::now(), now) {
                 halves.rewind(time);
             }
-            let due = halves.due_of(now, CHECKS, |entry| {
-                Half::decode(&entry.value).is_none_or(|half| known.wants(&half, entry.time, times))
+            let due = halves.due_matching(now, CHECKS, |entry| {
+                HalfMessage::decode(&entry.value).is_none_or(|half| known.wants(&half, entry.time, times))
             })?;
             Ok((due, known))
         });
@@ -277,7 +279,7 @@ impl Checks {
     /// What is to be done with one half message whose time has come; asks its producer.
     async fn check(&self, entry: &Entry, now: u64) -> Result<Check, BrokerError> {
         let half = half_of(entry)?;
-        let message = Some(ItemRef { index: entry.at.index, item: entry.at.item });
+        let message = Some(ItemRef { index: entry.id.index, item: entry.id.item });
         let queue = half.target.queue;
         let end = |resolution| {
             let command = EndTransactionCommand {
@@ -291,17 +293,17 @@ impl Checks {
         let view = &self.group.open()?.view;
         let topic = view.topic_by_id(queue.topic_id).filter(|topic| topic.incarnation == queue.incarnation);
         let Some(topic) = topic else { return end(Resolution::Rollback as i32) };
-        let age_ms = now.saturating_sub(half.since);
+        let age_ms = now.saturating_sub(half.stored_at);
         if half.checks >= self.checks_max || age_ms >= self.age_ms_max {
             let (topic, checks) = (&topic.name, half.checks);
             tracing::warn!(topic, checks, age_ms, "a transaction is given up: nobody knows its outcome");
             return end(Resolution::GiveUp as i32);
         }
         // It may have ended since the look: then nobody is asked.
-        if self.group.half(entry.at).await? != Some(half) {
+        if self.group.half(entry.id).await? != Some(half) {
             return Ok(Check::Over);
         }
-        if !self.ask(&topic, &half, entry.at).await? {
+        if !self.ask(&topic, &half, entry.id).await? {
             return Ok(Check::NobodyToAsk { topic_id: topic.id });
         }
         let (checks, pause_ms) = (half.checks, self.interval_ms);
@@ -312,7 +314,7 @@ impl Checks {
 
     /// Sends a check to a producer of the topic, at this node, another member or any broker of the cluster; false when there
     /// is none.
-    async fn ask(&self, topic: &Topic, half: &Half, at: ItemAt) -> Result<bool, BrokerError> {
+    async fn ask(&self, topic: &Topic, half: &HalfMessage, at: ItemId) -> Result<bool, BrokerError> {
         let command = self.command(topic, half, at).await?;
         let Some(command) = command else { return Ok(false) };
         if self.streams.offer(&topic.namespace, &topic.name, &command) {
@@ -349,8 +351,8 @@ impl Checks {
     async fn command(
         &self,
         topic: &Topic,
-        half: &Half,
-        at: ItemAt,
+        half: &HalfMessage,
+        at: ItemId,
     ) -> Result<Option<v2::TelemetryCommand>, BrokerError> {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();

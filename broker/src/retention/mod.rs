@@ -167,7 +167,7 @@ async fn free(
 fn not_needed(view: &StateView, segments: &[SealedSegment]) -> Result<usize, StoreError> {
     for count in (1..=segments.len()).rev() {
         let Some(last) = segments.get(count - 1) else { break };
-        if !view.needed_below(last.end)? {
+        if !view.is_pinned_below(last.end)? {
             return Ok(count);
         }
     }

@@ -13,7 +13,7 @@ use mq_store::{CommitLog, ItemRead, LogOffset, StoreError, Term};
 
 use crate::error::BrokerError;
 use crate::group::BrokerGroup;
-use crate::state::{Need, SealedSegment, StateView};
+use crate::state::{RecordPin, SealedSegment, StateView};
 
 /// Share of the log, in percent, that may stay because of single records in it.
 const PINNED_PERCENT: u64 = 20;
@@ -54,10 +54,10 @@ pub(super) fn worth(
 fn live_bytes(view: &StateView, (from, to): (LogOffset, LogOffset), most: u64) -> Result<u64, StoreError> {
     let (mut bytes, mut from) = (0, from);
     loop {
-        let needs = view.needed_between((from, to), LOOK)?;
+        let needs = view.pins_between((from, to), LOOK)?;
         bytes += needs.iter().map(|need| u64::from(need.size)).sum::<u64>();
         match needs.last() {
-            Some(last) if bytes <= most && needs.len() == LOOK => from = LogOffset(last.place.0 + 1),
+            Some(last) if bytes <= most && needs.len() == LOOK => from = LogOffset(last.offset.0 + 1),
             _ => return Ok(bytes),
         }
     }
@@ -97,31 +97,31 @@ fn read(
     (from, to): (LogOffset, LogOffset),
 ) -> Result<Option<(Vec<EncodedItem>, LogOffset)>, BrokerError> {
     let (mut items, mut bytes, mut next) = (Vec::new(), 0, from);
-    for need in view.needed_between((from, to), LOOK)? {
+    for need in view.pins_between((from, to), LOOK)? {
         if bytes >= BYTES_AT_ONCE {
             break;
         }
-        let item = again(&need, &log.read_item(need.place)?)?;
+        let item = again(&need, &log.read_item(need.offset)?)?;
         bytes += item.len();
         items.push(item);
-        next = LogOffset(need.place.0 + 1);
+        next = LogOffset(need.offset.0 + 1);
     }
     Ok((!items.is_empty()).then_some((items, next)))
 }
 
-fn again(need: &Need, item: &ItemRead) -> Result<EncodedItem, BrokerError> {
+fn again(need: &RecordPin, item: &ItemRead) -> Result<EncodedItem, BrokerError> {
     let rescue = match item.kind {
         command::MESSAGE => Rescue {
-            name: need.name.0,
-            from: need.place.0,
+            name: need.original_offset.0,
+            from: need.offset.0,
             store_time: item.store_time,
             flags: item.flags,
             body: item.body.clone(),
         },
         _ => {
             let damaged =
-                |error| BrokerError::Internal { detail: format!("record at {}: {error}", need.place) };
-            Rescue { from: need.place.0, ..Rescue::parse(&item.body).map_err(damaged)? }
+                |error| BrokerError::Internal { detail: format!("record at {}: {error}", need.offset) };
+            Rescue { from: need.offset.0, ..Rescue::parse(&item.body).map_err(damaged)? }
         }
     };
     Ok(EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&rescue.head(), &rescue.body]))

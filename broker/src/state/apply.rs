@@ -21,16 +21,17 @@ use mq_store::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::dispatch::{Dispatch, Rebuild};
 use super::keys::FAMILIES;
-use super::machine::{Effects, FrameHead, Machine, MachineError, Skipped, Windows};
+use super::machine::{Effects, Machine, Skipped, Windows};
 use super::pointers::TIMER_FAMILIES;
-use super::records::Records;
-use super::retention::LogFloor;
 use super::queue_ranges::{self, StateQueues};
+use super::records::RecordReader;
+use super::retention::LogFloor;
 use super::schedule::{Schedule, ScheduleView};
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
+use super::types::{FrameHead, MachineError};
 use super::view::{Shared, StateView};
-use super::dispatch::{Dispatch, Rebuild};
 
 /// The state of a broker group behind its log.
 pub struct BrokerApply {
@@ -110,7 +111,7 @@ fn open_parts(
     let ApplyDeps { log, files, dir, meta, fs, retention } = deps;
     let store = StateStore::open(Arc::clone(&fs), &dir.join("state"), FAMILIES, backend)?;
     store.check(&log, files.vote())?;
-    let machine = Machine::load(&store.state(), Windows::of(meta.segment_size)).map_err(failed)?;
+    let machine = Machine::load(&store.state(), Windows::new(meta.segment_size)).map_err(failed)?;
     let queues = QueueTable::open_with(Arc::clone(&fs), &dir.join("consumequeue"), files_of_queues)?;
     let source = StateQueues {
         state: Arc::downgrade(&store.state()),
@@ -120,7 +121,7 @@ fn open_parts(
     let missing = queues.cut_proven(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
-    let records = Records::new(log.clone(), &store.state());
+    let records = RecordReader::new(log.clone(), &store.state());
     let logs = (log.clone(), records.clone());
     let index = super::dispatch::index(fs, &dir, logs, (meta.segment_size, applied_end))?;
     let applied = store.applied()?.unwrap_or_default();
@@ -137,14 +138,14 @@ fn open_parts(
     );
     let state = store.state();
     let schedule = |families, schedule: &Schedule, before: Option<&Arc<ScheduleView>>| {
-        let bell = before.map_or_else(Arc::default, |before| Arc::clone(&before.bell));
-        let view = ScheduleView::new(&state, families, bell);
+        let notifier = before.map_or_else(Arc::default, |before| Arc::clone(&before.notifier));
+        let view = ScheduleView::new(&state, families, notifier);
         view.set_len(schedule.len());
         Arc::new(view)
     };
     let timers = schedule(TIMER_FAMILIES, &machine.timers, before.map(|before| &before.timers));
     let halves = schedule(HALF_FAMILIES, &machine.halves, before.map(|before| &before.halves));
-    let given_up = schedule(GIVEN_UP_FAMILIES, &machine.given_up, None);
+    let expired = schedule(GIVEN_UP_FAMILIES, &machine.expired, None);
     #[cfg(feature = "seeded-bugs")]
     timers.forget_up_to(log.last().map_or(0, |last| last.index.0));
     let shared = Arc::new(Shared {
@@ -152,7 +153,7 @@ fn open_parts(
         records,
         timers,
         halves,
-        given_up,
+        expired,
         queues: queues.clone(),
         index,
         catalog: Arc::clone(&machine.catalog),
@@ -237,7 +238,7 @@ impl BrokerApply {
         for (view, schedule) in [
             (&shared.timers, &self.machine.timers),
             (&shared.halves, &self.machine.halves),
-            (&shared.given_up, &self.machine.given_up),
+            (&shared.expired, &self.machine.expired),
         ] {
             view.set_len(schedule.len());
         }

@@ -84,7 +84,7 @@ pub struct Exponential {
 }
 
 /// Pauses of a group that was never told any, as RocketMQ's: 1 s … 2 h.
-pub const DEFAULT_PAUSES_MS: [u64; 18] = [
+pub const DEFAULT_BACKOFF_MS: [u64; 18] = [
     1_000, 5_000, 10_000, 30_000, 60_000, 120_000, 180_000, 240_000, 300_000, 360_000, 420_000, 480_000,
     540_000, 600_000, 1_200_000, 1_800_000, 3_600_000, 7_200_000,
 ];
@@ -92,7 +92,7 @@ pub const DEFAULT_PAUSES_MS: [u64; 18] = [
 impl SubscriptionGroup {
     /// Pause between the end of the `attempt`-th delivery without success and the next one.
     #[must_use]
-    pub fn pause_ms(&self, attempt: u32) -> u64 {
+    pub fn backoff_ms(&self, attempt: u32) -> u64 {
         if let Some(Exponential { initial_ms, max_ms, multiplier_percent }) = self.exponential {
             let mut pause = initial_ms.min(max_ms);
             // It grows until it no longer does: at most as often as there are bits, but for a factor of one.
@@ -106,7 +106,7 @@ impl SubscriptionGroup {
             return pause;
         }
         let pauses =
-            if self.retry_pauses_ms.is_empty() { &DEFAULT_PAUSES_MS[..] } else { &self.retry_pauses_ms };
+            if self.retry_pauses_ms.is_empty() { &DEFAULT_BACKOFF_MS[..] } else { &self.retry_pauses_ms };
         let place = (attempt.max(1) as usize - 1).min(pauses.len() - 1);
         pauses[place]
     }
@@ -156,7 +156,7 @@ pub struct ChangedTopics {
     /// Those that there are.
     pub present: Vec<Arc<Topic>>,
     /// Namespace and name of those that are gone.
-    pub gone: Vec<(String, String)>,
+    pub deleted: Vec<(String, String)>,
 }
 
 /// Namespace and name as one key; neither may hold a NUL.
@@ -188,7 +188,7 @@ impl Catalog {
     }
 
     /// What changed behind `index`; `None` when that is not known any more.
-    pub(crate) fn topics_changed_behind(&self, index: u64) -> Option<ChangedTopics> {
+    pub(crate) fn topics_changed_since(&self, index: u64) -> Option<ChangedTopics> {
         if index < self.changes.floor {
             return None;
         }
@@ -200,7 +200,7 @@ impl Catalog {
                 Some(topic) => changed.present.push(Arc::clone(topic)),
                 None => {
                     let (namespace, name) = key.split_once('\0').unwrap_or(("", key));
-                    changed.gone.push((namespace.to_owned(), name.to_owned()));
+                    changed.deleted.push((namespace.to_owned(), name.to_owned()));
                 }
             }
         }
@@ -278,19 +278,19 @@ mod tests {
         assert_eq!(catalog.topics_with_index(), (4, vec![]));
         catalog.put_topic(Arc::clone(&topic), 6);
         assert_eq!(catalog.topics_with_index(), (6, vec![Arc::clone(&topic)]));
-        let changed = catalog.topics_changed_behind(4).expect("known");
-        assert_eq!((changed.index, changed.present, changed.gone), (6, vec![Arc::clone(&topic)], vec![]));
+        let changed = catalog.topics_changed_since(4).expect("known");
+        assert_eq!((changed.index, changed.present, changed.deleted), (6, vec![Arc::clone(&topic)], vec![]));
         catalog.remove_topic(&topic, 9);
         assert_eq!(catalog.topics_with_index(), (9, vec![]));
-        let changed = catalog.topics_changed_behind(6).expect("known");
+        let changed = catalog.topics_changed_since(6).expect("known");
         let gone = vec![(String::new(), "t".to_owned())];
-        assert_eq!(changed, ChangedTopics { index: 9, present: vec![], gone });
-        assert_eq!(catalog.topics_changed_behind(9), Some(ChangedTopics { index: 9, ..Default::default() }));
-        assert_eq!(catalog.topics_changed_behind(3), None, "before this process");
+        assert_eq!(changed, ChangedTopics { index: 9, present: vec![], deleted: gone });
+        assert_eq!(catalog.topics_changed_since(9), Some(ChangedTopics { index: 9, ..Default::default() }));
+        assert_eq!(catalog.topics_changed_since(3), None, "before this process");
         for index in 10..10 + CHANGES_MAX as u64 {
             catalog.put_topic(Arc::clone(&topic), index);
         }
-        assert_eq!(catalog.topics_changed_behind(8), None, "not kept");
-        assert_eq!(catalog.topics_changed_behind(9).expect("kept").present.len(), 1, "each once");
+        assert_eq!(catalog.topics_changed_since(8), None, "not kept");
+        assert_eq!(catalog.topics_changed_since(9).expect("kept").present.len(), 1, "each once");
     }
 }

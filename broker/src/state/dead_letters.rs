@@ -14,25 +14,27 @@ use mq_protocol::names::DEAD_LETTER_PREFIX;
 use mq_store::WriteBatch;
 
 use super::catalog::SubscriptionGroup;
-use super::delivery::At;
-use super::keys::{IN_FLIGHT_KEY_LEN, Numbers, ProgressKey};
+use super::keys::{IN_FLIGHT_KEY_LEN, KeyReader, ProgressKey};
 use super::machine::{Effects, Machine};
+use super::types::LogTime;
 
 /// Why a delivery becomes a dead letter. The numbers are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Why {
+pub(crate) enum DeadLetterReason {
     /// It ended without success, and was the last one.
-    NoAttemptLeft = 1,
+    AttemptsExhausted = 1,
     /// The client gives it up while it has it.
-    GivenUp = 2,
+    ClientRequest = 2,
     /// It ended without success, and the filters of all receives that could have it again pass it over.
-    Unwanted = 3,
+    Filtered = 3,
 }
 
-impl Why {
-    fn of(number: u8) -> Option<Self> {
-        [Self::NoAttemptLeft, Self::GivenUp, Self::Unwanted].into_iter().find(|why| *why as u8 == number)
+impl DeadLetterReason {
+    fn from_u8(number: u8) -> Option<Self> {
+        [Self::AttemptsExhausted, Self::ClientRequest, Self::Filtered]
+            .into_iter()
+            .find(|reason| *reason as u8 == number)
     }
 }
 
@@ -46,26 +48,26 @@ pub(crate) fn dead_letter_topic(group: &SubscriptionGroup) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetter {
     pub key: ProgressKey,
-    pub position: u64,
+    pub queue_offset: u64,
     pub deliver_index: u64,
-    pub why: Why,
+    pub reason: DeadLetterReason,
 }
 
 impl DeadLetter {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(IN_FLIGHT_KEY_LEN + 9);
-        bytes.extend_from_slice(&self.key.with_position(self.position));
+        bytes.extend_from_slice(&self.key.with_offset(self.queue_offset));
         bytes.extend_from_slice(&self.deliver_index.to_be_bytes());
-        bytes.push(self.why as u8);
+        bytes.push(self.reason as u8);
         bytes
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut numbers = Numbers(bytes);
+        let mut numbers = KeyReader(bytes);
         let key = ProgressKey::decode(&mut numbers)?;
-        let (position, deliver_index) = (numbers.u64()?, numbers.u64()?);
-        let why = Why::of(numbers.u8()?)?;
-        numbers.rest().is_empty().then_some(Self { key, position, deliver_index, why })
+        let (queue_offset, deliver_index) = (numbers.u64()?, numbers.u64()?);
+        let reason = DeadLetterReason::from_u8(numbers.u8()?)?;
+        numbers.rest().is_empty().then_some(Self { key, queue_offset, deliver_index, reason })
     }
 }
 
@@ -74,7 +76,7 @@ impl Machine {
     pub(super) fn end_delivery(
         &mut self,
         pointer: &Pointer<'_>,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<(), Code> {
@@ -103,14 +105,15 @@ mod tests {
     #[test]
     fn source_keys_never_change() {
         let key = ProgressKey { group: GroupRef { id: 1, incarnation: 2 }, queue: QueueId::new(3, 4, 5) };
-        let letter = DeadLetter { key, position: 6, deliver_index: 7, why: Why::GivenUp };
+        let letter =
+            DeadLetter { key, queue_offset: 6, deliver_index: 7, reason: DeadLetterReason::ClientRequest };
         let bytes = letter.encode();
         let numbers = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
         assert_eq!(bytes[..20], numbers);
         assert_eq!(bytes[20..], [0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 7, 2]);
         assert_eq!(DeadLetter::decode(&bytes), Some(letter));
-        for why in [Why::NoAttemptLeft, Why::Unwanted] {
-            let other = DeadLetter { why, ..letter };
+        for reason in [DeadLetterReason::AttemptsExhausted, DeadLetterReason::Filtered] {
+            let other = DeadLetter { reason, ..letter };
             assert_eq!(DeadLetter::decode(&other.encode()), Some(other));
         }
         assert_eq!(DeadLetter::decode(&bytes[..36]), None);

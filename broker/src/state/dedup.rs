@@ -22,14 +22,13 @@ use std::collections::VecDeque;
 use mq_store::{LogOffset, QueueOffset, State, StoreError, WriteBatch};
 use rustc_hash::FxHashMap;
 
-use super::keys::{BadState, Numbers, Place, REPEATS, queue_key};
-use super::machine::FrameHead;
-use super::schedule::ItemAt;
+use super::keys::{CorruptState, KeyReader, REPEATS, queue_key};
+use super::types::{FrameHead, ItemId, StoredLocation};
 
 /// Lease time, in milliseconds, for which a send is remembered.
-pub const REPEAT_AGE_MS: u64 = 2 * 60 * 1_000;
+pub const DEDUP_TTL_MS: u64 = 2 * 60 * 1_000;
 /// Stored sends that are remembered at most (and one frame more).
-pub const MAX_REPEATS: usize = 1_000_000;
+pub const MAX_DEDUP_ENTRIES: usize = 1_000_000;
 
 const HEAD: usize = 16;
 const ENTRY: usize = 48;
@@ -64,7 +63,7 @@ struct Slot {
 
 /// The window of stored sends.
 #[derive(Debug)]
-pub(crate) struct Repeats {
+pub(crate) struct DedupWindow {
     frames: VecDeque<Frame>,
     /// Running number of the first frame.
     first: u64,
@@ -86,8 +85,8 @@ fn topic_of(entry: &[u8; ENTRY]) -> u32 {
     u32::from_be_bytes([entry[16], entry[17], entry[18], entry[19]])
 }
 
-impl Repeats {
-    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, BadState>, StoreError> {
+impl DedupWindow {
+    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self {
             frames: VecDeque::new(),
             first: 0,
@@ -101,7 +100,7 @@ impl Repeats {
         let mut good = true;
         state.scan(REPEATS, &[], None, &mut |key, value| {
             let whole = value.len() > HEAD && (value.len() - HEAD).is_multiple_of(ENTRY);
-            match (Numbers(key).u64(), Numbers(value).u64()) {
+            match (KeyReader(key).u64(), KeyReader(value).u64()) {
                 (Some(index), Some(lease_time)) if whole => {
                     loaded.push(Frame { index, lease_time, value: value.to_vec() });
                 }
@@ -109,7 +108,7 @@ impl Repeats {
             }
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(REPEATS)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(REPEATS)) })
     }
 
     fn push(&mut self, frame: Frame) {
@@ -124,7 +123,7 @@ impl Repeats {
     /// Forgets what is too old for a frame of this lease time. Called before a frame's items.
     pub(crate) fn begin_frame(&mut self, head: FrameHead, batch: &mut WriteBatch) {
         let FrameHead { index, store_time, lease_time, .. } = head;
-        while self.frames.front().is_some_and(|frame| frame.lease_time + REPEAT_AGE_MS < lease_time) {
+        while self.frames.front().is_some_and(|frame| frame.lease_time + DEDUP_TTL_MS < lease_time) {
             self.forget_first(batch);
         }
         (self.store_time, self.index) = (store_time, index);
@@ -148,28 +147,28 @@ impl Repeats {
     }
 
     /// Where the send of this key was stored, if it is remembered.
-    pub(crate) fn find(&self, key: &SendKey) -> Option<Place> {
+    pub(crate) fn find(&self, key: &SendKey) -> Option<StoredLocation> {
         let slot = self.slots.get(&prefix(key))?;
         let number = slot.frame - self.first;
         let (entry, store_time, index) = match self.frames.get(usize::try_from(number).ok()?) {
             Some(frame) => {
-                let time = Numbers(frame.value.get(8..16)?).u64()?;
+                let time = KeyReader(frame.value.get(8..16)?).u64()?;
                 (frame.entry(slot.item as usize)?, time, frame.index)
             }
             None => (self.open.as_chunks::<ENTRY>().0.get(slot.item as usize)?, self.store_time, self.index),
         };
-        let mut numbers = Numbers(&entry[16..]);
-        (entry[..16] == key[..]).then_some(Place {
+        let mut numbers = KeyReader(&entry[16..]);
+        (entry[..16] == key[..]).then_some(StoredLocation {
             queue: numbers.queue()?,
             queue_offset: QueueOffset(numbers.u64()?),
             item_offset: LogOffset(numbers.u64()?),
             store_time,
-            at: ItemAt { index, item: numbers.u32()? },
+            at: ItemId { index, item: numbers.u32()? },
         })
     }
 
     /// Notes a stored send of the frame being applied.
-    pub(crate) fn stored(&mut self, key: &SendKey, place: &Place) {
+    pub(crate) fn stored(&mut self, key: &SendKey, place: &StoredLocation) {
         let slot =
             Slot { frame: self.first + self.frames.len() as u64, item: (self.open.len() / ENTRY) as u32 };
         self.open.extend_from_slice(key);

@@ -23,9 +23,10 @@ use mq_store::{State, StoreError, WriteBatch};
 
 use self::checks::{check_new_positions, first_delivery, is_free, keep_order};
 pub(crate) use self::in_flight::InFlight;
-use super::dead_letters::{DeadLetter, Why};
-use super::keys::{BadState, CURSORS, IN_FLIGHT, Numbers, ProgressKey};
+use super::dead_letters::{DeadLetter, DeadLetterReason};
+use super::keys::{CURSORS, CorruptState, IN_FLIGHT, KeyReader, ProgressKey};
 use super::settled::Settled;
+use super::types::LogTime;
 
 /// Most messages that one group may have in flight in one queue.
 pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
@@ -48,13 +49,6 @@ pub(crate) struct Progress {
     pub due: BTreeSet<(u64, u64)>,
 }
 
-/// Index and lease time of the frame that carries a command.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct At {
-    pub index: u64,
-    pub lease_time: u64,
-}
-
 /// Delivery state of all groups of a broker group.
 #[derive(Debug, Default)]
 pub(crate) struct Deliveries {
@@ -68,22 +62,22 @@ pub(crate) struct Deliveries {
 }
 
 impl Deliveries {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, BadState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self::default();
         let mut good = true;
         state.scan(CURSORS, &[], None, &mut |key, value| {
-            match (ProgressKey::decode(&mut Numbers(key)), Numbers(value).u64()) {
+            match (ProgressKey::decode(&mut KeyReader(key)), KeyReader(value).u64()) {
                 (Some(key), Some(cursor)) => loaded.queues.entry(key).or_default().cursor = cursor,
                 _ => good = false,
             }
             good
         })?;
         if !good {
-            return Ok(Err(BadState::of(CURSORS)));
+            return Ok(Err(CorruptState::new(CURSORS)));
         }
         let mut texts = BTreeSet::new();
         state.scan(IN_FLIGHT, &[], None, &mut |key, value| {
-            let mut numbers = Numbers(key);
+            let mut numbers = KeyReader(key);
             let (key, position) = (ProgressKey::decode(&mut numbers), numbers.u64());
             match (key, position, InFlight::decode(value, &mut texts)) {
                 (Some(key), Some(position), Some(entry)) => loaded.insert(key, position, entry),
@@ -91,7 +85,7 @@ impl Deliveries {
             }
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(IN_FLIGHT)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(IN_FLIGHT)) })
     }
 
     pub(crate) fn progress(&self, key: &ProgressKey) -> Option<&Progress> {
@@ -103,7 +97,7 @@ impl Deliveries {
     }
 
     /// Whether a client has deliveries that the server is to renew.
-    pub(crate) fn has_renewed(&self, client: &str) -> bool {
+    pub(crate) fn has_auto_renewed(&self, client: &str) -> bool {
         self.renewed.contains_key(client)
     }
 
@@ -125,7 +119,7 @@ impl Deliveries {
             self.renewed.entry(Arc::clone(&entry.client)).or_default().insert((key, position));
             self.renewals.insert((entry.invisible_end, key, position));
         }
-        if entry.last {
+        if entry.last_attempt {
             self.dead.insert((entry.invisible_end, key, position));
         }
         let progress = self.queues.entry(key).or_default();
@@ -154,7 +148,7 @@ impl Deliveries {
     /// Replaces or adds what is in flight at `position`, here and in the store.
     fn put(&mut self, key: ProgressKey, position: u64, entry: InFlight, batch: &mut WriteBatch) {
         self.remove(key, position);
-        batch.put(IN_FLIGHT, &key.with_position(position), &entry.encode());
+        batch.put(IN_FLIGHT, &key.with_offset(position), &entry.encode());
         self.insert(key, position, entry);
     }
 
@@ -166,7 +160,7 @@ impl Deliveries {
         key: ProgressKey,
         command: &DeliverCommand,
         ((min, next), rules): ((u64, u64), Rules),
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<DeliverResult, Code> {
         check_new_positions(command, next)?;
@@ -195,8 +189,8 @@ impl Deliveries {
         }
         let first = first_delivery(command, rules, at);
         for &Redelivery { position, attempt, .. } in &again {
-            let last = attempt >= rules.max_attempts;
-            self.put(key, position, InFlight { attempt, last, ..first.clone() }, batch);
+            let last_attempt = attempt >= rules.max_attempts;
+            self.put(key, position, InFlight { attempt, last_attempt, ..first.clone() }, batch);
         }
         let mut result = DeliverResult { taken: Vec::new(), again, moved: free };
         if free {
@@ -213,11 +207,11 @@ impl Deliveries {
     /// Ends what is in flight at `position`, here and in the store.
     fn settle(&mut self, key: ProgressKey, position: u64, batch: &mut WriteBatch) {
         self.remove(key, position);
-        batch.delete(IN_FLIGHT, &key.with_position(position));
+        batch.delete(IN_FLIGHT, &key.with_offset(position));
     }
 
     /// Deliveries whose invisible time ends within `ahead` and that `wanted` wants to be renewed; at most `most`.
-    pub(crate) fn to_renew(
+    pub(crate) fn renewal_candidates(
         &self,
         (lease_time, ahead): (u64, u64),
         most: usize,
@@ -234,7 +228,7 @@ impl Deliveries {
     }
 
     /// Deliveries that ended without success and have no attempt left; at most `most`.
-    pub(crate) fn dead(&self, lease_time: u64, most: usize) -> Vec<(ProgressKey, u64, InFlight)> {
+    pub(crate) fn exhausted(&self, lease_time: u64, most: usize) -> Vec<(ProgressKey, u64, InFlight)> {
         let ended = self.dead.iter().take_while(|(end, ..)| *end <= lease_time);
         let entries = ended.filter_map(|(_, key, position)| {
             let entry = self.queues.get(key)?.in_flight.get(position)?;
@@ -248,7 +242,7 @@ impl Deliveries {
         &mut self,
         key: ProgressKey,
         ack: AckPosition,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<(), Code> {
         if self.held(key, ack.position, ack.deliver_index, at)? {
@@ -258,17 +252,24 @@ impl Deliveries {
     }
 
     /// Ends a delivery that becomes a dead letter.
-    pub(crate) fn bury(&mut self, letter: &DeadLetter, at: At, batch: &mut WriteBatch) -> Result<(), Code> {
-        let DeadLetter { key, position, deliver_index, why } = *letter;
+    pub(crate) fn bury(
+        &mut self,
+        letter: &DeadLetter,
+        at: LogTime,
+        batch: &mut WriteBatch,
+    ) -> Result<(), Code> {
+        let DeadLetter { key, queue_offset: position, deliver_index, reason: why } = *letter;
         let progress = self.queues.get(&key).ok_or(Code::SourceGone)?;
         match progress.in_flight.get(&position) {
             None if position < progress.cursor => return Err(Code::SourceGone),
             Some(entry) if entry.deliver_index == deliver_index => {
                 let ended = entry.invisible_end <= at.lease_time;
                 match why {
-                    Why::GivenUp if ended => return Err(Code::HandleExpired),
-                    Why::NoAttemptLeft if !(ended && entry.last) => return Err(Code::Rejected),
-                    Why::Unwanted if !ended => return Err(Code::Rejected),
+                    DeadLetterReason::ClientRequest if ended => return Err(Code::HandleExpired),
+                    DeadLetterReason::AttemptsExhausted if !(ended && entry.last_attempt) => {
+                        return Err(Code::Rejected);
+                    }
+                    DeadLetterReason::Filtered if !ended => return Err(Code::Rejected),
                     _ => {}
                 }
             }
@@ -279,7 +280,7 @@ impl Deliveries {
     }
 
     /// `true`: in flight under this number and invisible; `false`: settled before.
-    fn held(&self, key: ProgressKey, position: u64, deliver_index: u64, at: At) -> Result<bool, Code> {
+    fn held(&self, key: ProgressKey, position: u64, deliver_index: u64, at: LogTime) -> Result<bool, Code> {
         let progress = self.queues.get(&key).ok_or(Code::HandleExpired)?;
         match progress.in_flight.get(&position) {
             Some(entry) if entry.deliver_index == deliver_index && at.lease_time < entry.invisible_end => {
@@ -295,7 +296,7 @@ impl Deliveries {
         &mut self,
         key: ProgressKey,
         command: &ChangeInvisibleCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<u64, Code> {
         let entry = self.queues.get(&key).and_then(|progress| progress.in_flight.get(&command.position));
@@ -309,7 +310,7 @@ impl Deliveries {
         entry.invisible_end = at.lease_time.saturating_add(command.invisible_ms);
         match command.renewal {
             // Nothing is renewed for a client that is not known to have it.
-            true => entry.held = true,
+            true => entry.received = true,
             false => {
                 entry.deliver_index = at.index;
                 entry.changed_by = call_key;
@@ -327,7 +328,7 @@ impl Deliveries {
         &mut self,
         client: &str,
         invisible_ms: u64,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
     ) -> BTreeSet<u32> {
         let mut topics = BTreeSet::new();

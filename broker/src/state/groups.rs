@@ -11,15 +11,15 @@ use mq_store::{LogOffset, State, StoreError, WriteBatch};
 use prost::Message;
 
 use super::catalog::{Exponential, SubscriptionGroup, full_name};
-use super::keys::{BadState, GROUPS, GroupRef, Numbers};
+use super::keys::{CorruptState, GROUPS, GroupRef, KeyReader};
 use super::topics::check_names;
 
 /// Deliveries of a message, with the first, when a group was never told another number.
 pub const DEFAULT_MAX_ATTEMPTS: u32 = 17;
 /// Most pauses in a group's own list.
-pub const MAX_RETRY_PAUSES: usize = 128;
+pub const MAX_BACKOFF_STEPS: usize = 128;
 /// Longest pause between two deliveries, ms: a day.
-pub const MAX_RETRY_PAUSE_MS: u64 = 24 * 3_600_000;
+pub const MAX_BACKOFF_MS: u64 = 24 * 3_600_000;
 
 /// What family `groups` keeps of a subscription group.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -109,18 +109,18 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, BadState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self::default();
         let mut good = true;
         state.scan(GROUPS, &[], None, &mut |key, value| {
             good = loaded.load_group(key, value).is_some();
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(GROUPS)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(GROUPS)) })
     }
 
     fn load_group(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let id = Numbers(key).u32()?;
+        let id = KeyReader(key).u32()?;
         let record = GroupRecord::decode(value).ok()?;
         if id as usize != self.entries.len() + 1 {
             return None;
@@ -254,8 +254,8 @@ fn settings(
         group.max_attempts = max_attempts;
     }
     let pauses = command.retry_pauses_ms.len();
-    if pauses > MAX_RETRY_PAUSES {
-        return Err((Code::Invalid, format!("{pauses} retry pauses, the limit is {MAX_RETRY_PAUSES}")));
+    if pauses > MAX_BACKOFF_STEPS {
+        return Err((Code::Invalid, format!("{pauses} retry pauses, the limit is {MAX_BACKOFF_STEPS}")));
     }
     let longest = command
         .retry_pauses_ms
@@ -263,8 +263,8 @@ fn settings(
         .copied()
         .chain(command.exponential.map(|growing| growing.max_ms))
         .max();
-    if let Some(longest) = longest.filter(|longest| *longest > MAX_RETRY_PAUSE_MS) {
-        let detail = format!("a retry pause of {longest} ms, the limit is {MAX_RETRY_PAUSE_MS}");
+    if let Some(longest) = longest.filter(|longest| *longest > MAX_BACKOFF_MS) {
+        let detail = format!("a retry pause of {longest} ms, the limit is {MAX_BACKOFF_MS}");
         return Err((Code::Invalid, detail));
     }
     if pauses > 0 && command.exponential.is_some() {

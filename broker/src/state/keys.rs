@@ -49,9 +49,7 @@
 //!   topic that has ended since, until the leader takes it back.
 //! * `segments` has an entry for each sealed segment of the log at or above the floor.
 
-use mq_store::{LogOffset, QueueId, QueueOffset};
-
-use super::schedule::{ITEM_AT_LEN, ItemAt};
+use mq_store::QueueId;
 
 /// Families of the state, in the order of their numbers.
 pub const FAMILIES: &[&str] = &[
@@ -115,9 +113,9 @@ pub(crate) const GIVEN_UP_COUNT: &[u8] = b"given_up";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]
-pub(crate) struct Numbers<'a>(pub &'a [u8]);
+pub(crate) struct KeyReader<'a>(pub &'a [u8]);
 
-impl<'a> Numbers<'a> {
+impl<'a> KeyReader<'a> {
     pub(crate) fn u32(&mut self) -> Option<u32> {
         let (head, rest) = self.0.split_first_chunk::<4>()?;
         self.0 = rest;
@@ -187,65 +185,29 @@ impl ProgressKey {
         key
     }
 
-    pub(crate) fn with_position(&self, position: u64) -> [u8; IN_FLIGHT_KEY_LEN] {
+    pub(crate) fn with_offset(&self, position: u64) -> [u8; IN_FLIGHT_KEY_LEN] {
         let mut key = [0; IN_FLIGHT_KEY_LEN];
         key[..CURSOR_KEY_LEN].copy_from_slice(&self.encode());
         key[CURSOR_KEY_LEN..].copy_from_slice(&position.to_be_bytes());
         key
     }
 
-    pub(crate) fn decode(numbers: &mut Numbers<'_>) -> Option<Self> {
+    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
         let group = GroupRef { id: numbers.u32()?, incarnation: numbers.u32()? };
         Some(Self { group, queue: numbers.queue()? })
     }
 }
 
-pub(crate) const PLACE_LEN: usize = QUEUE_KEY_LEN + 24 + ITEM_AT_LEN;
-
-/// Where a message was stored; all that the answer to its repeat needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub queue: QueueId,
-    pub queue_offset: QueueOffset,
-    pub item_offset: LogOffset,
-    pub store_time: u64,
-    pub at: ItemAt,
-}
-
-impl Place {
-    pub(crate) fn encode(&self) -> [u8; PLACE_LEN] {
-        let mut bytes = [0; PLACE_LEN];
-        bytes[..12].copy_from_slice(&queue_key(self.queue));
-        bytes[12..20].copy_from_slice(&self.queue_offset.0.to_be_bytes());
-        bytes[20..28].copy_from_slice(&self.item_offset.0.to_be_bytes());
-        bytes[28..36].copy_from_slice(&self.store_time.to_be_bytes());
-        bytes[36..].copy_from_slice(&self.at.encode());
-        bytes
-    }
-
-    pub(crate) fn decode(numbers: &mut Numbers<'_>) -> Option<Self> {
-        Some(Self {
-            queue: numbers.queue()?,
-            queue_offset: QueueOffset(numbers.u64()?),
-            item_offset: LogOffset(numbers.u64()?),
-            store_time: numbers.u64()?,
-            at: ItemAt::decode(numbers)?,
-        })
-    }
-}
-
-const _: () = assert!(CURSOR_KEY_LEN == 20 && IN_FLIGHT_KEY_LEN == 28 && PLACE_LEN == 48);
-
 /// A value or key of the state that this version did not write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("state family {family:?} holds a key or value of another shape")]
-pub struct BadState {
+pub struct CorruptState {
     /// The family.
     pub family: &'static str,
 }
 
-impl BadState {
-    pub(crate) fn of(family: usize) -> Self {
+impl CorruptState {
+    pub(crate) fn new(family: usize) -> Self {
         Self { family: FAMILIES.get(family).copied().unwrap_or("?") }
     }
 }
@@ -261,29 +223,15 @@ mod tests {
             queue: QueueId { topic_id: 2, incarnation: 3, queue },
         };
         let sorted = [
-            key(1, 1).with_position(1),
-            key(1, 1).with_position(256),
-            key(1, 256).with_position(0),
-            key(256, 0).with_position(0),
+            key(1, 1).with_offset(1),
+            key(1, 1).with_offset(256),
+            key(1, 256).with_offset(0),
+            key(256, 0).with_offset(0),
         ];
         assert!(sorted.is_sorted(), "{sorted:?}");
-        let mut numbers = Numbers(&sorted[1]);
+        let mut numbers = KeyReader(&sorted[1]);
         assert_eq!(ProgressKey::decode(&mut numbers), Some(key(1, 1)));
         assert_eq!(numbers.u64(), Some(256));
         assert!(numbers.rest().is_empty());
-    }
-
-    #[test]
-    fn place_round_trips() {
-        let place = Place {
-            queue: QueueId { topic_id: 1, incarnation: 2, queue: 3 },
-            queue_offset: QueueOffset(4),
-            item_offset: LogOffset(5),
-            store_time: 6,
-            at: ItemAt { index: 7, item: 8 },
-        };
-        let bytes = place.encode();
-        assert_eq!(Place::decode(&mut Numbers(&bytes)), Some(place));
-        assert_eq!(Place::decode(&mut Numbers(&bytes[..47])), None, "a short value is not a place");
     }
 }

@@ -6,57 +6,40 @@
 //! * Every item gets one answer. A command that makes no sense is answered, never an error: the log holds it for ever.
 //!   The exception, from feature level 2, is an unknown or undecodable command: another member may understand it.
 
-mod results;
-mod effects;
 mod consume;
+mod effects;
 mod resources;
+mod results;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TimeCommand, item_result::Code};
+use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TimeCommand};
 use mq_protocol::message::{Origin, Release};
 use mq_protocol::{command, feature_level};
 use mq_store::item::{ItemView, items};
-use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun, State, StoreError, WriteBatch};
+use mq_store::{QueueId, QueueOffset, QueueRun, State, StoreError, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
+pub(crate) use self::effects::{Effects, Skipped};
 pub(super) use self::results::{code_only, refused, stored, undecodable};
 use self::results::{decoded, legacy_feature_level, try_decoded, unknown};
-pub(crate) use self::effects::{Effects, Skipped};
 use super::catalog::Catalog;
-use super::delivery::{At, Deliveries};
+use super::dedup::{DedupWindow, MAX_DEDUP_ENTRIES};
+use super::delivery::Deliveries;
 use super::groups::Groups;
-use super::keys::{BadState, Place};
-use super::message::{self, Facts};
-use super::pins::Needs;
+use super::message::{self, MessageMeta};
+use super::pins::PinnedRecords;
 use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
 use super::producers::{MAX_PRODUCERS, Producers, Verdict};
-use super::dedup::{MAX_REPEATS, Repeats};
+use super::queue_ranges::{self, SegmentQueueRanges};
 use super::retention::Retained;
-use super::queue_ranges::{self, Rolls};
-use super::schedule::{ItemAt, Schedule};
+use super::schedule::Schedule;
 use super::topics::Topics;
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
-
-/// What a frame says of itself.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FrameHead {
-    pub index: u64,
-    pub offset: LogOffset,
-    pub store_time: u64,
-    pub lease_time: u64,
-    /// Selects the rules by which the frame is applied: see [`feature_level`].
-    pub feature_level: u32,
-}
-
-impl FrameHead {
-    pub(super) fn at(&self) -> At {
-        At { index: self.index, lease_time: self.lease_time }
-    }
-}
+use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
 
 /// Bounds of the windows, constants of the feature level, and the log's segment size, a constant of the group. Smaller
 /// in tests only.
@@ -70,21 +53,9 @@ pub(crate) struct Windows {
 
 impl Windows {
     /// Those of a group whose log has segments of that size.
-    pub(crate) fn of(segment_size: u64) -> Self {
-        Self { producers: MAX_PRODUCERS, repeats: MAX_REPEATS, outcomes: MAX_OUTCOMES, segment_size }
+    pub(crate) fn new(segment_size: u64) -> Self {
+        Self { producers: MAX_PRODUCERS, repeats: MAX_DEDUP_ENTRIES, outcomes: MAX_OUTCOMES, segment_size }
     }
-}
-
-/// Why the state could not be loaded or a frame not be applied.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MachineError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    State(#[from] BadState),
-    /// An unknown or undecodable command. It has changed nothing; `code` is its result at the base level.
-    #[error("{detail}")]
-    BadCommand { code: Code, detail: String },
 }
 
 /// The state machine. Only [`Machine::apply_frame`] changes it.
@@ -94,12 +65,12 @@ pub(crate) struct Machine {
     pub(super) timers: Schedule,
     pub(super) outcomes: Schedule,
     pub(super) halves: Schedule,
-    pub(super) given_up: Schedule,
-    pub(super) needs: Needs,
+    pub(super) expired: Schedule,
+    pub(super) needs: PinnedRecords,
     pub(super) groups: Groups,
     producers: Producers,
-    repeats: Repeats,
-    rolls: Rolls,
+    repeats: DedupWindow,
+    rolls: SegmentQueueRanges,
     pub(super) max_outcomes: u64,
     /// Shared with readers; written here only.
     pub retained: Arc<RwLock<Retained>>,
@@ -124,11 +95,11 @@ impl Machine {
             timers: Schedule::load(shared, TIMER_FAMILIES)?,
             outcomes: Schedule::load(shared, OUTCOME_FAMILIES)?,
             halves: Schedule::load(shared, HALF_FAMILIES)?,
-            given_up: Schedule::load(shared, GIVEN_UP_FAMILIES)?,
-            needs: Needs::load(shared, windows.segment_size)?,
+            expired: Schedule::load(shared, GIVEN_UP_FAMILIES)?,
+            needs: PinnedRecords::load(shared, windows.segment_size)?,
             producers: Producers::load(state, windows.producers)??,
-            repeats: Repeats::load(state, windows.repeats)??,
-            rolls: Rolls::load(state, windows.segment_size)??,
+            repeats: DedupWindow::load(state, windows.repeats)??,
+            rolls: SegmentQueueRanges::load(state, windows.segment_size)??,
             max_outcomes: windows.outcomes,
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
             catalog: Arc::new(RwLock::new(catalog)),
@@ -193,7 +164,7 @@ impl Machine {
         self.timers.flush(batch);
         self.outcomes.flush(batch);
         self.halves.flush(batch);
-        self.given_up.flush(batch);
+        self.expired.flush(batch);
         self.needs.flushed();
         self.rolls.flushed();
         self.retained.write().flush(batch);
@@ -253,8 +224,8 @@ impl Machine {
         let at = head.at();
         match item.kind {
             command::MESSAGE => {
-                let facts = message::read(item).map_err(|error| undecodable(item, error))?;
-                Ok(self.message((head, number), item, facts, batch, effects))
+                let meta = message::read(item).map_err(|error| undecodable(item, error))?;
+                Ok(self.message((head, number), item, meta, batch, effects))
             }
             command::PLACE => self.place((head, number), item, batch, effects),
             command::RESCUE => self.rescue(head, item, batch),
@@ -299,22 +270,22 @@ impl Machine {
         &mut self,
         (head, number): (FrameHead, u32),
         item: &ItemView,
-        facts: Facts,
+        meta: MessageMeta,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> ItemResult {
-        let unit = facts.unit(head.offset, item);
-        let at_once = facts.release == Release::AtOnce;
-        if let Some(answer) = self.repeated(&facts, batch) {
+        let unit = meta.unit(head.offset, item);
+        let at_once = meta.release == Release::AtOnce;
+        if let Some(answer) = self.repeated(&meta, batch) {
             if at_once {
                 queue_ranges::unplaced(unit.offset, batch);
             }
             return answer;
         }
         let assigned = if at_once {
-            self.topics.assign(facts.queue, &unit)
+            self.topics.assign(meta.queue, &unit)
         } else {
-            self.topics.takes(facts.queue).map(|()| QueueOffset(NO_OFFSET))
+            self.topics.takes(meta.queue).map(|()| QueueOffset(NO_OFFSET))
         };
         let queue_offset = match assigned {
             Ok(queue_offset) => queue_offset,
@@ -325,21 +296,22 @@ impl Machine {
                 return code_only(code);
             }
         };
-        let queue = facts.queue;
+        let queue = meta.queue;
         self.retained.write().stored(head.store_time);
-        let at = ItemAt { index: head.index, item: number };
-        let place = Place { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
-        match facts.release {
+        let at = ItemId { index: head.index, item: number };
+        let place =
+            StoredLocation { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
+        match meta.release {
             Release::AtOnce => {
                 effects.units.push((queue, queue_offset, unit));
                 effects.wake.insert(queue.topic_id);
             }
-            Release::Due(due) => self.delay(&facts, (place, due), unit, batch, effects),
+            Release::Due(due) => self.delay(&meta, (place, due), unit, batch, effects),
             Release::Commit { check_after_ms } => {
-                self.prepare(&facts, (place, head.lease_time, check_after_ms), unit, batch, effects);
+                self.prepare(&meta, (place, head.lease_time, check_after_ms), unit, batch, effects);
             }
         }
-        match facts.origin {
+        match meta.origin {
             Origin::Anonymous => {}
             Origin::Native(numbered) => self.producers.stored(numbered, place),
             Origin::SendKey(key) => self.repeats.stored(&key, &place),
@@ -348,8 +320,8 @@ impl Machine {
     }
 
     /// The answer to a message that was stored before, or that its producer's numbers forbid.
-    fn repeated(&mut self, facts: &Facts, batch: &mut WriteBatch) -> Option<ItemResult> {
-        match facts.origin {
+    fn repeated(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
+        match meta.origin {
             Origin::Anonymous => None,
             Origin::Native(numbered) => match self.producers.check(numbered, batch) {
                 Verdict::New => None,

@@ -11,7 +11,7 @@ use super::pointers::unit_of;
 
 /// A message as far as apply looks at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct MessageMeta {
     pub queue: QueueId,
     pub size: u32,
     pub tag_hash: i64,
@@ -21,7 +21,7 @@ pub(crate) struct Facts {
     pub release: Release,
 }
 
-impl Facts {
+impl MessageMeta {
     pub(crate) fn unit(&self, frame: LogOffset, item: &ItemView) -> Unit {
         let offset = LogOffset(frame.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
         Unit { offset, size: self.size, tag_hash: self.tag_hash }
@@ -32,10 +32,10 @@ impl Facts {
 pub(crate) type Numbered = NativeSend;
 
 /// Reads the facts; an item that is no message is refused with the reason.
-pub(crate) fn read(item: &ItemView) -> Result<Facts, String> {
+pub(crate) fn read(item: &ItemView) -> Result<MessageMeta, String> {
     let message = MessageItem::parse(&item.body, item.flags).map_err(|error| error.to_string())?;
     let record = Record::parse(&message.record).map_err(|error| error.to_string())?;
-    Ok(Facts {
+    Ok(MessageMeta {
         queue: QueueId::new(message.trailer.topic_id, message.trailer.incarnation, record.queue_id),
         size: message.record.len() as u32,
         tag_hash: tag_hash(properties::find(record.properties, name::TAGS)),
@@ -52,8 +52,8 @@ pub(crate) fn unit(frame: LogOffset, item: &ItemView) -> Option<(QueueId, Unit)>
     }
     match item.kind {
         command::MESSAGE => {
-            let facts = read(item).ok().filter(|facts| facts.release == Release::AtOnce)?;
-            Some((facts.queue, facts.unit(frame, item)))
+            let meta = read(item).ok().filter(|meta| meta.release == Release::AtOnce)?;
+            Some((meta.queue, meta.unit(frame, item)))
         }
         command::PLACE => Some(unit_of(frame, item, &Place::parse(&item.body).ok()?)),
         _ => None,

@@ -5,9 +5,12 @@
 
 mod apply;
 mod catalog;
+mod compat;
 pub(crate) mod dead_letters;
+mod dedup;
 pub(crate) mod delivery;
 mod describe;
+mod dispatch;
 mod groups;
 pub(crate) mod keys;
 mod machine;
@@ -15,30 +18,31 @@ mod message;
 mod pins;
 pub(crate) mod pointers;
 mod producers;
-mod records;
-mod dedup;
-mod retention;
 mod queue_ranges;
+mod records;
+mod retention;
 pub(crate) mod schedule;
 mod settled;
 mod topics;
 pub(crate) mod transactions;
+pub(crate) mod types;
 mod view;
 
 #[cfg(test)]
 mod tests;
 
 pub use apply::{BrokerApply, open, reopen};
-pub use catalog::{ChangedTopics, DEFAULT_PAUSES_MS, Exponential, READ, SubscriptionGroup, Topic, WRITE};
+pub use catalog::{ChangedTopics, DEFAULT_BACKOFF_MS, Exponential, READ, SubscriptionGroup, Topic, WRITE};
+pub use compat::*;
+pub use dedup::{DEDUP_TTL_MS, MAX_DEDUP_ENTRIES};
 pub use delivery::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE};
 pub(crate) use describe::describe_row;
-pub use groups::{DEFAULT_MAX_ATTEMPTS, MAX_RETRY_PAUSES};
-pub use keys::{BadState, FAMILIES};
+pub use groups::{DEFAULT_MAX_ATTEMPTS, MAX_BACKOFF_STEPS};
+pub use keys::{CorruptState, FAMILIES};
 pub use mq_protocol::feature_level::LATEST as KNOWN_FEATURE_LEVEL;
-pub(crate) use pins::Need;
+pub(crate) use pins::RecordPin;
 pub use producers::{MAX_PRODUCERS, PRODUCER_AGE_MS, PRODUCER_WINDOW};
-pub(crate) use records::Records;
-pub use dedup::{MAX_REPEATS, REPEAT_AGE_MS};
+pub(crate) use records::RecordReader;
 pub use retention::{LogFloor, SealedSegment};
 pub use topics::{DEFAULT_QUEUES, MAX_QUEUES};
 pub(crate) use view::Shared;

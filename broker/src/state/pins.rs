@@ -26,9 +26,9 @@ use mq_protocol::message::Rescue;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, State, StoreError, WriteBatch};
 
-use super::keys::{BadState, MOVED, NEEDED, Numbers};
-use super::machine::{FrameHead, Machine, MachineError, code_only, undecodable};
-use super::schedule::ItemAt;
+use super::keys::{CorruptState, KeyReader, MOVED, NEEDED};
+use super::machine::{Machine, code_only, undecodable};
+use super::types::{FrameHead, ItemId, MachineError};
 
 const KEY_LEN: usize = 16;
 const VALUE_LEN: usize = 24;
@@ -46,38 +46,38 @@ fn key(place: LogOffset, needer: u64) -> Key {
 
 /// A record and what needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct RecordPin {
     /// Where the record lies.
-    pub place: LogOffset,
+    pub offset: LogOffset,
     needer: u64,
     /// What it is called.
-    pub name: LogOffset,
+    pub original_offset: LogOffset,
     /// The message that waits or was given up.
-    at: ItemAt,
+    at: ItemId,
     /// Size of the record.
     pub size: u32,
 }
 
-impl Need {
+impl RecordPin {
     fn key(&self) -> Key {
-        key(self.place, self.needer)
+        key(self.offset, self.needer)
     }
 
     fn value(&self) -> [u8; VALUE_LEN] {
         let mut value = [0; VALUE_LEN];
-        value[..8].copy_from_slice(&self.name.0.to_be_bytes());
+        value[..8].copy_from_slice(&self.original_offset.0.to_be_bytes());
         value[8..20].copy_from_slice(&self.at.encode());
         value[20..].copy_from_slice(&self.size.to_be_bytes());
         value
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
-        let (mut key, mut value) = (Numbers(key), Numbers(value));
+        let (mut key, mut value) = (KeyReader(key), KeyReader(value));
         Some(Self {
-            place: LogOffset(key.u64()?),
+            offset: LogOffset(key.u64()?),
             needer: key.u64()?,
-            name: LogOffset(value.u64()?),
-            at: ItemAt::decode(&mut value)?,
+            original_offset: LogOffset(value.u64()?),
+            at: ItemId::decode(&mut value)?,
             size: value.u32()?,
         })
     }
@@ -90,17 +90,17 @@ impl Need {
 
 /// The records that are needed, as apply sees and changes them.
 #[derive(Debug)]
-pub(crate) struct Needs {
+pub(crate) struct PinnedRecords {
     segment_size: u64,
     state: Arc<dyn State>,
     /// What is in the batch and not yet in the state; `None` = deleted.
-    fresh: BTreeMap<Key, Option<Need>>,
+    fresh: BTreeMap<Key, Option<RecordPin>>,
     fresh_moved: BTreeMap<u64, Option<LogOffset>>,
     /// False: no record was ever moved; then nobody needs to look.
     any_moved: bool,
 }
 
-impl Needs {
+impl PinnedRecords {
     pub(crate) fn load(state: &Arc<dyn State>, segment_size: u64) -> Result<Self, StoreError> {
         let mut any_moved = false;
         state.scan(MOVED, &[], None, &mut |_, _| {
@@ -123,12 +123,12 @@ impl Needs {
         Ok(moved.unwrap_or(name))
     }
 
-    fn set(&mut self, need: Need, batch: &mut WriteBatch) {
+    fn set(&mut self, need: RecordPin, batch: &mut WriteBatch) {
         batch.put(NEEDED, &need.key(), &need.value());
         self.fresh.insert(need.key(), Some(need));
-        if need.place != need.name {
-            batch.put(MOVED, &need.name.0.to_be_bytes(), &need.place.0.to_be_bytes());
-            self.fresh_moved.insert(need.name.0, Some(need.place));
+        if need.offset != need.original_offset {
+            batch.put(MOVED, &need.original_offset.0.to_be_bytes(), &need.offset.0.to_be_bytes());
+            self.fresh_moved.insert(need.original_offset.0, Some(need.offset));
             self.any_moved = true;
         }
     }
@@ -139,8 +139,8 @@ impl Needs {
     }
 
     /// A message waits, at the place of its name.
-    pub(crate) fn wait(&mut self, name: LogOffset, (at, size): (ItemAt, u32), batch: &mut WriteBatch) {
-        self.set(Need { place: name, needer: WAITING, name, at, size }, batch);
+    pub(crate) fn wait(&mut self, name: LogOffset, (at, size): (ItemId, u32), batch: &mut WriteBatch) {
+        self.set(RecordPin { offset: name, needer: WAITING, original_offset: name, at, size }, batch);
     }
 
     /// It does not wait any more; gives the place of its record.
@@ -162,11 +162,11 @@ impl Needs {
     pub(crate) fn give_up(
         &mut self,
         name: LogOffset,
-        (at, size): (ItemAt, u32),
+        (at, size): (ItemId, u32),
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
         let place = self.end_wait(name, batch)?;
-        self.set(Need { place, needer: place.0, name, at, size }, batch);
+        self.set(RecordPin { offset: place, needer: place.0, original_offset: name, at, size }, batch);
         Ok(())
     }
 
@@ -179,17 +179,26 @@ impl Needs {
     ) {
         let apart = name.0 / self.segment_size != pointer.0 / self.segment_size;
         if apart || place != name {
-            self.set(Need { place, needer: pointer.0, name, at: ItemAt::default(), size }, batch);
+            self.set(
+                RecordPin {
+                    offset: place,
+                    needer: pointer.0,
+                    original_offset: name,
+                    at: ItemId::default(),
+                    size,
+                },
+                batch,
+            );
         }
     }
 
     /// Needs of records that lie in `from..to`, in their order, at most `max`.
-    fn between(&self, from: LogOffset, to: LogOffset) -> Result<Vec<Need>, MachineError> {
+    fn between(&self, from: LogOffset, to: LogOffset) -> Result<Vec<RecordPin>, MachineError> {
         let (from, to) = (key(from, 0), key(to, 0));
-        let mut found: BTreeMap<Key, Need> = BTreeMap::new();
+        let mut found: BTreeMap<Key, RecordPin> = BTreeMap::new();
         let mut bad = false;
         self.state.scan(NEEDED, &from, Some(&to), &mut |stored, value| {
-            match Need::decode(stored, value) {
+            match RecordPin::decode(stored, value) {
                 Some(need) if !self.fresh.contains_key(&need.key()) => drop(found.insert(need.key(), need)),
                 Some(_) => {}
                 None => bad = true,
@@ -197,7 +206,7 @@ impl Needs {
             !bad
         })?;
         if bad {
-            return Err(BadState::of(NEEDED).into());
+            return Err(CorruptState::new(NEEDED).into());
         }
         found.extend(self.fresh.range(from..to).filter_map(|(key, need)| Some((*key, (*need)?))));
         Ok(found.into_values().collect())
@@ -209,7 +218,7 @@ impl Needs {
         if fresh.into_iter().any(|need| need.outlives(floor)) {
             return Ok(true);
         }
-        let left = |need: &Need| !self.fresh.contains_key(&need.key());
+        let left = |need: &RecordPin| !self.fresh.contains_key(&need.key());
         Ok(first_needed(&*self.state, (bound, floor), left)?.is_some())
     }
 
@@ -221,13 +230,15 @@ impl Needs {
         batch: &mut WriteBatch,
     ) -> Result<bool, MachineError> {
         let needs = self.between(from, LogOffset(from.0 + 1))?;
-        let kept = |need: &Need| need.name == name && need.needer != need.place.0 && need.outlives(bound);
+        let kept = |need: &RecordPin| {
+            need.original_offset == name && need.needer != need.offset.0 && need.outlives(bound)
+        };
         if from < bound || !needs.iter().any(kept) {
             return Ok(false);
         }
         for need in needs {
             self.unset(need.key(), batch);
-            self.set(Need { place: to, ..need }, batch);
+            self.set(RecordPin { offset: to, ..need }, batch);
         }
         Ok(true)
     }
@@ -241,7 +252,7 @@ impl Needs {
 
 fn moved(state: &dyn State, name: LogOffset) -> Result<Option<LogOffset>, StoreError> {
     let value = state.get(MOVED, &name.0.to_be_bytes())?;
-    Ok(value.and_then(|value| Numbers(&value).u64()).map(LogOffset))
+    Ok(value.and_then(|value| KeyReader(&value).u64()).map(LogOffset))
 }
 
 /// Where a record lies that was written again, as far as this is applied. Waits for the disk.
@@ -254,12 +265,12 @@ pub(crate) fn moved_to(state: &dyn State, name: LogOffset) -> Result<Option<LogO
 fn first_needed(
     state: &dyn State,
     (bound, floor): (LogOffset, LogOffset),
-    left: impl Fn(&Need) -> bool,
+    left: impl Fn(&RecordPin) -> bool,
 ) -> Result<Option<LogOffset>, StoreError> {
     let mut first = None;
     state.scan(NEEDED, &key(bound, 0), Some(&key(floor, 0)), &mut |stored, value| {
-        first = match Need::decode(stored, value) {
-            Some(need) => Some(need.place).filter(|_| need.outlives(floor) && left(&need)),
+        first = match RecordPin::decode(stored, value) {
+            Some(need) => Some(need.offset).filter(|_| need.outlives(floor) && left(&need)),
             None => Some(bound),
         };
         first.is_none()
@@ -268,7 +279,7 @@ fn first_needed(
 }
 
 /// Whether something that stays needs a record between the bound and `floor`, by what is applied. Waits for the disk.
-pub(crate) fn needed_below(
+pub(crate) fn is_pinned_below(
     state: &dyn State,
     bound: LogOffset,
     floor: LogOffset,
@@ -278,16 +289,16 @@ pub(crate) fn needed_below(
 
 /// Records between `from` and `to` that something at or above `to` needs, in the order of their places, each once, at most
 /// `max`; with `max` of them there may be more. Waits for the disk.
-pub(crate) fn needed_between(
+pub(crate) fn pins_between(
     state: &dyn State,
     (from, to): (LogOffset, LogOffset),
     max: usize,
-) -> Result<Vec<Need>, StoreError> {
-    let mut found: Vec<Need> = Vec::new();
+) -> Result<Vec<RecordPin>, StoreError> {
+    let mut found: Vec<RecordPin> = Vec::new();
     state.scan(NEEDED, &key(from, 0), Some(&key(to, 0)), &mut |stored, value| {
-        let need = Need::decode(stored, value);
+        let need = RecordPin::decode(stored, value);
         if let Some(need) = need.filter(|need| need.outlives(to))
-            && found.last().is_none_or(|last| last.place != need.place)
+            && found.last().is_none_or(|last| last.offset != need.offset)
         {
             found.push(need);
         }
@@ -331,20 +342,20 @@ impl Machine {
         let mut gone = Vec::new();
         self.needs.state.scan(NEEDED, &[], Some(&key(floor, 0)), &mut |stored, value| {
             batch.delete(NEEDED, stored);
-            if let Some(need) = Need::decode(stored, value) {
-                if need.place != need.name {
-                    batch.delete(MOVED, &need.name.0.to_be_bytes());
+            if let Some(need) = RecordPin::decode(stored, value) {
+                if need.offset != need.original_offset {
+                    batch.delete(MOVED, &need.original_offset.0.to_be_bytes());
                 }
-                gone.extend((need.needer == need.place.0).then_some(need.at));
+                gone.extend((need.needer == need.offset.0).then_some(need.at));
             }
             true
         })?;
         for at in gone {
-            if let Some(entry) = self.given_up.get(at)? {
-                self.given_up.remove(&entry, batch);
+            if let Some(entry) = self.expired.get(at)? {
+                self.expired.remove(&entry, batch);
             }
         }
-        self.given_up.flush(batch);
+        self.expired.flush(batch);
         Ok(())
     }
 }

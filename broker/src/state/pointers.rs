@@ -19,15 +19,15 @@ use mq_protocol::message::place::Source;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, QueueId, Unit, WriteBatch};
 
-use super::delivery::At;
 use super::keys::{
-    BadState, DELAYED, DELAYED_COUNT, Numbers, OUTCOME_TIMES, OUTCOMES, OUTCOMES_COUNT, Place, TIMERS,
+    CorruptState, DELAYED, DELAYED_COUNT, KeyReader, OUTCOME_TIMES, OUTCOMES, OUTCOMES_COUNT, TIMERS,
     queue_key,
 };
-use super::machine::{Effects, FrameHead, Machine, MachineError, code_only, stored, undecodable};
-use super::message::Facts;
+use super::machine::{Effects, Machine, code_only, stored, undecodable};
+use super::message::MessageMeta;
 use super::queue_ranges;
-use super::schedule::{Entry, Families, ItemAt, decode_time_key};
+use super::schedule::{Entry, Families, decode_time_key};
+use super::types::{FrameHead, ItemId, LogTime, MachineError, StoredLocation};
 
 /// Delayed messages, by due time.
 pub(crate) const TIMER_FAMILIES: Families =
@@ -57,31 +57,31 @@ pub(crate) enum Outcome {
     /// Its transaction was rolled back, or its topic deleted.
     RolledBack = 3,
     /// Its transaction was given up after the last check.
-    GivenUp = 4,
+    Expired = 4,
 }
 
 impl TryFrom<u8> for Outcome {
-    type Error = BadState;
+    type Error = CorruptState;
 
-    fn try_from(value: u8) -> Result<Self, BadState> {
+    fn try_from(value: u8) -> Result<Self, CorruptState> {
         match value {
             1 => Ok(Self::Recalled),
             2 => Ok(Self::Committed),
             3 => Ok(Self::RolledBack),
-            4 => Ok(Self::GivenUp),
-            _ => Err(BadState::of(OUTCOME_TIMES)),
+            4 => Ok(Self::Expired),
+            _ => Err(CorruptState::new(OUTCOME_TIMES)),
         }
     }
 }
 
 /// A message that waits in the log, and the queue it is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct PointerTarget {
     pub queue: QueueId,
     pub unit: Unit,
 }
 
-impl Target {
+impl PointerTarget {
     pub(crate) fn encode(&self) -> [u8; TARGET_LEN] {
         let mut bytes = [0; TARGET_LEN];
         bytes[..12].copy_from_slice(&queue_key(self.queue));
@@ -93,7 +93,7 @@ impl Target {
 
     /// From the beginning of an entry's value.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
-        let mut numbers = Numbers(value);
+        let mut numbers = KeyReader(value);
         let queue = numbers.queue()?;
         let (offset, size) = (LogOffset(numbers.u64()?), numbers.u32()?);
         let tag_hash = numbers.u64()?.cast_signed();
@@ -101,7 +101,7 @@ impl Target {
     }
 
     /// Whether a pointer says of its target what the state says.
-    pub(crate) fn is_named_by(&self, pointer: &Pointer<'_>) -> bool {
+    pub(crate) fn matches(&self, pointer: &Pointer<'_>) -> bool {
         let Pointer { topic_id, incarnation, queue, target_size, target_offset, tag_hash, .. } = *pointer;
         let unit = Unit { offset: LogOffset(target_offset), size: target_size, tag_hash };
         *self == Self { queue: QueueId::new(topic_id, incarnation, queue), unit }
@@ -132,22 +132,22 @@ pub(crate) fn unit_of(frame: LogOffset, item: &ItemView, pointer: &Pointer<'_>) 
 }
 
 /// A message's place in the log, if the command names one.
-pub(crate) fn item_at(message: Option<ItemRef>) -> Option<ItemAt> {
-    message.map(|ItemRef { index, item }| ItemAt { index, item })
+pub(crate) fn item_at(message: Option<ItemRef>) -> Option<ItemId> {
+    message.map(|ItemRef { index, item }| ItemId { index, item })
 }
 
 impl Machine {
     /// Stores a message that is to be shown at `due`.
     pub(super) fn delay(
         &mut self,
-        facts: &Facts,
-        (place, due): (Place, u64),
+        meta: &MessageMeta,
+        (place, due): (StoredLocation, u64),
         unit: Unit,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) {
-        let value = Target { queue: facts.queue, unit }.encode().to_vec();
-        self.timers.insert(Entry { time: due, at: place.at, value }, batch);
+        let value = PointerTarget { queue: meta.queue, unit }.encode().to_vec();
+        self.timers.insert(Entry { time: due, id: place.at, value }, batch);
         self.needs.wait(unit.offset, (place.at, unit.size), batch);
         effects.timer = Some(effects.timer.map_or(due, |earliest| earliest.min(due)));
     }
@@ -178,9 +178,14 @@ impl Machine {
         self.needs.show((name, record), (unit.offset, unit.size), batch);
         self.retained.write().stored(head.store_time);
         effects.wake.insert(queue.topic_id);
-        let at = ItemAt { index: head.index, item: number };
-        let place =
-            Place { queue, queue_offset: offset, item_offset: unit.offset, store_time: head.store_time, at };
+        let at = ItemId { index: head.index, item: number };
+        let place = StoredLocation {
+            queue,
+            queue_offset: offset,
+            item_offset: unit.offset,
+            store_time: head.store_time,
+            at,
+        };
         Ok(stored(place, false))
     }
 
@@ -189,7 +194,7 @@ impl Machine {
     fn end_source(
         &mut self,
         pointer: &Pointer<'_>,
-        (at, there): (At, bool),
+        (at, there): (LogTime, bool),
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<Result<(), Code>, MachineError> {
@@ -214,8 +219,8 @@ impl Machine {
         let Some(entry) = self.timers.get(at)?.filter(|entry| entry.time == due) else {
             return Ok(Err(Code::SourceGone));
         };
-        let target = Target::decode(&entry.value).ok_or_else(|| BadState::of(TIMERS))?;
-        if !target.is_named_by(pointer) {
+        let target = PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?;
+        if !target.matches(pointer) {
             return Ok(Err(Code::Invalid));
         }
         self.timers.remove(&entry, batch);
@@ -227,13 +232,15 @@ impl Machine {
     pub(super) fn recall(
         &mut self,
         command: &RecallCommand,
-        now: At,
+        now: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
         let waiting = self.timers.get(at)?;
         let target = match &waiting {
-            Some(entry) => Some(Target::decode(&entry.value).ok_or_else(|| BadState::of(TIMERS))?),
+            Some(entry) => {
+                Some(PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?)
+            }
             None => match self.outcome(at)? {
                 Some((Outcome::Recalled, target)) => Some(target),
                 _ => None,
@@ -245,7 +252,7 @@ impl Machine {
         if command.abandoned && living {
             return Ok(code_only(Code::Invalid));
         }
-        let target = target.filter(|Target { queue, .. }| (queue.topic_id, queue.incarnation) == life);
+        let target = target.filter(|PointerTarget { queue, .. }| (queue.topic_id, queue.incarnation) == life);
         let Some(mut target) = target else { return Ok(code_only(Code::SourceGone)) };
         if let Some(entry) = waiting {
             self.timers.remove(&entry, batch);
@@ -261,25 +268,24 @@ impl Machine {
     }
 
     /// What became of a message that waited, if that is remembered.
-    pub(super) fn outcome(&self, at: ItemAt) -> Result<Option<(Outcome, Target)>, MachineError> {
+    pub(super) fn outcome(&self, at: ItemId) -> Result<Option<(Outcome, PointerTarget)>, MachineError> {
         let Some(entry) = self.outcomes.get(at)? else { return Ok(None) };
-        let known = entry
-            .value
-            .split_first()
-            .and_then(|(outcome, target)| Some((Outcome::try_from(*outcome).ok()?, Target::decode(target)?)));
-        Ok(Some(known.ok_or_else(|| BadState::of(OUTCOME_TIMES))?))
+        let known = entry.value.split_first().and_then(|(outcome, target)| {
+            Some((Outcome::try_from(*outcome).ok()?, PointerTarget::decode(target)?))
+        });
+        Ok(Some(known.ok_or_else(|| CorruptState::new(OUTCOME_TIMES))?))
     }
 
     /// Remembers what became of a message, and forgets what is too old or too much.
     pub(super) fn remember(
         &mut self,
-        at: ItemAt,
-        (outcome, target): (Outcome, Target),
-        now: At,
+        at: ItemId,
+        (outcome, target): (Outcome, PointerTarget),
+        now: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<(), MachineError> {
         let value = [&[outcome as u8][..], &target.encode()].concat();
-        self.outcomes.insert(Entry { time: now.lease_time, at, value }, batch);
+        self.outcomes.insert(Entry { time: now.lease_time, id: at, value }, batch);
         while let Some(first) = self.outcomes.first()? {
             let old = first.time.saturating_add(OUTCOME_AGE_MS) < now.lease_time;
             if !old && self.outcomes.len() <= self.max_outcomes {

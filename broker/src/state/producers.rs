@@ -16,8 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mq_protocol::cluster::item_result::Code;
 use mq_store::{State, StoreError, WriteBatch};
 
-use super::keys::{BadState, Numbers, PLACE_LEN, PRODUCER_RESULTS, PRODUCERS, Place};
+use super::keys::{CorruptState, KeyReader, PRODUCER_RESULTS, PRODUCERS};
 use super::message::Numbered;
+use super::types::{LOCATION_LEN, StoredLocation};
 
 /// Sequences that a producer may have outstanding: results are kept for this many above the floor.
 pub const PRODUCER_WINDOW: u64 = 1_024;
@@ -32,7 +33,7 @@ pub(crate) enum Verdict {
     /// It was not stored yet.
     New,
     /// It lies here.
-    Repeat(Place),
+    Repeat(StoredLocation),
     /// It is not stored.
     Refused(Code),
 }
@@ -43,7 +44,7 @@ struct Producer {
     floor: u64,
     last_index: u64,
     last_lease: u64,
-    results: BTreeMap<u64, Place>,
+    results: BTreeMap<u64, StoredLocation>,
     /// (highest sequence, log index) of the frames with results.
     frames: BTreeSet<(u64, u64)>,
     /// What the frame being applied stored.
@@ -68,7 +69,7 @@ fn result_key(id: u64, index: u64) -> [u8; 16] {
 }
 
 impl Producers {
-    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, BadState>, StoreError> {
+    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self { max, ..Self::default() };
         let mut good = true;
         state.scan(PRODUCERS, &[], None, &mut |key, value| {
@@ -76,18 +77,18 @@ impl Producers {
             good
         })?;
         if !good {
-            return Ok(Err(BadState::of(PRODUCERS)));
+            return Ok(Err(CorruptState::new(PRODUCERS)));
         }
         state.scan(PRODUCER_RESULTS, &[], None, &mut |key, value| {
             good = loaded.load_results(key, value).is_some();
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(PRODUCER_RESULTS)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(PRODUCER_RESULTS)) })
     }
 
     fn load_producer(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let id = Numbers(key).u64()?;
-        let mut numbers = Numbers(value);
+        let id = KeyReader(key).u64()?;
+        let mut numbers = KeyReader(value);
         let producer = Producer {
             epoch: numbers.u32()?,
             floor: numbers.u64()?,
@@ -101,13 +102,13 @@ impl Producers {
     }
 
     fn load_results(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = Numbers(key);
+        let mut numbers = KeyReader(key);
         let (id, index) = (numbers.u64()?, numbers.u64()?);
         let producer = self.by_id.get_mut(&id)?;
         let mut highest = 0;
-        for result in value.chunks(8 + PLACE_LEN) {
-            let mut numbers = Numbers(result);
-            let (sequence, place) = (numbers.u64()?, Place::decode(&mut numbers)?);
+        for result in value.chunks(8 + LOCATION_LEN) {
+            let mut numbers = KeyReader(result);
+            let (sequence, place) = (numbers.u64()?, StoredLocation::decode(&mut numbers)?);
             highest = highest.max(sequence);
             if sequence >= producer.floor {
                 producer.results.insert(sequence, place);
@@ -185,7 +186,7 @@ impl Producers {
     }
 
     /// Notes where a message that [`Producers::check`] called new was stored.
-    pub(crate) fn stored(&mut self, numbered: Numbered, place: Place) {
+    pub(crate) fn stored(&mut self, numbered: Numbered, place: StoredLocation) {
         if let Some(producer) = self.by_id.get_mut(&numbered.producer_id) {
             producer.results.insert(numbered.sequence, place);
             producer.open.push(numbered.sequence);
@@ -222,7 +223,7 @@ impl Producer {
     }
 
     fn write(&mut self, id: u64, index: u64, batch: &mut WriteBatch) {
-        let mut results = Vec::with_capacity(self.open.len() * (8 + PLACE_LEN));
+        let mut results = Vec::with_capacity(self.open.len() * (8 + LOCATION_LEN));
         let mut highest = 0;
         for sequence in self.open.drain(..) {
             // What a later message of the frame put below the floor is not written.

@@ -19,7 +19,9 @@ use mq_store::{
     CommitLog, LogOffset, QueueId, QueueOffset, QueueRun, QueueSource, State, StoreError, Unit, WriteBatch,
 };
 
-use super::keys::{BadState, META, Numbers, QUEUE_KEY_LEN, QUEUES, ROLLS, SEGMENT, UNPLACED, queue_key};
+use super::keys::{
+    CorruptState, KeyReader, META, QUEUE_KEY_LEN, QUEUES, ROLLS, SEGMENT, UNPLACED, queue_key,
+};
 use super::message;
 use super::topics::tail_of;
 
@@ -36,7 +38,7 @@ fn roll_key(queue: QueueId, segment: LogOffset) -> [u8; ROLL_KEY_LEN] {
 }
 
 fn decode_run(key: &[u8], value: &[u8]) -> Option<QueueRun> {
-    let (mut key, mut value) = (Numbers(key), Numbers(value));
+    let (mut key, mut value) = (KeyReader(key), KeyReader(value));
     Some(QueueRun {
         id: key.queue()?,
         segment: LogOffset(key.u64()?),
@@ -54,20 +56,23 @@ pub(crate) fn unplaced(item: LogOffset, batch: &mut WriteBatch) {
 
 /// Notices when the log enters another segment.
 #[derive(Debug)]
-pub(crate) struct Rolls {
+pub(crate) struct SegmentQueueRanges {
     segment_size: u64,
     segment: Option<LogOffset>,
     /// Keys that are in the batch and not yet in the state.
     fresh: BTreeSet<[u8; ROLL_KEY_LEN]>,
 }
 
-impl Rolls {
-    pub(crate) fn load(state: &dyn State, segment_size: u64) -> Result<Result<Self, BadState>, StoreError> {
+impl SegmentQueueRanges {
+    pub(crate) fn load(
+        state: &dyn State,
+        segment_size: u64,
+    ) -> Result<Result<Self, CorruptState>, StoreError> {
         let segment = match state.get(META, SEGMENT)? {
             None => None,
-            Some(value) => match Numbers(&value).u64() {
+            Some(value) => match KeyReader(&value).u64() {
                 Some(segment) => Some(LogOffset(segment)),
-                None => return Ok(Err(BadState::of(META))),
+                None => return Ok(Err(CorruptState::new(META))),
             },
         };
         Ok(Ok(Self { segment_size, segment, fresh: BTreeSet::new() }))
@@ -187,7 +192,7 @@ impl StateQueues {
 
     fn tail(&self, id: QueueId) -> Result<Option<QueueRun>, StoreError> {
         let segment = self.state()?.get(META, SEGMENT)?;
-        let segment = segment.and_then(|value| Numbers(&value).u64()).unwrap_or_default();
+        let segment = segment.and_then(|value| KeyReader(&value).u64()).unwrap_or_default();
         let value = self.state()?.get(QUEUES, &queue_key(id))?;
         Ok(value.and_then(|value| tail_of(id, &value, LogOffset(segment))))
     }
@@ -217,7 +222,7 @@ impl QueueSource for StateQueues {
         let mut left_out = Vec::new();
         let (from, to) = (segment.0.to_be_bytes(), end.0.to_be_bytes());
         self.state()?.scan(UNPLACED, &from, Some(&to), &mut |key, _| {
-            left_out.extend(Numbers(key).u64().map(LogOffset));
+            left_out.extend(KeyReader(key).u64().map(LogOffset));
             true
         })?;
         let places: HashMap<QueueId, usize> = runs.iter().map(|run| run.id).zip(0..).collect();

@@ -12,30 +12,30 @@ use super::pins::moved_to;
 
 /// Reads them. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Records {
+pub(crate) struct RecordReader {
     log: CommitLog,
     /// Not held: whoever opens the group again must not meet an open RocksDB because of an old reader.
     state: Weak<dyn State>,
 }
 
-impl fmt::Debug for Records {
+impl fmt::Debug for RecordReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Records").finish_non_exhaustive()
     }
 }
 
-impl Records {
+impl RecordReader {
     pub(crate) fn new(log: CommitLog, state: &Arc<dyn State>) -> Self {
         Self { log, state: Arc::downgrade(state) }
     }
 
     /// The item, if memory has it and it still lies where its name says.
-    pub(crate) fn hot(&self, name: LogOffset) -> Option<ItemRead> {
+    pub(crate) fn read_cached(&self, name: LogOffset) -> Option<ItemRead> {
         self.log.read_item_hot(name).map(first_stored)
     }
 
     /// The item; `None` = the log was given up there. Waits for the disk.
-    pub(crate) fn item(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+    pub(crate) fn read(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
         // As long as the first place is there, it is as good as the new one.
         let mut place = name;
         loop {
@@ -55,8 +55,8 @@ impl Records {
         }
     }
 
-    /// As [`Self::item`], for places of which nobody says that an item begins there: what is no item is nobody's damage.
-    pub(crate) fn look(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+    /// As [`Self::read`], for places of which nobody says that an item begins there: what is no item is nobody's damage.
+    pub(crate) fn probe(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
         let mut found = self.log.item_at(name)?;
         if found.is_none() && name < self.log.physical_start() {
             let state = self.state.upgrade().ok_or(StoreError::Stopped)?;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use mq_protocol::cluster::{RetentionCommand, item_result::Code};
 use mq_store::{LogIndex, LogOffset, State, StoreError, WriteBatch};
 
-use super::keys::{BadState, DUE_TIME, FLOOR, GroupRef, META, Numbers, SEGMENTS, SKIPPED, STORE_TIME};
-use super::machine::FrameHead;
+use super::keys::{CorruptState, DUE_TIME, FLOOR, GroupRef, KeyReader, META, SEGMENTS, SKIPPED, STORE_TIME};
+use super::types::FrameHead;
 
 /// Where the log begins for everybody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,18 +54,21 @@ pub(crate) struct Retained {
 }
 
 impl Retained {
-    pub(crate) fn load(state: &dyn State, segment_size: u64) -> Result<Result<Self, BadState>, StoreError> {
+    pub(crate) fn load(
+        state: &dyn State,
+        segment_size: u64,
+    ) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self { segment_size, ..Self::default() };
         let number =
-            |key| state.get(META, key).map(|value| value.map_or(Some(0), |value| Numbers(&value).u64()));
+            |key| state.get(META, key).map(|value| value.map_or(Some(0), |value| KeyReader(&value).u64()));
         let (Some(due_time), Some(store_time)) = (number(DUE_TIME)?, number(STORE_TIME)?) else {
-            return Ok(Err(BadState::of(META)));
+            return Ok(Err(CorruptState::new(META)));
         };
         (loaded.due_time, loaded.store_time, loaded.written) = (due_time, store_time, store_time);
         if let Some(value) = state.get(META, FLOOR)? {
-            let mut numbers = Numbers(&value);
+            let mut numbers = KeyReader(&value);
             let (Some(offset), Some(index)) = (numbers.u64(), numbers.u64()) else {
-                return Ok(Err(BadState::of(META)));
+                return Ok(Err(CorruptState::new(META)));
             };
             loaded.floor = LogFloor { offset: LogOffset(offset), index: LogIndex(index) };
         }
@@ -75,26 +78,26 @@ impl Retained {
             good
         })?;
         if !good {
-            return Ok(Err(BadState::of(SEGMENTS)));
+            return Ok(Err(CorruptState::new(SEGMENTS)));
         }
         state.scan(SKIPPED, &[], None, &mut |key, value| {
             good = loaded.load_skipped(key, value).is_some();
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(SKIPPED)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(SKIPPED)) })
     }
 
     fn load_segment(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = Numbers(value);
+        let mut numbers = KeyReader(value);
         let ends = (numbers.u64()?, numbers.u64()?);
-        self.segments.insert(Numbers(key).u64()?, ends);
+        self.segments.insert(KeyReader(key).u64()?, ends);
         Some(())
     }
 
     fn load_skipped(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = Numbers(key);
+        let mut numbers = KeyReader(key);
         let group = GroupRef { id: numbers.u32()?, incarnation: numbers.u32()? };
-        self.skipped.insert((group, numbers.u32()?, numbers.u32()?), Numbers(value).u64()?);
+        self.skipped.insert((group, numbers.u32()?, numbers.u32()?), KeyReader(value).u64()?);
         Some(())
     }
 

@@ -18,34 +18,13 @@ use mq_store::{State, StoreError, WriteBatch};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::keys::{BadState, META, Numbers};
-use super::machine::MachineError;
+use super::keys::{CorruptState, KeyReader, META};
+use super::types::{ITEM_ID_LEN, ItemId, MachineError};
 
-/// A message's place in the log: index of its frame, number of its item there.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ItemAt {
-    pub index: u64,
-    pub item: u32,
-}
-
-pub(crate) const ITEM_AT_LEN: usize = 12;
-pub(crate) const TIME_KEY_LEN: usize = 8 + ITEM_AT_LEN;
-
-impl ItemAt {
-    pub(crate) fn encode(self) -> [u8; ITEM_AT_LEN] {
-        let mut key = [0; ITEM_AT_LEN];
-        key[..8].copy_from_slice(&self.index.to_be_bytes());
-        key[8..].copy_from_slice(&self.item.to_be_bytes());
-        key
-    }
-
-    pub(crate) fn decode(numbers: &mut Numbers<'_>) -> Option<Self> {
-        Some(Self { index: numbers.u64()?, item: numbers.u32()? })
-    }
-}
+pub(crate) const TIME_KEY_LEN: usize = 8 + ITEM_ID_LEN;
 
 /// Key by time; also what a pointer names as its source.
-pub(crate) fn time_key(time: u64, at: ItemAt) -> [u8; TIME_KEY_LEN] {
+pub(crate) fn time_key(time: u64, at: ItemId) -> [u8; TIME_KEY_LEN] {
     let mut key = [0; TIME_KEY_LEN];
     key[..8].copy_from_slice(&time.to_be_bytes());
     key[8..].copy_from_slice(&at.encode());
@@ -53,9 +32,9 @@ pub(crate) fn time_key(time: u64, at: ItemAt) -> [u8; TIME_KEY_LEN] {
 }
 
 /// The parts of a key by time.
-pub(crate) fn decode_time_key(key: &[u8]) -> Option<(u64, ItemAt)> {
-    let mut numbers = Numbers(key);
-    let found = (numbers.u64()?, ItemAt::decode(&mut numbers)?);
+pub(crate) fn decode_time_key(key: &[u8]) -> Option<(u64, ItemId)> {
+    let mut numbers = KeyReader(key);
+    let found = (numbers.u64()?, ItemId::decode(&mut numbers)?);
     numbers.rest().is_empty().then_some(found)
 }
 
@@ -72,7 +51,7 @@ pub(crate) struct Families {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub time: u64,
-    pub at: ItemAt,
+    pub id: ItemId,
     pub value: Vec<u8>,
 }
 
@@ -82,7 +61,7 @@ pub(crate) struct Schedule {
     families: Families,
     state: Arc<dyn State>,
     /// What is in the batch and not yet in the state; `None` = deleted. By time: what a key by id says follows from it.
-    fresh_ids: BTreeMap<[u8; ITEM_AT_LEN], Option<u64>>,
+    fresh_ids: BTreeMap<[u8; ITEM_ID_LEN], Option<u64>>,
     fresh: BTreeMap<[u8; TIME_KEY_LEN], Option<Vec<u8>>>,
     count: u64,
     /// The batch has changes; then it gets the count too, whatever it was, so that the grouping of frames shows nowhere.
@@ -95,7 +74,7 @@ impl Schedule {
     pub(crate) fn load(state: &Arc<dyn State>, families: Families) -> Result<Self, MachineError> {
         let count = match state.get(META, families.count)? {
             None => 0,
-            Some(value) => Numbers(&value).u64().ok_or_else(|| BadState::of(META))?,
+            Some(value) => KeyReader(&value).u64().ok_or_else(|| CorruptState::new(META))?,
         };
         Ok(Self {
             families,
@@ -113,31 +92,31 @@ impl Schedule {
         self.count
     }
 
-    fn time_of(&self, at: ItemAt) -> Result<Option<u64>, MachineError> {
+    fn time_of(&self, at: ItemId) -> Result<Option<u64>, MachineError> {
         let id = at.encode();
         if let Some(fresh) = self.fresh_ids.get(&id) {
             return Ok(*fresh);
         }
-        let bad = || BadState::of(self.families.by_id).into();
+        let bad = || CorruptState::new(self.families.by_id).into();
         let value = self.state.get(self.families.by_id, &id)?;
-        value.map(|value| Numbers(&value).u64().ok_or_else(bad)).transpose()
+        value.map(|value| KeyReader(&value).u64().ok_or_else(bad)).transpose()
     }
 
     /// The entry of a message.
-    pub(crate) fn get(&self, at: ItemAt) -> Result<Option<Entry>, MachineError> {
+    pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, MachineError> {
         let Some(time) = self.time_of(at)? else { return Ok(None) };
         let key = time_key(time, at);
         let value = match self.fresh.get(&key) {
             Some(fresh) => fresh.clone(),
             None => self.state.get(self.families.by_time, &key)?,
         };
-        let value = value.ok_or_else(|| BadState::of(self.families.by_time))?;
-        Ok(Some(Entry { time, at, value }))
+        let value = value.ok_or_else(|| CorruptState::new(self.families.by_time))?;
+        Ok(Some(Entry { time, id: at, value }))
     }
 
     /// Adds an entry; one message has one at most.
     pub(crate) fn insert(&mut self, entry: Entry, batch: &mut WriteBatch) {
-        let Entry { time, at, value } = entry;
+        let Entry { time, id: at, value } = entry;
         let (id, key) = (at.encode(), time_key(time, at));
         batch.put(self.families.by_id, &id, &time.to_be_bytes());
         batch.put(self.families.by_time, &key, &value);
@@ -150,7 +129,7 @@ impl Schedule {
 
     /// Takes an entry away that is there.
     pub(crate) fn remove(&mut self, entry: &Entry, batch: &mut WriteBatch) {
-        let (id, key) = (entry.at.encode(), time_key(entry.time, entry.at));
+        let (id, key) = (entry.id.encode(), time_key(entry.time, entry.id));
         batch.delete(self.families.by_id, &id);
         batch.delete(self.families.by_time, &key);
         self.fresh_ids.insert(id, None);
@@ -177,14 +156,14 @@ impl Schedule {
             gone
         })?;
         if bad {
-            return Err(BadState::of(self.families.by_time).into());
+            return Err(CorruptState::new(self.families.by_time).into());
         }
         let fresh = self.fresh.iter().find_map(|(key, value)| Some((*key, value.clone()?)));
         let first = [stored, fresh].into_iter().flatten().min_by_key(|(key, _)| *key);
         let Some((key, value)) = first else { return Ok(None) };
         self.first_from = key;
-        let (time, at) = decode_time_key(&key).ok_or_else(|| BadState::of(self.families.by_time))?;
-        Ok(Some(Entry { time, at, value }))
+        let (time, at) = decode_time_key(&key).ok_or_else(|| CorruptState::new(self.families.by_time))?;
+        Ok(Some(Entry { time, id: at, value }))
     }
 
     /// The batch goes into the state.
@@ -217,7 +196,7 @@ pub(crate) struct ScheduleView {
     #[cfg(feature = "seeded-bugs")]
     forgotten: AtomicU64,
     /// Rings when an entry was added.
-    pub bell: Arc<Notify>,
+    pub notifier: Arc<Notify>,
 }
 
 /// What a look found.
@@ -229,7 +208,7 @@ pub(crate) struct Due {
 }
 
 impl ScheduleView {
-    pub(crate) fn new(state: &Arc<dyn State>, families: Families, bell: Arc<Notify>) -> Self {
+    pub(crate) fn new(state: &Arc<dyn State>, families: Families, notifier: Arc<Notify>) -> Self {
         let from = Mutex::new(From { low: 0, added: u64::MAX });
         Self {
             families,
@@ -238,7 +217,7 @@ impl ScheduleView {
             len: AtomicU64::new(0),
             #[cfg(feature = "seeded-bugs")]
             forgotten: AtomicU64::new(0),
-            bell,
+            notifier,
         }
     }
 
@@ -257,12 +236,12 @@ impl ScheduleView {
         from.low = from.low.min(earliest);
         from.added = from.added.min(earliest);
         drop(from);
-        self.bell.notify_one();
+        self.notifier.notify_one();
     }
 
     /// At most `max` entries whose time is `up_to` or earlier, in order. Waits for the disk.
     pub(crate) fn due(&self, up_to: u64, max: usize) -> Result<Due, StoreError> {
-        self.due_of(up_to, max, |entry| !self.forgot(entry))
+        self.due_matching(up_to, max, |entry| !self.forgot(entry))
     }
 
     #[cfg(not(feature = "seeded-bugs"))]
@@ -275,7 +254,7 @@ impl ScheduleView {
     #[cfg(feature = "seeded-bugs")]
     fn forgot(&self, entry: &Entry) -> bool {
         use mq_store::seeded::{Bug, has};
-        has(Bug::TimersInMemory) && entry.at.index <= self.forgotten.load(Ordering::Relaxed)
+        has(Bug::TimersInMemory) && entry.id.index <= self.forgotten.load(Ordering::Relaxed)
     }
 
     /// What lies in the log up to here is forgotten, if this process has the bug.
@@ -285,7 +264,7 @@ impl ScheduleView {
     }
 
     /// The same of those that `wanted` wants. Later looks pass over the others without a question, until [`Self::rewind`].
-    pub(crate) fn due_of(
+    pub(crate) fn due_matching(
         &self,
         up_to: u64,
         max: usize,
@@ -310,7 +289,7 @@ impl ScheduleView {
                 left = left.or(due.next);
                 return false;
             }
-            let entry = Entry { time, at, value: value.to_vec() };
+            let entry = Entry { time, id: at, value: value.to_vec() };
             if wanted(&entry) {
                 left = left.or(Some(time));
                 due.entries.push(entry);
@@ -331,7 +310,7 @@ impl ScheduleView {
 
     /// Entries in the order of their times, from a key on, of which `wanted` wants at most `max` and `seen_max` are looked
     /// at; with the key to go on at. Waits for the disk.
-    pub(crate) fn some_of(
+    pub(crate) fn scan_page(
         &self,
         from: &[u8],
         (max, seen_max): (usize, usize),
@@ -346,7 +325,7 @@ impl ScheduleView {
                 return false;
             }
             seen += 1;
-            let entry = Entry { time, at, value: value.to_vec() };
+            let entry = Entry { time, id: at, value: value.to_vec() };
             if wanted(&entry) {
                 found.push(entry);
             }
@@ -365,12 +344,12 @@ impl ScheduleView {
     }
 
     /// The entry of a message. Waits for the disk.
-    pub(crate) fn get(&self, at: ItemAt) -> Result<Option<Entry>, StoreError> {
+    pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
         let time = state.get(self.families.by_id, &at.encode())?;
-        let Some(time) = time.and_then(|value| Numbers(&value).u64()) else { return Ok(None) };
+        let Some(time) = time.and_then(|value| KeyReader(&value).u64()) else { return Ok(None) };
         // Two reads: in between, apply may have taken it away or given it another time.
         let value = state.get(self.families.by_time, &time_key(time, at))?;
-        Ok(value.map(|value| Entry { time, at, value }))
+        Ok(value.map(|value| Entry { time, id: at, value }))
     }
 }

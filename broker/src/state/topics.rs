@@ -18,7 +18,7 @@ use prost::Message;
 use self::tail::QueueTail;
 pub(crate) use self::tail::tail_of;
 use super::catalog::{READ, Topic, WRITE, full_name};
-use super::keys::{BadState, Numbers, QUEUES, TOPICS, queue_key};
+use super::keys::{CorruptState, KeyReader, QUEUES, TOPICS, queue_key};
 
 /// Queues of a new topic when none are asked for.
 pub const DEFAULT_QUEUES: u32 = 8;
@@ -90,7 +90,7 @@ pub(crate) struct Topics {
 }
 
 impl Topics {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, BadState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self::default();
         let mut good = true;
         state.scan(TOPICS, &[], None, &mut |key, value| {
@@ -98,17 +98,17 @@ impl Topics {
             good
         })?;
         if !good {
-            return Ok(Err(BadState::of(TOPICS)));
+            return Ok(Err(CorruptState::new(TOPICS)));
         }
         state.scan(QUEUES, &[], None, &mut |key, value| {
             good = loaded.load_queue(key, value).is_some();
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(BadState::of(QUEUES)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(QUEUES)) })
     }
 
     fn load_topic(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let id = Numbers(key).u32()?;
+        let id = KeyReader(key).u32()?;
         let record = TopicRecord::decode(value).ok()?;
         if id as usize != self.entries.len() + 1 {
             return None;
@@ -122,9 +122,9 @@ impl Topics {
     }
 
     fn load_queue(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let queue = Numbers(key).queue()?;
+        let queue = KeyReader(key).queue()?;
         let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
-        *entry.next.get_mut(queue.queue as usize)? = QueueTail::decode(Numbers(value))?;
+        *entry.next.get_mut(queue.queue as usize)? = QueueTail::decode(KeyReader(value))?;
         Some(())
     }
 

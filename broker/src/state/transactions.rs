@@ -18,14 +18,14 @@ use mq_protocol::message::Place as Pointer;
 use mq_store::seeded::{self, Bug};
 use mq_store::{Unit, WriteBatch};
 
-use super::delivery::At;
 use super::keys::{
-    BadState, CHECKS, GIVEN_UP, GIVEN_UP_COUNT, GIVEN_UP_TIMES, HALVES, HALVES_COUNT, Numbers, Place,
+    CHECKS, CorruptState, GIVEN_UP, GIVEN_UP_COUNT, GIVEN_UP_TIMES, HALVES, HALVES_COUNT, KeyReader,
 };
-use super::machine::{Effects, Machine, MachineError, code_only};
-use super::message::Facts;
-use super::pointers::{Outcome, TARGET_LEN, Target, item_at};
-use super::schedule::{Entry, Families, ItemAt};
+use super::machine::{Effects, Machine, code_only};
+use super::message::MessageMeta;
+use super::pointers::{Outcome, PointerTarget, TARGET_LEN, item_at};
+use super::schedule::{Entry, Families};
+use super::types::{ItemId, LogTime, MachineError, StoredLocation};
 
 /// Half messages, by the lease time of the next check.
 pub(crate) const HALF_FAMILIES: Families = Families { by_id: HALVES, by_time: CHECKS, count: HALVES_COUNT };
@@ -35,45 +35,45 @@ pub(crate) const GIVEN_UP_FAMILIES: Families =
 
 /// A half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Half {
-    pub target: Target,
+pub(crate) struct HalfMessage {
+    pub target: PointerTarget,
     /// Checks that were sent.
     pub checks: u32,
     /// Lease time at which it was stored.
-    pub since: u64,
+    pub stored_at: u64,
 }
 
-impl Half {
+impl HalfMessage {
     fn encode(&self) -> Vec<u8> {
-        [&self.target.encode()[..], &self.checks.to_be_bytes(), &self.since.to_be_bytes()].concat()
+        [&self.target.encode()[..], &self.checks.to_be_bytes(), &self.stored_at.to_be_bytes()].concat()
     }
 
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
-        let target = Target::decode(value)?;
-        let mut rest = Numbers(value.get(TARGET_LEN..)?);
-        let (checks, since) = (rest.u32()?, rest.u64()?);
-        rest.rest().is_empty().then_some(Self { target, checks, since })
+        let target = PointerTarget::decode(value)?;
+        let mut rest = KeyReader(value.get(TARGET_LEN..)?);
+        let (checks, stored_at) = (rest.u32()?, rest.u64()?);
+        rest.rest().is_empty().then_some(Self { target, checks, stored_at })
     }
 }
 
-fn half_of(entry: &Entry) -> Result<Half, MachineError> {
-    Half::decode(&entry.value).ok_or_else(|| BadState::of(CHECKS).into())
+fn half_of(entry: &Entry) -> Result<HalfMessage, MachineError> {
+    HalfMessage::decode(&entry.value).ok_or_else(|| CorruptState::new(CHECKS).into())
 }
 
 impl Machine {
     /// Stores a message that waits for the end of its transaction.
     pub(super) fn prepare(
         &mut self,
-        facts: &Facts,
-        (place, since, check_after_ms): (Place, u64, u64),
+        meta: &MessageMeta,
+        (place, stored_at, check_after_ms): (StoredLocation, u64, u64),
         unit: Unit,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) {
-        let first_check = since.saturating_add(check_after_ms);
-        let half = Half { target: Target { queue: facts.queue, unit }, checks: 0, since };
+        let first_check = stored_at.saturating_add(check_after_ms);
+        let half = HalfMessage { target: PointerTarget { queue: meta.queue, unit }, checks: 0, stored_at };
         self.needs.wait(unit.offset, (place.at, unit.size), batch);
-        self.halves.insert(Entry { time: first_check, at: place.at, value: half.encode() }, batch);
+        self.halves.insert(Entry { time: first_check, id: place.at, value: half.encode() }, batch);
         effects.check = Some(effects.check.map_or(first_check, |earliest| earliest.min(first_check)));
     }
 
@@ -82,16 +82,16 @@ impl Machine {
         &mut self,
         pointer: &Pointer<'_>,
         there: bool,
-        now: At,
+        now: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<Result<(), Code>, MachineError> {
-        let mut key = Numbers(pointer.source_key);
-        let Some(at) = ItemAt::decode(&mut key).filter(|_| key.rest().is_empty()) else {
+        let mut key = KeyReader(pointer.source_key);
+        let Some(at) = ItemId::decode(&mut key).filter(|_| key.rest().is_empty()) else {
             return Ok(Err(Code::Invalid));
         };
         let Some(entry) = self.halves.get(at)? else { return Ok(Err(Code::SourceGone)) };
         let half = half_of(&entry)?;
-        if !half.target.is_named_by(pointer) {
+        if !half.target.matches(pointer) {
             return Ok(Err(Code::Invalid));
         }
         self.halves.remove(&entry, batch);
@@ -105,12 +105,12 @@ impl Machine {
     pub(super) fn end_transaction(
         &mut self,
         command: &EndTransactionCommand,
-        now: At,
+        now: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
         let life = (command.topic_id, command.incarnation);
-        let of_topic = |target: &Target| (target.queue.topic_id, target.queue.incarnation) == life;
+        let of_topic = |target: &PointerTarget| (target.queue.topic_id, target.queue.incarnation) == life;
         let Some(entry) = self.halves.get(at)? else {
             let known = self.outcome(at)?.filter(|(_, target)| of_topic(target));
             let Some((outcome, target)) = known else { return Ok(code_only(Code::SourceGone)) };
@@ -126,7 +126,7 @@ impl Machine {
         }
         let outcome = match command.resolution() {
             Resolution::Rollback => Outcome::RolledBack,
-            Resolution::GiveUp => Outcome::GivenUp,
+            Resolution::GiveUp => Outcome::Expired,
             // A commit comes by a pointer.
             Resolution::Ask => return Ok(code_only(Code::Rejected)),
         };
@@ -136,7 +136,7 @@ impl Machine {
             self.needs.end_wait(offset, batch)?;
         } else {
             self.needs.give_up(offset, (at, size), batch)?;
-            self.given_up.insert(Entry { time: now.lease_time, ..entry }, batch);
+            self.expired.insert(Entry { time: now.lease_time, ..entry }, batch);
         }
         self.remember(at, (outcome, half.target), now, batch)?;
         Ok(ended(outcome))
@@ -146,7 +146,7 @@ impl Machine {
     pub(super) fn check_transaction(
         &mut self,
         command: &CheckTransactionCommand,
-        now: At,
+        now: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
@@ -159,7 +159,7 @@ impl Machine {
         let checks = half.checks + u32::from(command.asked);
         let time = now.lease_time.saturating_add(command.pause_ms);
         self.halves.remove(&entry, batch);
-        self.halves.insert(Entry { time, at, value: Half { checks, ..half }.encode() }, batch);
+        self.halves.insert(Entry { time, id: at, value: HalfMessage { checks, ..half }.encode() }, batch);
         effects.check = Some(effects.check.map_or(time, |earliest| earliest.min(time)));
         Ok(ItemResult::default())
     }

@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
 use super::delivery::Deliveries;
-use super::pins::{Need, needed_below, needed_between};
-use super::records::Records;
+use super::dispatch::Arrivals;
+use super::pins::{RecordPin, is_pinned_below, pins_between};
+use super::records::RecordReader;
 use super::retention::{LogFloor, Retained, SealedSegment};
 use super::schedule::ScheduleView;
-use super::dispatch::Arrivals;
 
 /// Read side of the state. Cheap to clone. Shows what is applied here, which may be behind the leader. Goes on showing
 /// it when the state is opened again under it.
@@ -27,10 +27,10 @@ pub struct StateView(Arc<ArcSwap<Shared>>);
 /// What apply and its readers share; apply alone writes.
 pub(crate) struct Shared {
     pub log: CommitLog,
-    pub records: Records,
+    pub records: RecordReader,
     pub timers: Arc<ScheduleView>,
     pub halves: Arc<ScheduleView>,
-    pub given_up: Arc<ScheduleView>,
+    pub expired: Arc<ScheduleView>,
     pub queues: QueueTable,
     pub index: Index,
     pub catalog: Arc<RwLock<Catalog>>,
@@ -59,11 +59,11 @@ impl StateView {
     pub(crate) fn swap(&self, shared: Arc<Shared>) {
         let applied = shared.applied.lock().index.0;
         let (arrivals, topics_changed) = (Arc::clone(&shared.arrivals), Arc::clone(&shared.topics_changed));
-        let bells = [&shared.timers, &shared.halves].map(|schedule| Arc::clone(&schedule.bell));
+        let notifiers = [&shared.timers, &shared.halves].map(|schedule| Arc::clone(&schedule.notifier));
         self.0.store(shared);
-        bells.iter().for_each(|bell| bell.notify_one());
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
         topics_changed.send_replace(applied);
-        arrivals.ring_all();
+        arrivals.notify_all();
     }
 
     /// The living topic of that name.
@@ -136,8 +136,8 @@ impl StateView {
 
     /// What changed behind that index; `None` when it is too long ago.
     #[must_use]
-    pub fn topics_changed_behind(&self, index: u64) -> Option<ChangedTopics> {
-        self.shared().catalog.read().topics_changed_behind(index)
+    pub fn topics_changed_since(&self, index: u64) -> Option<ChangedTopics> {
+        self.shared().catalog.read().topics_changed_since(index)
     }
 
     /// Changes after topics did; what they are then says [`StateView::topics_with_index`].
@@ -167,9 +167,9 @@ impl StateView {
     /// Messages that wait for their due time, half messages that wait for the end of their transaction, and transactions
     /// that were given up.
     #[must_use]
-    pub fn waiting(&self) -> [u64; 3] {
+    pub fn pending_counts(&self) -> [u64; 3] {
         let shared = self.shared();
-        [&shared.timers, &shared.halves, &shared.given_up].map(|schedule| schedule.len())
+        [&shared.timers, &shared.halves, &shared.expired].map(|schedule| schedule.len())
     }
 
     /// Sealed segments above the floor, oldest first.
@@ -191,20 +191,20 @@ impl StateView {
     }
 
     /// Whether something that stays needs a record below `floor`: a message that waits, or a pointer. Waits for the disk.
-    pub(crate) fn needed_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
+    pub(crate) fn is_pinned_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
         let shared = self.shared();
         let bound = shared.retained.read().floor().offset;
-        shared.timers.with_state(|state| needed_below(state, bound, floor))
+        shared.timers.with_state(|state| is_pinned_below(state, bound, floor))
     }
 
     /// Records between `from` and `to` that something at or above `to` needs, in their order, at most `max`. Waits for the
     /// disk.
-    pub(crate) fn needed_between(
+    pub(crate) fn pins_between(
         &self,
         (from, to): (LogOffset, LogOffset),
         max: usize,
-    ) -> Result<Vec<Need>, StoreError> {
-        self.shared().timers.with_state(|state| needed_between(state, (from, to), max))
+    ) -> Result<Vec<RecordPin>, StoreError> {
+        self.shared().timers.with_state(|state| pins_between(state, (from, to), max))
     }
 
     /// Whether every message below `floor` was settled by every group that consumes its topic, and somebody does. Waits

@@ -202,7 +202,7 @@ async fn delayed_messages_go_with_their_topic() {
         client.send_all((0..100).map(|_| delayed(topic, hour)).collect()).await;
     }
     let group = brokers[0].groups().only().expect("one").clone();
-    let waiting = || group.open().map_or(0, |open| open.view.waiting()[0]);
+    let waiting = || group.open().map_or(0, |open| open.view.pending_counts()[0]);
     assert_eq!(waiting(), 400);
     let request = DeleteTopicRequest { name: "gone".into(), ..Default::default() };
     assert_eq!(admin(&config).delete_topic(request).await.expect("answered").into_inner().code, OK);

@@ -142,7 +142,7 @@ async fn rates_beside(load: Load, halves: usize, (rounds, sends): (u32, usize)) 
     let waiting = async |count| {
         let group = broker.groups().only().expect("one").clone();
         until("they wait, or do not", async || {
-            group.open().is_ok_and(|open| open.view.waiting()[1] == count)
+            group.open().is_ok_and(|open| open.view.pending_counts()[1] == count)
         })
         .await;
     };

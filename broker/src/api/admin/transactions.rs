@@ -10,7 +10,7 @@ use crate::group::BrokerGroup;
 use crate::refusal::{CallError, Refusal};
 use crate::state::Shared;
 use crate::state::schedule::Entry;
-use crate::state::transactions::Half;
+use crate::state::transactions::HalfMessage;
 
 /// Transactions of an answer when the call names no number, and at most.
 const MAX: usize = 32;
@@ -27,9 +27,9 @@ pub(super) async fn list(
         max => return Err(Refusal::BadRequest(format!("max {max}; the limit is {MAX_MAX}")).into()),
     };
     let shared = group.open()?.view.shared();
-    let total = shared.given_up.len();
+    let total = shared.expired.len();
     let reading = tokio::task::spawn_blocking(move || -> Result<Vec<GivenUp>, BrokerError> {
-        let (entries, _) = shared.given_up.some_of(&[], (max, usize::MAX), |_| true)?;
+        let (entries, _) = shared.expired.scan_page(&[], (max, usize::MAX), |_| true)?;
         let listed = entries.iter().map(|entry| given_up(&shared, entry)).collect::<Result<Vec<_>, _>>()?;
         Ok(listed.into_iter().flatten().collect())
     });
@@ -42,7 +42,7 @@ fn given_up(shared: &Shared, entry: &Entry) -> Result<Option<GivenUp>, BrokerErr
     let damaged = |error: &dyn std::fmt::Display| BrokerError::Internal {
         detail: format!("a transaction that was given up: {error}"),
     };
-    let half = Half::decode(&entry.value).ok_or_else(|| damaged(&"another shape"))?;
+    let half = HalfMessage::decode(&entry.value).ok_or_else(|| damaged(&"another shape"))?;
     let offset = half.target.unit.offset;
     let Some(stored) = read_one(&shared.records, offset)? else { return Ok(None) };
     let encoded = stored.properties()?;

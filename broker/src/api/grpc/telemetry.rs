@@ -18,7 +18,7 @@ use super::context::{CallContext, Language, own_group, served_type};
 use crate::api::status;
 use crate::clients::{Client, Use};
 use crate::refusal::Refusal;
-use crate::state::{DEFAULT_MAX_ATTEMPTS, DEFAULT_PAUSES_MS, SubscriptionGroup};
+use crate::state::{DEFAULT_BACKOFF_MS, DEFAULT_MAX_ATTEMPTS, SubscriptionGroup};
 use crate::streams::{Outgoing, StreamEntry};
 
 /// The same settings are pushed again this long after the first answer: a client that fetches several routes at its
@@ -240,7 +240,7 @@ fn own_group_of(settings: &v2::Settings) -> Result<String, Refusal> {
 /// both. What a client asks for too early is put off by the policy itself.
 fn consumer_policy(language: Language, group: Option<&SubscriptionGroup>) -> v2::RetryPolicy {
     let own_list = group.map(|group| &group.retry_pauses_ms).filter(|pauses| !pauses.is_empty());
-    let list = own_list.map_or(&DEFAULT_PAUSES_MS[..], |pauses| pauses);
+    let list = own_list.map_or(&DEFAULT_BACKOFF_MS[..], |pauses| pauses);
     let growing = group.and_then(|group| group.exponential);
     let of_list = |pauses: Vec<u64>| {
         let next = pauses.into_iter().map(milliseconds).collect();
@@ -248,8 +248,8 @@ fn consumer_policy(language: Language, group: Option<&SubscriptionGroup>) -> v2:
     };
     let strategy = match (language, growing) {
         (Language::Python, Some(_)) => {
-            let pauses = (1..=DEFAULT_PAUSES_MS.len()).map(|attempt| attempt as u32);
-            of_list(group.map(|group| pauses.map(|at| group.pause_ms(at)).collect()).unwrap_or_default())
+            let pauses = (1..=DEFAULT_BACKOFF_MS.len()).map(|attempt| attempt as u32);
+            of_list(group.map(|group| pauses.map(|at| group.backoff_ms(at)).collect()).unwrap_or_default())
         }
         (_, Some(growing)) => exponential(
             milliseconds(growing.initial_ms),

@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::{DeliverCommand, Redelivery, item_result::Code};
 
-use super::{At, InFlight, Progress, Rules};
+use super::{InFlight, Progress, Rules};
+use crate::state::types::LogTime;
 
 /// A delivery that apply accepted, as a first one.
-pub(super) fn first_delivery(command: &DeliverCommand, rules: Rules, at: At) -> InFlight {
+pub(super) fn first_delivery(command: &DeliverCommand, rules: Rules, at: LogTime) -> InFlight {
     let client = &command.client_id[..command.client_id.floor_char_boundary(usize::from(u16::MAX))];
     InFlight {
         deliver_index: at.index,
         invisible_end: at.lease_time.saturating_add(command.invisible_ms),
         attempt: 1,
         auto_renew: command.auto_renew,
-        last: rules.max_attempts <= 1,
-        held: false,
+        last_attempt: rules.max_attempts <= 1,
+        received: false,
         changed_by: None,
         delivered_at: at.lease_time,
         client: Arc::from(client),
@@ -36,10 +37,10 @@ pub(super) fn is_free(
     entry.is_some_and(|entry| match again.repeat {
         true => {
             entry.attempt == again.attempt
-                && entry.repeats(&command.client_id, &command.attempt_id, lease_time)
+                && entry.matches_retry(&command.client_id, &command.attempt_id, lease_time)
         }
         false => {
-            !entry.last
+            !entry.last_attempt
                 && entry.invisible_end <= lease_time
                 && entry.attempt.checked_add(1) == Some(again.attempt)
         }

@@ -24,13 +24,15 @@ impl Deliveries {
         let begin = ProgressKey { group, ..ProgressKey::LEAST };
         let of_group = self.queues.range(begin..).take_while(|(key, _)| key.group == group);
         let changed = of_group.flat_map(|(key, progress)| {
-            let other =
-                progress.in_flight.iter().filter(|(_, entry)| entry.last != (entry.attempt >= max_attempts));
+            let other = progress
+                .in_flight
+                .iter()
+                .filter(|(_, entry)| entry.last_attempt != (entry.attempt >= max_attempts));
             other.map(|(position, entry)| (*key, *position, entry.clone()))
         });
         for (key, position, entry) in changed.collect::<Vec<_>>() {
-            let last = entry.attempt >= max_attempts;
-            self.put(key, position, InFlight { last, ..entry }, batch);
+            let last_attempt = entry.attempt >= max_attempts;
+            self.put(key, position, InFlight { last_attempt, ..entry }, batch);
         }
     }
 

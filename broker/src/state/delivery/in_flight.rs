@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use crate::state::keys::Numbers;
+use crate::state::keys::KeyReader;
 
 const RENEWED: u8 = 1;
 const LAST: u8 = 2;
@@ -34,9 +34,9 @@ pub(crate) struct InFlight {
     /// Whether the server is to renew it.
     pub auto_renew: bool,
     /// No further delivery follows.
-    pub last: bool,
+    pub last_attempt: bool,
     /// The answer with it reached its client: a leader that did not hand it out itself may renew it.
-    pub held: bool,
+    pub received: bool,
     /// Lease time of this delivery.
     pub delivered_at: u64,
     /// Key of the call whose `change_invisible` made the present handle.
@@ -56,8 +56,8 @@ impl InFlight {
         let flag = |set, flag| if set { flag } else { 0 };
         value.push(
             flag(self.auto_renew, RENEWED)
-                | flag(self.last, LAST)
-                | flag(self.held, HELD)
+                | flag(self.last_attempt, LAST)
+                | flag(self.received, HELD)
                 | flag(self.changed_by.is_some(), CHANGED),
         );
         value.extend_from_slice(&self.delivered_at.to_be_bytes());
@@ -72,7 +72,7 @@ impl InFlight {
     }
 
     pub(in crate::state) fn decode(value: &[u8], texts: &mut BTreeSet<Arc<str>>) -> Option<Self> {
-        let mut numbers = Numbers(value);
+        let mut numbers = KeyReader(value);
         let (deliver_index, invisible_end) = (numbers.u64()?, numbers.u64()?);
         let (attempt, flags, delivered_at) = (numbers.u32()?, numbers.u8()?, numbers.u64()?);
         let changed_by = if flags & CHANGED == 0 { None } else { NonZeroU64::new(numbers.u64()?) };
@@ -92,8 +92,8 @@ impl InFlight {
             invisible_end,
             attempt,
             auto_renew: flags & RENEWED != 0,
-            last: flags & LAST != 0,
-            held: flags & HELD != 0,
+            last_attempt: flags & LAST != 0,
+            received: flags & HELD != 0,
             delivered_at,
             changed_by,
             client: text(client)?,
@@ -102,7 +102,7 @@ impl InFlight {
     }
 
     /// Whether a receive with these keys gets it again, as the same attempt.
-    pub(crate) fn repeats(&self, client: &str, attempt_id: &str, lease_time: u64) -> bool {
+    pub(crate) fn matches_retry(&self, client: &str, attempt_id: &str, lease_time: u64) -> bool {
         !attempt_id.is_empty()
             && lease_time < self.invisible_end
             && *self.attempt_id == *attempt_id

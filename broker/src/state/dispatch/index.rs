@@ -13,13 +13,13 @@ use mq_store::{
     StoreError, key_hash,
 };
 
-use crate::state::Records;
+use crate::state::RecordReader;
 
 /// Opens the index of a broker group; see [`Index::open`].
 pub(crate) fn index(
     fs: Arc<dyn FileSystem>,
     group: &Path,
-    (log, records): (CommitLog, Records),
+    (log, records): (CommitLog, RecordReader),
     sizes: (u64, LogOffset),
 ) -> Result<Index, StoreError> {
     let keys = MessageKeys { records };
@@ -30,7 +30,7 @@ pub(crate) fn index(
 /// Those that got no queue offset are told apart when they are looked up: no queue has a unit for them.
 #[derive(Debug)]
 struct MessageKeys {
-    records: Records,
+    records: RecordReader,
 }
 
 impl IndexKeys for MessageKeys {
@@ -65,7 +65,7 @@ impl MessageKeys {
     ) -> Result<Option<()>, StoreError> {
         let Ok(pointer) = Place::parse(&item.body) else { return Ok(None) };
         // `None`: its record was given up meanwhile.
-        let target = self.records.look(LogOffset(pointer.target_offset))?;
+        let target = self.records.probe(LogOffset(pointer.target_offset))?;
         let target = target.filter(|target| target.kind == command::MESSAGE);
         Ok(target
             .and_then(|target| of_message(&target.body, target.flags, Some(pointer.topic_id), at, found)))

@@ -7,8 +7,9 @@ use mq_protocol::cluster::{
 use mq_store::{QueueId, WriteBatch};
 
 use super::{Effects, Machine};
-use crate::state::delivery::{At, Rules};
+use crate::state::delivery::Rules;
 use crate::state::keys::{GroupRef, ProgressKey};
+use crate::state::types::LogTime;
 
 impl Machine {
     /// Which progress a command is about, if group, topic and queue are there.
@@ -28,7 +29,7 @@ impl Machine {
     pub(super) fn deliver(
         &mut self,
         command: &DeliverCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
@@ -47,7 +48,7 @@ impl Machine {
     pub(super) fn ack(
         &mut self,
         command: &AckCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
@@ -73,7 +74,7 @@ impl Machine {
     pub(super) fn change(
         &mut self,
         command: &ChangeInvisibleCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
@@ -86,7 +87,7 @@ impl Machine {
     pub(super) fn client_gone(
         &mut self,
         command: &ClientGoneCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> ItemResult {

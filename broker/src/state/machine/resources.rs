@@ -7,18 +7,18 @@ use mq_protocol::cluster::{
 use mq_store::{LogOffset, WriteBatch};
 
 use super::results::{code_only, refused};
-use super::{Effects, Machine, MachineError};
-use crate::state::delivery::At;
+use super::{Effects, Machine};
 use crate::state::groups;
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 use crate::state::topics;
+use crate::state::types::{LogTime, MachineError};
 
 impl Machine {
     pub(super) fn topic(
         &mut self,
         command: &TopicCommand,
-        at: At,
+        at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> ItemResult {

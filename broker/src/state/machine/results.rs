@@ -6,9 +6,8 @@ use mq_store::QueueOffset;
 use mq_store::item::ItemView;
 use prost::Message;
 
-use super::MachineError;
-use crate::state::keys::Place;
 use crate::state::pointers::NO_OFFSET;
+use crate::state::types::{MachineError, StoredLocation};
 
 /// Decodes a command and applies it.
 pub(super) fn decoded<C: Message + Default>(
@@ -49,7 +48,7 @@ pub(in crate::state) fn refused(code: Code, detail: String) -> ItemResult {
     ItemResult { code: code as i32, detail, ..ItemResult::default() }
 }
 
-pub(in crate::state) fn stored(place: Place, repeat: bool) -> ItemResult {
+pub(in crate::state) fn stored(place: StoredLocation, repeat: bool) -> ItemResult {
     let message = MessageResult {
         topic_id: place.queue.topic_id,
         incarnation: place.queue.incarnation,

@@ -6,7 +6,7 @@ use mq_protocol::message::Place as Pointer;
 use mq_protocol::message::place::Source;
 
 use super::*;
-use crate::state::dead_letters::{DeadLetter, Why};
+use crate::state::dead_letters::{DeadLetter, DeadLetterReason};
 use crate::state::keys::{GroupRef, ProgressKey};
 
 const LETTERS: QueueId = QueueId { topic_id: 2, incarnation: 1, queue: 0 };
@@ -22,9 +22,9 @@ fn bench() -> Bench {
     bench
 }
 
-fn place(position: u64, deliver_index: u64, given_up: bool) -> EncodedItem {
-    let why = if given_up { Why::GivenUp } else { Why::NoAttemptLeft };
-    place_in(LETTERS, DeadLetter { key: key(), position, deliver_index, why })
+fn place(position: u64, deliver_index: u64, expired: bool) -> EncodedItem {
+    let reason = if expired { DeadLetterReason::ClientRequest } else { DeadLetterReason::AttemptsExhausted };
+    place_in(LETTERS, DeadLetter { key: key(), position, deliver_index, reason })
 }
 
 fn place_in(to: QueueId, letter: DeadLetter) -> EncodedItem {
@@ -89,7 +89,8 @@ fn only_the_delivery_that_is_named_and_may_end_becomes_one() {
     assert_eq!(bench.one(place(0, index, false)).code(), Code::Rejected, "its invisible time runs");
     assert_eq!(bench.one(place(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
     assert_eq!(bench.one(place(1, index, true)).code(), Code::HandleExpired, "never handed out");
-    let letter = DeadLetter { key: key(), position: 0, deliver_index: index, why: Why::GivenUp };
+    let letter =
+        DeadLetter { key: key(), position: 0, deliver_index: index, reason: DeadLetterReason::ClientRequest };
     assert_eq!(bench.one(place_in(QueueId { topic_id: 3, ..LETTERS }, letter)).code(), Code::Invalid);
     let group = GroupRef { id: 1, incarnation: 2 };
     let other_life = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
@@ -109,7 +110,10 @@ fn a_delivery_that_nobody_wants_ends_when_its_invisible_time_is_over() {
     assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
     let index = bench.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
     let unwanted = |deliver_index| {
-        place_in(LETTERS, DeadLetter { key: key(), position: 0, deliver_index, why: Why::Unwanted })
+        place_in(
+            LETTERS,
+            DeadLetter { key: key(), position: 0, deliver_index, reason: DeadLetterReason::Filtered },
+        )
     };
     assert_eq!(bench.one(unwanted(index)).code(), Code::Rejected, "its invisible time runs");
     bench.lease += 5_000;

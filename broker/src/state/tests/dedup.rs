@@ -4,7 +4,7 @@ use mq_protocol::cluster::{MessageResult, ProducerCommand, item_result::Code};
 use mq_protocol::command;
 
 use super::*;
-use crate::state::{PRODUCER_AGE_MS, PRODUCER_WINDOW, REPEAT_AGE_MS};
+use crate::state::{DEDUP_TTL_MS, PRODUCER_AGE_MS, PRODUCER_WINDOW};
 
 fn send(bench: &mut Bench, origin: Origin) -> Result<MessageResult, Code> {
     let result = bench.one(message(1, 1, 0, "", origin));
@@ -163,7 +163,7 @@ fn send_is_remembered_for_two_minutes_of_lease_time() {
     let key = Origin::SendKey([1; 16]);
     let first = stored(&mut bench, key);
     let at = bench.lease;
-    bench.lease = at + REPEAT_AGE_MS - 1;
+    bench.lease = at + DEDUP_TTL_MS - 1;
     repeat_of(&mut bench, key, first);
     stored(&mut bench, key);
     assert_eq!(dump(&*bench.state).iter().filter(|(family, ..)| *family == 7).count(), 1);

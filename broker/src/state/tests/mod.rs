@@ -1,13 +1,13 @@
 //! The state machine on a memory state: each command's good and bad cases, restarts, and equal bytes on replay.
 
 mod dead_letters;
+mod dedup;
 mod deliveries;
 mod describe;
 mod order;
 mod pointers;
-mod dedup;
-mod replay;
 mod relocation;
+mod replay;
 mod retention;
 mod topics;
 mod transactions;
@@ -30,7 +30,8 @@ use mq_store::{
 use prost::Message;
 
 use super::keys::{FAMILIES, META, SEGMENT};
-use super::machine::{Effects, FrameHead, Machine, Windows};
+use super::machine::{Effects, Machine, Windows};
+use crate::state::types::FrameHead;
 
 pub(super) const WINDOWS: Windows = Windows { producers: 3, repeats: 10, outcomes: 4, segment_size: 4_096 };
 

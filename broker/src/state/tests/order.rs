@@ -139,8 +139,8 @@ fn the_last_attempt_is_followed_by_none_also_when_the_maximum_changes() {
     let first = delivered(&mut bench, deliver(0, 2, &[0, 1], &[])).index;
     bench.lease += 2_000;
     let second = delivered(&mut bench, deliver(2, 2, &[], &[retry(0, 2, first)])).index;
-    assert!(held(&bench, 0).is_some_and(|entry| entry.last));
-    assert!(held(&bench, 1).is_some_and(|entry| !entry.last));
+    assert!(held(&bench, 0).is_some_and(|entry| entry.last_attempt));
+    assert!(held(&bench, 1).is_some_and(|entry| !entry.last_attempt));
     bench.lease += 2_000;
     let third = || deliver(2, 2, &[], &[retry(0, 3, second)]);
     assert_eq!(delivered(&mut bench, third()).code(), Code::Rejected);
@@ -179,8 +179,9 @@ fn a_change_by_the_client_ends_the_renewal() {
     let mut bench = bench(1, false, 17);
     let renewed = DeliverCommand { auto_renew: true, ..deliver(0, 1, &[0], &[]) };
     let first = delivered(&mut bench, renewed).index;
-    let ending =
-        |bench: &Bench| bench.machine.deliveries.lock().to_renew((bench.lease, 5_000), 9, |_| true).len();
+    let ending = |bench: &Bench| {
+        bench.machine.deliveries.lock().renewal_candidates((bench.lease, 5_000), 9, |_| true).len()
+    };
     assert_eq!(ending(&bench), 1);
     let renewal = ChangeInvisibleCommand { renewal: true, ..change(0, first, 3_000) };
     assert_eq!(bench.one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);

@@ -4,12 +4,12 @@ use mq_protocol::cluster::{ItemRef, MessageResult, RecallCommand, RetentionComma
 use mq_protocol::message::place::Source;
 use mq_store::item::items;
 
-use super::super::machine::FrameHead;
 use super::super::message;
-use super::super::pointers::{NO_OFFSET, Target};
-use super::super::schedule::{ItemAt, ScheduleView, time_key};
+use super::super::pointers::{NO_OFFSET, PointerTarget};
+use super::super::schedule::{ScheduleView, time_key};
 use super::*;
 use crate::state::pointers::TIMER_FAMILIES;
+use crate::state::types::{FrameHead, ItemId};
 
 /// A message for (topic, incarnation, queue) that is due then.
 pub(super) fn delayed(
@@ -33,7 +33,7 @@ fn taken_back((index, number): (u64, u32), abandoned: bool) -> EncodedItem {
     item(command::RECALL, &RecallCommand { message, topic_id: 1, incarnation: 1, abandoned })
 }
 
-fn pointer(target: Target, due: u64, at: ItemAt) -> EncodedItem {
+fn pointer(target: PointerTarget, due: u64, at: ItemId) -> EncodedItem {
     let key = time_key(due, at);
     let body = target.pointer(Source::Delay, &key).encode().expect("a short key");
     EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body])
@@ -47,8 +47,8 @@ pub(super) fn place_of(
 ) -> EncodedItem {
     // Frames of random logs are small: one of the first places that an item can have.
     let unit = Unit { offset: LogOffset(index * 8), size: 0, tag_hash: 0 };
-    let target = Target { queue: QueueId::new(topic, life, queue), unit };
-    pointer(target, due, ItemAt { index, item: number })
+    let target = PointerTarget { queue: QueueId::new(topic, life, queue), unit };
+    pointer(target, due, ItemId { index, item: number })
 }
 
 fn view(bench: &Bench) -> ScheduleView {
@@ -61,7 +61,7 @@ pub(super) fn due_pointers(bench: &Bench, up_to: u64) -> Vec<EncodedItem> {
     let pointers = due
         .entries
         .iter()
-        .map(|entry| pointer(Target::decode(&entry.value).expect("own value"), entry.time, entry.at));
+        .map(|entry| pointer(PointerTarget::decode(&entry.value).expect("own value"), entry.time, entry.id));
     pointers.collect()
 }
 
@@ -175,12 +175,12 @@ fn pointer_that_says_something_else_of_its_target_is_refused() {
     let sent = send_delayed(&mut bench, 5);
     bench.one(time(5));
     let entry = view(&bench).due(5, 1).expect("memory").entries.remove(0);
-    let mut target = Target::decode(&entry.value).expect("own value");
+    let mut target = PointerTarget::decode(&entry.value).expect("own value");
     target.queue.queue = 1;
-    assert_eq!(bench.one(pointer(target, 5, entry.at)).code(), Code::Invalid);
-    let wrong_time = pointer(Target::decode(&entry.value).expect("own value"), 4, entry.at);
+    assert_eq!(bench.one(pointer(target, 5, entry.id)).code(), Code::Invalid);
+    let wrong_time = pointer(PointerTarget::decode(&entry.value).expect("own value"), 4, entry.id);
     assert_eq!(bench.one(wrong_time).code(), Code::SourceGone);
-    assert_eq!((entry.at.index, entry.at.item), at(&sent));
+    assert_eq!((entry.id.index, entry.id.item), at(&sent));
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn what_a_look_does_not_want_is_passed_over_until_it_goes_back() {
     [5, 6, 7].into_iter().for_each(&mut send);
     let looked = |from: u64| {
         let mut seen = Vec::new();
-        let due = schedule.due_of(20, 9, |entry| {
+        let due = schedule.due_matching(20, 9, |entry| {
             seen.push(entry.time);
             entry.time >= from
         });

@@ -5,7 +5,7 @@ use mq_protocol::message::{MessageItem, Rescue};
 use mq_store::item::{ITEM_HEADER_LEN, items};
 
 use super::super::keys::{MOVED, NEEDED};
-use super::super::pins::{moved_to, needed_between};
+use super::super::pins::{moved_to, pins_between};
 use super::pointers::{at, delayed, due_pointers, fill_segments, recall, send_delayed, time};
 use super::transactions::{commit, end, prepare};
 use super::*;
@@ -31,7 +31,7 @@ fn rescue_of(bench: &Bench, name: LogOffset, from: LogOffset) -> EncodedItem {
 
 /// A rescue of the `which`th needed record, if there are so many.
 pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
-    let all = needed_between(&*bench.state, (LogOffset(0), LogOffset(bench.end())), 100);
+    let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(bench.end())), 100);
     let all = all.expect("memory does not fail");
     let need = all.get(which % all.len().max(1))?;
     Some(rescue_of(bench, need.name, need.place))
@@ -40,7 +40,7 @@ pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
 /// Writes the only needed record below `to` again; its new place.
 fn rescue_only(bench: &mut Bench, to: u64) -> LogOffset {
     let range = (LogOffset(0), LogOffset(to));
-    let [need] = needed_between(&*bench.state, range, 9).expect("memory does not fail")[..] else {
+    let [need] = pins_between(&*bench.state, range, 9).expect("memory does not fail")[..] else {
         panic!("one record is needed")
     };
     let item = rescue_of(bench, need.name, need.place);
@@ -151,17 +151,17 @@ fn rescued_half_message_is_committed_or_stays_known_as_given_up() {
     let forgotten = prepare(&mut bench);
     fill_segments(&mut bench, 4);
     let to = bench.machine.retained.read().segments()[3].end.0;
-    let all = needed_between(&*bench.state, (LogOffset(0), LogOffset(to)), 9).expect("memory");
+    let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(to)), 9).expect("memory");
     for need in all {
         assert_eq!(bench.one(rescue_of(&bench, need.name, need.place)).code(), Code::Ok);
     }
     assert_eq!(bench.one(end(forgotten, Resolution::GiveUp)).code(), Code::Ok);
     assert_eq!(give_up(&mut bench, 4), Code::Ok);
-    assert_eq!(bench.machine.given_up.len(), 1, "its record lies further up");
+    assert_eq!(bench.machine.expired.len(), 1, "its record lies further up");
     let left = bench.machine.retained.read().segments().len();
     fill_segments(&mut bench, left + 3);
     assert_eq!(give_up(&mut bench, left + 3), Code::Ok, "a transaction that was given up keeps nothing");
-    assert_eq!((bench.machine.given_up.len(), rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0, 0));
+    assert_eq!((bench.machine.expired.len(), rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0, 0));
 }
 
 #[test]

@@ -99,7 +99,7 @@ enum Random {
         item: u32,
     },
     Time(u64),
-    Half {
+    HalfMessage {
         topic: u32,
         life: u32,
         after: u64,
@@ -189,7 +189,7 @@ fn random() -> impl Strategy<Value = Random> {
             .prop_map(|(topic, life, due, back, item)| Random::Place { topic, life, due, back, item }),
         2 => (0..6u64, 0..3u32).prop_map(|(back, item)| Random::Recall { back, item }),
         1 => (0..4u64).prop_map(Random::Time),
-        4 => (1..3u32, 1..3u32, 0..4u64).prop_map(|(topic, life, after)| Random::Half { topic, life, after }),
+        4 => (1..3u32, 1..3u32, 0..4u64).prop_map(|(topic, life, after)| Random::HalfMessage { topic, life, after }),
         2 => (0..6u64, 0..3u32, any::<bool>())
             .prop_map(|(back, item, give_up)| Random::End { back, item, give_up }),
         2 => (0..6u64, 0..3u32, 0..2u32, any::<bool>())
@@ -279,7 +279,7 @@ impl Random {
                 pointers::place_of((topic, life, 0), due, (index.saturating_sub(back), item))
             }
             Self::Recall { back, item } => pointers::recall((index.saturating_sub(back), item)),
-            Self::Half { topic, life, after } => {
+            Self::HalfMessage { topic, life, after } => {
                 transactions::half((topic, life, 0), after, Origin::Anonymous)
             }
             Self::End { back, item, give_up } => {

@@ -7,9 +7,10 @@ use mq_protocol::cluster::{
 use mq_protocol::message::place::Source;
 
 use super::super::pointers::Outcome;
-use super::super::schedule::{ItemAt, ScheduleView};
-use super::super::transactions::{HALF_FAMILIES, Half};
+use super::super::schedule::ScheduleView;
+use super::super::transactions::{HALF_FAMILIES, HalfMessage};
 use super::*;
+use crate::state::types::ItemId;
 
 pub(super) fn half(queue: (u32, u32, u32), check_after_ms: u64, origin: Origin) -> EncodedItem {
     let (topic_id, incarnation, queue) = queue;
@@ -30,17 +31,17 @@ pub(super) fn check((index, number): (u64, u32), checks: u32, asked: bool) -> En
     item(command::CHECK_TRANSACTION, &CheckTransactionCommand { message, checks, pause_ms: 30, asked })
 }
 
-pub(super) fn due(bench: &Bench, up_to: u64) -> Vec<(Half, ItemAt)> {
+pub(super) fn due(bench: &Bench, up_to: u64) -> Vec<(HalfMessage, ItemId)> {
     let view = ScheduleView::new(&bench.state, HALF_FAMILIES, Arc::default());
     let due = view.due(up_to, 100).expect("memory does not fail").entries;
-    due.iter().map(|entry| (Half::decode(&entry.value).expect("own value"), entry.at)).collect()
+    due.iter().map(|entry| (HalfMessage::decode(&entry.value).expect("own value"), entry.id)).collect()
 }
 
 pub(super) fn commit(bench: &Bench, (index, number): (u64, u32)) -> EncodedItem {
-    let at = ItemAt { index, item: number };
+    let at = ItemId { index, item: number };
     let view = ScheduleView::new(&bench.state, HALF_FAMILIES, Arc::default());
     let entry = view.get(at).expect("memory does not fail").expect("it waits");
-    let half = Half::decode(&entry.value).expect("own value");
+    let half = HalfMessage::decode(&entry.value).expect("own value");
     let body = half.target.pointer(Source::Transaction, &at.encode()).encode().expect("a short key");
     EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body])
 }
@@ -63,7 +64,7 @@ fn outcome(bench: &mut Bench, at: (u64, u32), resolution: Resolution) -> (Code, 
 
 const COMMITTED: (Code, u32) = (Code::Ok, Outcome::Committed as u32);
 const ROLLED_BACK: (Code, u32) = (Code::Ok, Outcome::RolledBack as u32);
-const GIVEN_UP: (Code, u32) = (Code::Ok, Outcome::GivenUp as u32);
+const GIVEN_UP: (Code, u32) = (Code::Ok, Outcome::Expired as u32);
 
 /// RB-92: the first of two ends counts.
 #[test]
@@ -83,7 +84,7 @@ fn half_message_is_shown_by_its_commit_only_and_the_first_end_counts() {
     assert_eq!(outcome(&mut bench, second, Resolution::Rollback), ROLLED_BACK, "repeated");
     assert_eq!(bench.one(commit_second).code(), Code::SourceGone, "too late");
     assert_eq!(bench.machine.topics().range(queue_id(0)), Some((0, 1)));
-    assert_eq!((bench.machine.halves.len(), bench.machine.given_up.len()), (0, 0));
+    assert_eq!((bench.machine.halves.len(), bench.machine.expired.len()), (0, 0));
     assert_eq!(outcome(&mut bench, (999, 0), Resolution::Ask).0, Code::SourceGone);
 }
 
@@ -119,7 +120,7 @@ fn given_up_transaction_is_never_shown_and_stays_known() {
     assert_eq!(bench.one(late).code(), Code::SourceGone);
     assert_eq!(outcome(&mut bench, at, Resolution::Rollback), GIVEN_UP);
     bench.restart();
-    assert_eq!((bench.machine.halves.len(), bench.machine.given_up.len()), (0, 1));
+    assert_eq!((bench.machine.halves.len(), bench.machine.expired.len()), (0, 1));
 }
 
 #[test]

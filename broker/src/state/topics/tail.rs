@@ -2,7 +2,7 @@
 
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun};
 
-use crate::state::keys::Numbers;
+use crate::state::keys::KeyReader;
 
 /// Where a queue ends, and where it ended when the present segment of the log began.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,7 +30,7 @@ impl QueueTail {
         bytes
     }
 
-    pub(super) fn decode(mut numbers: Numbers<'_>) -> Option<Self> {
+    pub(super) fn decode(mut numbers: KeyReader<'_>) -> Option<Self> {
         let (next, digest) = (numbers.u64()?, numbers.u32()?);
         let (rolled, rolled_digest, min) = (numbers.u64()?, numbers.u32()?, numbers.u64()?);
         let whole = numbers.rest().is_empty() && rolled <= next && min <= next;
@@ -51,5 +51,5 @@ impl QueueTail {
 
 /// The newest run of a queue, from its value in family `queues`.
 pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<QueueRun> {
-    QueueTail::decode(Numbers(value)).map(|tail| tail.run(id, segment))
+    QueueTail::decode(KeyReader(value)).map(|tail| tail.run(id, segment))
 }
