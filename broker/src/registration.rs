@@ -251,7 +251,7 @@ mod tests {
             message_type: 1,
         });
         let gone = vec![("ns".to_owned(), "gone".to_owned())];
-        let made = increment(5, ChangedTopics { index: 9, present: vec![topic], gone });
+        let made = increment(5, ChangedTopics { index: 9, present: vec![topic], deleted: gone });
         assert_eq!((made.from, made.to), (5, 9));
         assert_eq!(
             made.changed.iter().map(|topic| (topic.name.as_str(), topic.queues)).collect::<Vec<_>>(),

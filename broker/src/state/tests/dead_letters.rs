@@ -24,7 +24,7 @@ fn bench() -> Bench {
 
 fn place(position: u64, deliver_index: u64, expired: bool) -> EncodedItem {
     let reason = if expired { DeadLetterReason::ClientRequest } else { DeadLetterReason::AttemptsExhausted };
-    place_in(LETTERS, DeadLetter { key: key(), position, deliver_index, reason })
+    place_in(LETTERS, DeadLetter { key: key(), queue_offset: position, deliver_index, reason })
 }
 
 fn place_in(to: QueueId, letter: DeadLetter) -> EncodedItem {
@@ -90,7 +90,7 @@ fn only_the_delivery_that_is_named_and_may_end_becomes_one() {
     assert_eq!(bench.one(place(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
     assert_eq!(bench.one(place(1, index, true)).code(), Code::HandleExpired, "never handed out");
     let letter =
-        DeadLetter { key: key(), position: 0, deliver_index: index, reason: DeadLetterReason::ClientRequest };
+        DeadLetter { key: key(), queue_offset: 0, deliver_index: index, reason: DeadLetterReason::ClientRequest };
     assert_eq!(bench.one(place_in(QueueId { topic_id: 3, ..LETTERS }, letter)).code(), Code::Invalid);
     let group = GroupRef { id: 1, incarnation: 2 };
     let other_life = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
@@ -112,7 +112,7 @@ fn a_delivery_that_nobody_wants_ends_when_its_invisible_time_is_over() {
     let unwanted = |deliver_index| {
         place_in(
             LETTERS,
-            DeadLetter { key: key(), position: 0, deliver_index, reason: DeadLetterReason::Filtered },
+            DeadLetter { key: key(), queue_offset: 0, deliver_index, reason: DeadLetterReason::Filtered },
         )
     };
     assert_eq!(bench.one(unwanted(index)).code(), Code::Rejected, "its invisible time runs");

@@ -144,7 +144,7 @@ fn the_last_attempt_is_followed_by_none_also_when_the_maximum_changes() {
     bench.lease += 2_000;
     let third = || deliver(2, 2, &[], &[retry(0, 3, second)]);
     assert_eq!(delivered(&mut bench, third()).code(), Code::Rejected);
-    let dead = |bench: &Bench| bench.machine.deliveries.lock().dead(bench.lease, 9).len();
+    let dead = |bench: &Bench| bench.machine.deliveries.lock().exhausted(bench.lease, 9).len();
     assert_eq!(dead(&bench), 1);
     assert_eq!(bench.one(group(false, 1)).code(), Code::Ok);
     assert_eq!(dead(&bench), 2, "the other one had its last attempt, too");
@@ -220,13 +220,13 @@ fn attributes_of_a_group_are_kept_and_contradictions_refused() {
     assert_eq!(bench.one(put("g", &|group| group.exponential = growing(100, 1_000, 300))).code(), Code::Ok);
     bench.restart();
     let of = |bench: &Bench, name: &str| bench.machine.catalog.read().group("", name).expect("there");
-    let pauses = |bench: &Bench| [1, 2, 3, 4, 1_000].map(|attempt| of(bench, "g").pause_ms(attempt));
+    let pauses = |bench: &Bench| [1, 2, 3, 4, 1_000].map(|attempt| of(bench, "g").backoff_ms(attempt));
     assert_eq!(pauses(&bench), [100, 300, 900, 1_000, 1_000]);
     assert_eq!(bench.one(put("g", &|group| group.retry_pauses_ms = vec![1, 5])).code(), Code::Ok);
     assert_eq!(pauses(&bench), [1, 5, 5, 5, 5]);
     let new = of(&bench, "new");
     assert!(new.from_latest && new.created_at > of(&bench, "g").created_at);
-    assert_eq!((new.pause_ms(1), new.pause_ms(18), new.pause_ms(40)), (1_000, 7_200_000, 7_200_000));
+    assert_eq!((new.backoff_ms(1), new.backoff_ms(18), new.backoff_ms(40)), (1_000, 7_200_000, 7_200_000));
 }
 
 /// RB-78

@@ -34,7 +34,7 @@ pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
     let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(bench.end())), 100);
     let all = all.expect("memory does not fail");
     let need = all.get(which % all.len().max(1))?;
-    Some(rescue_of(bench, need.name, need.place))
+    Some(rescue_of(bench, need.original_offset, need.offset))
 }
 
 /// Writes the only needed record below `to` again; its new place.
@@ -43,12 +43,12 @@ fn rescue_only(bench: &mut Bench, to: u64) -> LogOffset {
     let [need] = pins_between(&*bench.state, range, 9).expect("memory does not fail")[..] else {
         panic!("one record is needed")
     };
-    let item = rescue_of(bench, need.name, need.place);
+    let item = rescue_of(bench, need.original_offset, need.offset);
     assert_eq!(bench.one(item.clone()).code(), Code::Ok);
-    let place = moved_to(&*bench.state, need.name).expect("memory").expect("it was moved");
-    assert!(place > need.place);
+    let place = moved_to(&*bench.state, need.original_offset).expect("memory").expect("it was moved");
+    assert!(place > need.offset);
     assert_eq!(bench.one(item).code(), Code::SourceGone, "it does not lie there any more");
-    let (_, _, first) = stored(bench, need.name);
+    let (_, _, first) = stored(bench, need.original_offset);
     let (_, _, now) = stored(bench, place);
     let now = Rescue::parse(&now).expect("own item");
     assert_eq!(now.body, first);
@@ -153,7 +153,7 @@ fn rescued_half_message_is_committed_or_stays_known_as_given_up() {
     let to = bench.machine.retained.read().segments()[3].end.0;
     let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(to)), 9).expect("memory");
     for need in all {
-        assert_eq!(bench.one(rescue_of(&bench, need.name, need.place)).code(), Code::Ok);
+        assert_eq!(bench.one(rescue_of(&bench, need.original_offset, need.offset)).code(), Code::Ok);
     }
     assert_eq!(bench.one(end(forgotten, Resolution::GiveUp)).code(), Code::Ok);
     assert_eq!(give_up(&mut bench, 4), Code::Ok);
