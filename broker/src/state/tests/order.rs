@@ -139,12 +139,12 @@ fn the_last_attempt_is_followed_by_none_also_when_the_maximum_changes() {
     let first = delivered(&mut bench, deliver(0, 2, &[0, 1], &[])).index;
     bench.lease += 2_000;
     let second = delivered(&mut bench, deliver(2, 2, &[], &[retry(0, 2, first)])).index;
-    assert!(held(&bench, 0).is_some_and(|entry| entry.last));
-    assert!(held(&bench, 1).is_some_and(|entry| !entry.last));
+    assert!(held(&bench, 0).is_some_and(|entry| entry.last_attempt));
+    assert!(held(&bench, 1).is_some_and(|entry| !entry.last_attempt));
     bench.lease += 2_000;
     let third = || deliver(2, 2, &[], &[retry(0, 3, second)]);
     assert_eq!(delivered(&mut bench, third()).code(), Code::Rejected);
-    let dead = |bench: &Bench| bench.machine.deliveries.lock().dead(bench.lease, 9).len();
+    let dead = |bench: &Bench| bench.machine.deliveries.lock().exhausted(bench.lease, 9).len();
     assert_eq!(dead(&bench), 1);
     assert_eq!(bench.one(group(false, 1)).code(), Code::Ok);
     assert_eq!(dead(&bench), 2, "the other one had its last attempt, too");
@@ -179,8 +179,9 @@ fn a_change_by_the_client_ends_the_renewal() {
     let mut bench = bench(1, false, 17);
     let renewed = DeliverCommand { auto_renew: true, ..deliver(0, 1, &[0], &[]) };
     let first = delivered(&mut bench, renewed).index;
-    let ending =
-        |bench: &Bench| bench.machine.deliveries.lock().to_renew((bench.lease, 5_000), 9, |_| true).len();
+    let ending = |bench: &Bench| {
+        bench.machine.deliveries.lock().renewal_candidates((bench.lease, 5_000), 9, |_| true).len()
+    };
     assert_eq!(ending(&bench), 1);
     let renewal = ChangeInvisibleCommand { renewal: true, ..change(0, first, 3_000) };
     assert_eq!(bench.one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);
@@ -219,13 +220,13 @@ fn attributes_of_a_group_are_kept_and_contradictions_refused() {
     assert_eq!(bench.one(put("g", &|group| group.exponential = growing(100, 1_000, 300))).code(), Code::Ok);
     bench.restart();
     let of = |bench: &Bench, name: &str| bench.machine.catalog.read().group("", name).expect("there");
-    let pauses = |bench: &Bench| [1, 2, 3, 4, 1_000].map(|attempt| of(bench, "g").pause_ms(attempt));
+    let pauses = |bench: &Bench| [1, 2, 3, 4, 1_000].map(|attempt| of(bench, "g").backoff_ms(attempt));
     assert_eq!(pauses(&bench), [100, 300, 900, 1_000, 1_000]);
     assert_eq!(bench.one(put("g", &|group| group.retry_pauses_ms = vec![1, 5])).code(), Code::Ok);
     assert_eq!(pauses(&bench), [1, 5, 5, 5, 5]);
     let new = of(&bench, "new");
     assert!(new.from_latest && new.created_at > of(&bench, "g").created_at);
-    assert_eq!((new.pause_ms(1), new.pause_ms(18), new.pause_ms(40)), (1_000, 7_200_000, 7_200_000));
+    assert_eq!((new.backoff_ms(1), new.backoff_ms(18), new.backoff_ms(40)), (1_000, 7_200_000, 7_200_000));
 }
 
 /// RB-78
