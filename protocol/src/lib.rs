@@ -43,3 +43,15 @@ pub mod v2 {
 pub mod cluster {
     tonic::include_proto!("raftmq.cluster.v1");
 }
+
+/// The brokers' protocol-neutral requests and the RPC that forwards them (`raftmq.forward.v1`).
+#[expect(
+    missing_docs,
+    clippy::all,
+    clippy::pedantic,
+    clippy::allow_attributes,
+    reason = "generated; documented in the .proto files"
+)]
+pub mod forward {
+    tonic::include_proto!("raftmq.forward.v1");
+}

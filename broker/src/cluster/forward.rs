@@ -1,350 +1,249 @@
-//! Any node serves any call (D19): a call that the leader has to decide is served here while this node leads, else
-//! forwarded once to the leader's API address.
+//! Executes a request on the leader of its broker group: locally while this node leads, otherwise by forwarding it.
 //!
-//! What always holds: a node sends a call a second time only when the first one certainly had no effect: the
-//! connection failed, or the answer says "refused before proposing". Everything else after the bytes left is
-//! *unknown* and goes back to the caller as such. Calls that mean the same however often they are done (an ack) are the
-//! exception: of these an unknown outcome is tried again while the caller waits (`docs/adr/0047`). A forwarded call is
-//! never forwarded again.
+//! Invariants:
+//! - A request is retried only if the previous attempt certainly had no effect, or if it is idempotent.
+//! - Once an attempt has had an unknown outcome, the caller is never told that the request was not applied.
+//! - A forwarded request is not forwarded again.
 
-use std::error::Error as _;
-use std::future::Future;
 use std::time::{Duration, Instant};
 
-use mq_protocol::{headers, v2};
+use mq_node::{ChannelPool, request_not_sent};
+use mq_protocol::headers::{self, LeaderHint};
 use mq_raft::{LeaderInfo, Leadership};
 use mq_store::Term;
-use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
 use tokio::sync::watch;
-use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::transport::Channel;
 
-use crate::api::grpc::context::{CallContext, Language};
-use crate::api::status;
-use crate::model::BrokerError;
-use crate::model::Error;
+use crate::model::{BrokerError, Error, Forwarding, Outcome, Principal, RequestContext, Result};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Pause before a call is tried again when no change of leadership wakes it.
-const PAUSE: Duration = Duration::from_millis(30);
-/// How long an answer of a leader that was replaced is still waited for.
+/// Delay between attempts, unless leadership changes first.
+const BACKOFF: Duration = Duration::from_millis(30);
+/// How long to wait for the response of a leader that has been replaced.
 const REPLACED_GRACE: Duration = Duration::from_millis(200);
-/// Connections to other nodes; addresses come from memberships, so that this is never reached in practice.
-const CHANNELS_MAX: usize = 256;
-/// Largest request: what fits into one frame of the log, with what a request has around it.
+/// Largest request: one log entry plus the request's envelope.
 pub const REQUEST_BYTES_MAX: usize = 9 << 20;
-/// Largest answer between nodes: bodies of 4 MiB with everything around them, several in a batch.
+/// Largest response between nodes: a batch of 4 MiB messages.
 pub const MESSAGE_BYTES_MAX: usize = 130 << 20;
 
-/// A reply that carries a status of the protocol.
-pub trait Answer: Sized {
-    /// The reply of a call that was not done.
-    fn refused(status: v2::Status) -> Self;
-    /// Code of its status; 0 when it has none.
-    fn code(&self) -> i32;
-    /// Replaces codes inside that the caller cannot know.
-    fn map_codes(&mut self, map: fn(i32) -> i32);
+/// A request that can be sent to another broker.
+pub(crate) trait Operation: Clone + Send + Sync {
+    /// The result of a successful request.
+    type Response: Send;
+    /// The name in metrics and traces.
+    const NAME: &'static str;
+    /// Whether an attempt with an unknown outcome may be retried.
+    const IDEMPOTENT: bool = false;
+
+    /// Sends the request. The outer error is a transport failure, the inner one the peer's response.
+    fn send(&self, peer: Peer) -> impl Future<Output = tonic::Result<Result<Self::Response>>> + Send;
+
+    /// Returns the errors of individual entries in a batch response.
+    fn entry_errors(_response: &mut Self::Response) -> Vec<&mut Error> {
+        Vec::new()
+    }
 }
 
-/// Connections to other nodes and the rule by which calls go there.
+/// A channel to another broker, and the metadata that carries the request context.
+pub(crate) struct Peer {
+    pub channel: Channel,
+    pub metadata: MetadataMap,
+}
+
+impl Peer {
+    pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
+        tonic::Request::from_parts(self.metadata.clone(), tonic::Extensions::new(), message)
+    }
+}
+
+/// Sends requests to other nodes.
 #[derive(Debug)]
-pub struct Forward {
+pub struct Forwarder {
     node: String,
     leader_wait: Duration,
-    channels: Mutex<FxHashMap<String, Channel>>,
+    channels: ChannelPool,
 }
 
-/// What became of a call that was sent to another node.
-enum Sent<A> {
-    Answered(tonic::Response<A>),
-    /// It never left this node.
-    NeverLeft,
-    /// It may have been done.
-    Unknown(&'static str),
-}
-
-impl Forward {
-    /// `node` is this node's name; `leader_wait` bounds the wait for a leader within one call.
+impl Forwarder {
+    /// Creates a forwarder for the named node. A request waits at most `leader_wait` for a leader.
     pub fn new(node: String, leader_wait: Duration) -> Self {
-        Self { node, leader_wait, channels: Mutex::new(FxHashMap::default()) }
+        Self { node, leader_wait, channels: ChannelPool::default() }
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     pub fn node(&self) -> &str {
         &self.node
     }
 
-    /// A connection to an API address; it connects when it is first used.
+    /// Returns the channel to an API address. It connects on first use.
     pub fn channel(&self, address: &str) -> Result<Channel, BrokerError> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|_| BrokerError::Internal { detail: format!("{address} is not an address") })?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2))
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(8 << 20);
-        if channels.len() >= CHANNELS_MAX {
-            channels.clear();
-        }
-        let channel = endpoint.connect_lazy();
-        channels.insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        let invalid = || BrokerError::Internal { detail: format!("invalid node address {address:?}") };
+        self.channels.get(address).ok_or_else(invalid)
     }
 
-    /// Serves a call at the leader: `local` while this node leads in that term, else `remote` with a connection to
-    /// the leader and the headers of a forwarded call. Waits for a leader while the caller's time allows.
-    pub async fn at_leader<A, LF, RF>(
+    /// Runs `local` if this node leads, or else forwards `request`, retrying until a leader responds or time runs out.
+    ///
+    /// `on_failure` runs after each forwarded attempt that did not reach a working leader.
+    pub(crate) async fn on_leader<R: Operation, F: Future<Output = Result<R::Response>>>(
         &self,
-        call: &CallContext,
+        cx: &RequestContext,
         mut leadership: watch::Receiver<Leadership>,
-        local: impl Fn(Term) -> LF,
-        remote: impl Fn(Channel, MetadataMap) -> RF,
-    ) -> tonic::Response<A>
-    where
-        A: Answer,
-        LF: Future<Output = Result<A, Error>>,
-        RF: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
-    {
-        let give_up = call.answer_by().min(Instant::now() + self.leader_wait);
-        // Set once an idempotent call may have been done: no refusal afterwards says that it was not.
-        let mut unknown = None;
+        request: &R,
+        local: impl Fn(Term) -> F,
+        on_failure: impl Fn(),
+    ) -> Result<R::Response> {
+        let give_up = cx.respond_by().min(Instant::now() + self.leader_wait);
+        let mut attempts = Attempts::default();
         loop {
-            let now_leads = leadership.borrow_and_update().clone();
-            let tried = if now_leads.me && now_leads.ready {
-                tried_here(call, unknown, local(now_leads.term).await)
-            } else if !now_leads.me && call.stays_here() {
-                let error = BrokerError::NotLeader { leader: now_leads.leader.clone() };
-                let error = unknown.map_or(error, |reason| BrokerError::Unknown { reason });
-                return respond(call, Some(&now_leads), Err(error.into()));
-            } else if let Some(leader) = now_leads.leader.as_ref().filter(|_| !now_leads.me) {
-                tried_there(call, unknown, self.send(call, leader, &leadership, &remote).await, leader)
+            let current = leadership.borrow_and_update().clone();
+            let result = if current.me && current.ready {
+                local(current.term).await
+            } else if !current.me && cx.forwarding != Forwarding::Allowed {
+                return Err(attempts.redirect(&current));
+            } else if let Some(leader) = current.leader.as_ref().filter(|_| !current.me) {
+                self.send_to_leader(cx, leader, &leadership, request).await
             } else {
-                Tried::Again(BrokerError::NotLeader { leader: None })
+                Err(BrokerError::NotLeader { leader: None }.into())
             };
-            let failure = match tried {
-                Tried::Done(response) => return response,
-                Tried::Again(failure) => failure,
+            if result.as_ref().is_err_and(|error| matches!(error.outcome, Outcome::NoLeader | Outcome::Unknown)) {
+                on_failure();
+            }
+            let error = match result {
+                Ok(mut response) => {
+                    R::entry_errors(&mut response).into_iter().for_each(|error| attempts.correct(error));
+                    return Ok(response);
+                }
+                Err(error) => error,
             };
-            if let BrokerError::Unknown { reason } = failure {
-                unknown = Some(reason);
+            let error = attempts.retry(error, R::IDEMPOTENT)?;
+            if Instant::now() + BACKOFF >= give_up {
+                return Err(error);
             }
-            if Instant::now() + PAUSE >= give_up {
-                let error = unknown.map_or(failure, |reason| BrokerError::Unknown { reason });
-                return respond(call, None, Err(error.into()));
-            }
-            // A changed leadership ends the pause early; an ended one (the group stops) must not make a busy loop.
-            if !matches!(tokio::time::timeout(PAUSE, leadership.changed()).await, Ok(Ok(()))) {
+            // The channel closes when the group stops, which must not cause a busy loop.
+            if !matches!(tokio::time::timeout(BACKOFF, leadership.changed()).await, Ok(Ok(()))) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
     }
 
-    async fn send<A, RF>(
+    async fn send_to_leader<R: Operation>(
         &self,
-        call: &CallContext,
+        cx: &RequestContext,
         leader: &LeaderInfo,
         leadership: &watch::Receiver<Leadership>,
-        remote: &impl Fn(Channel, MetadataMap) -> RF,
-    ) -> Sent<A>
-    where
-        RF: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
-    {
-        let Ok(channel) = self.channel(&leader.api_address) else { return Sent::NeverLeft };
-        let answer = remote(channel, self.headers(call));
-        tokio::pin!(answer);
-        let outcome = tokio::select! {
+        request: &R,
+    ) -> Result<R::Response> {
+        let unknown = |reason| Err(BrokerError::Unknown { reason }.into());
+        let not_sent = || Err(BrokerError::NotLeader { leader: Some(leader.clone()) }.into());
+        let Ok(peer) = self.peer(cx, &leader.api_address) else { return not_sent() };
+        // Boxed to keep the futures of locally executed requests small.
+        let mut response = Box::pin(request.send(peer));
+        let result = tokio::select! {
             biased;
-            outcome = &mut answer => outcome,
+            result = &mut response => result,
             () = replaced(leadership.clone(), leader.id) => {
-                match tokio::time::timeout(REPLACED_GRACE, answer).await {
-                    Ok(outcome) => outcome,
-                    Err(_) => return Sent::Unknown("the leader was replaced before it answered"),
+                match tokio::time::timeout(REPLACED_GRACE, response).await {
+                    Ok(result) => result,
+                    Err(_) => return unknown("the leader was replaced before it responded"),
                 }
             }
-            () = tokio::time::sleep_until(call.answer_by().into()) => {
-                return Sent::Unknown("the leader did not answer in time");
+            () = tokio::time::sleep_until(cx.respond_by().into()) => {
+                return unknown("the leader did not respond in time");
             }
         };
-        match outcome {
-            Ok(response) => Sent::Answered(response),
-            Err(status) if never_left(&status) => Sent::NeverLeft,
-            Err(status) => {
-                tracing::debug!(leader = leader.node, %status, "forwarded call failed");
-                Sent::Unknown("the connection to the leader failed")
-            }
-        }
+        result.unwrap_or_else(|status| {
+            tracing::debug!(leader = leader.node, %status, "failed to forward request");
+            if request_not_sent(&status) { not_sent() } else { unknown("the connection to the leader failed") }
+        })
     }
 
-    /// The headers of a forwarded call: who the client is, who forwards, and the time that is left.
-    pub fn headers(&self, call: &CallContext) -> MetadataMap {
-        let mut map = MetadataMap::new();
-        let left = call.deadline.saturating_duration_since(Instant::now());
-        let producer = call.producer.map(|numbers| numbers.to_string());
-        let key = call.key.map(|key| key.to_string());
+    /// Sends a request to one node, once. Returns `None` on any failure.
+    pub(crate) async fn try_send<R: Operation>(
+        &self,
+        cx: &RequestContext,
+        address: &str,
+        request: &R,
+        timeout: Duration,
+    ) -> Option<R::Response> {
+        let response = Box::pin(request.send(self.peer(cx, address).ok()?));
+        tokio::time::timeout(timeout, response).await.ok()?.ok()?.ok()
+    }
+
+    fn peer(&self, cx: &RequestContext, address: &str) -> Result<Peer, BrokerError> {
+        Ok(Peer { channel: self.channel(address)?, metadata: self.metadata(cx) })
+    }
+
+    /// Encodes the context of a request that this node forwards.
+    pub(crate) fn metadata(&self, cx: &RequestContext) -> MetadataMap {
+        let mut metadata = MetadataMap::new();
+        let left = cx.deadline.saturating_duration_since(Instant::now());
         for (name, value) in [
-            (headers::CLIENT_ID, call.client_id.as_str()),
-            (headers::LANGUAGE, &call.language_text),
-            (headers::CLIENT_VERSION, &call.version),
+            (headers::CLIENT_ID, &cx.client.id),
+            (headers::LANGUAGE, &cx.client.language),
+            (headers::CLIENT_VERSION, &cx.client.version),
+            (headers::CLIENT_ADDRESS, &cx.client.address.map(|address| address.to_string()).unwrap_or_default()),
             (headers::FORWARDED, &self.node),
-            (headers::PRODUCER, producer.as_deref().unwrap_or("")),
-            (headers::BROKER_GROUP, call.broker_group.as_deref().unwrap_or("")),
-            (headers::CALL_KEY, key.as_deref().unwrap_or("")),
-            ("grpc-timeout", &format!("{}m", left.as_millis().clamp(1, 99_999_999))),
+            (headers::TIMEOUT, &format!("{}m", left.as_millis().clamp(1, 99_999_999))),
         ] {
             if let (false, Ok(value)) = (value.is_empty(), value.parse()) {
-                map.insert(name, value);
+                metadata.insert(name, value);
             }
         }
-        map
-    }
-}
-
-/// How one try of a call ended.
-enum Tried<A> {
-    /// With the caller's answer.
-    Done(tonic::Response<A>),
-    /// Without one: the call may be tried again.
-    Again(BrokerError),
-}
-
-/// What a try at this node, which leads, comes to; `unknown`: an earlier try may have been done.
-fn tried_here<A: Answer>(
-    call: &CallContext,
-    unknown: Option<&'static str>,
-    result: Result<A, Error>,
-) -> Tried<A> {
-    match result {
-        Err(Error::Failed(error)) if may_pass_later(&error) => Tried::Again(error),
-        Err(Error::Failed(error @ BrokerError::Unknown { .. })) if call.idempotent => Tried::Again(error),
-        Err(error) => match after_unknown(call, unknown, status::code(&error) as i32) {
-            Some(tried) => tried,
-            None => Tried::Done(respond(call, None, Err(error))),
-        },
-        Ok(mut answer) => after_unknown(call, unknown, answer.code()).unwrap_or_else(|| {
-            open_entries(unknown, &mut answer);
-            Tried::Done(respond(call, None, Ok(answer)))
-        }),
-    }
-}
-
-/// Entries of an answer say nothing certain of the earlier tries, either.
-fn open_entries<A: Answer>(unknown: Option<&'static str>, answer: &mut A) {
-    let open = |code| if status::certainly_not_done(code) { v2::Code::ProxyTimeout as i32 } else { code };
-    if unknown.is_some() {
-        answer.map_codes(open);
-    }
-}
-
-/// The same of a try at another node.
-fn tried_there<A: Answer>(
-    call: &CallContext,
-    unknown: Option<&'static str>,
-    sent: Sent<A>,
-    leader: &LeaderInfo,
-) -> Tried<A> {
-    match sent {
-        Sent::Answered(mut response) => {
-            let code = response.get_ref().code();
-            // What has a reason stays so, whoever is asked.
-            let open = status::unknown(code) && !response.metadata().contains_key(headers::REASON);
-            if call.idempotent && open {
-                let reason = "the leader could not say what became of it";
-                return Tried::Again(BrokerError::Unknown { reason });
-            }
-            if status::not_proposed(code) {
-                return Tried::Again(BrokerError::NotLeader { leader: None });
-            }
-            after_unknown(call, unknown, code).unwrap_or_else(|| {
-                open_entries(unknown, response.get_mut());
-                Tried::Done(response)
-            })
+        if let Principal::User(user) = &cx.principal {
+            metadata.insert_bin(headers::PRINCIPAL, MetadataValue::from_bytes(user.as_bytes()));
         }
-        Sent::NeverLeft => Tried::Again(BrokerError::NotLeader { leader: Some(leader.clone()) }),
-        Sent::Unknown(reason) if call.idempotent => Tried::Again(BrokerError::Unknown { reason }),
-        Sent::Unknown(reason) => {
-            Tried::Done(respond(call, None, Err(BrokerError::Unknown { reason }.into())))
+        metadata
+    }
+}
+
+/// Remembers whether an earlier attempt of a request may have been applied.
+#[derive(Default)]
+struct Attempts {
+    unknown: Option<Error>,
+}
+
+impl Attempts {
+    /// Replaces a claim of "not applied", which covers the last attempt only, after an unknown outcome.
+    fn correct(&self, error: &mut Error) {
+        if let Some(unknown) = self.unknown.as_ref().filter(|_| error.not_applied()) {
+            error.clone_from(unknown);
         }
     }
+
+    /// Returns the error for the caller: as `Ok` if another attempt may be made first, as `Err` if it is final.
+    fn retry(&mut self, mut error: Error, idempotent: bool) -> Result<Error> {
+        let retry = match error.outcome {
+            Outcome::NoLeader => true,
+            // A retry can still resolve the unknown outcome.
+            Outcome::Busy => self.unknown.is_some(),
+            Outcome::Unknown => {
+                self.unknown = Some(error.clone());
+                idempotent
+            }
+            Outcome::NotApplied | Outcome::Final => false,
+        };
+        self.correct(&mut error);
+        if retry { Ok(error) } else { Err(error) }
+    }
+
+    /// Returns the error for a request that must not be forwarded, with a leader hint.
+    fn redirect(&self, current: &Leadership) -> Error {
+        let mut error = BrokerError::NotLeader { leader: current.leader.clone() }.into();
+        self.correct(&mut error);
+        let hint = |leader: &LeaderInfo| {
+            Box::new(LeaderHint { id: leader.id, term: current.term.0, address: leader.client_address.clone() })
+        };
+        Error { leader: current.leader.as_ref().map(hint), ..error }
+    }
 }
 
-/// What becomes of a call of which an earlier try may have been done, now that one ended with `code`; `None`: the caller is
-/// told this code. "Certainly not done" would be said of the last try only.
-fn after_unknown<A: Answer>(
-    call: &CallContext,
-    unknown: Option<&'static str>,
-    code: i32,
-) -> Option<Tried<A>> {
-    let reason = unknown.filter(|_| status::certainly_not_done(code))?;
-    let error = BrokerError::Unknown { reason };
-    Some(match status::busy(code) {
-        true => Tried::Again(error),
-        false => Tried::Done(respond(call, None, Err(error.into()))),
-    })
-}
-
-/// Refusals after which the same node may try the call again: nothing was proposed.
-fn may_pass_later(error: &BrokerError) -> bool {
-    matches!(error, BrokerError::NotLeader { .. } | BrokerError::NoQuorum)
-}
-
-/// Ends when somebody else than `leader` leads.
+/// Completes when a node other than `leader` leads.
 async fn replaced(mut leadership: watch::Receiver<Leadership>, leader: u64) {
-    let other = |seen: &Leadership| seen.leader.as_ref().is_some_and(|now| now.id != leader);
+    let other = |current: &Leadership| current.leader.as_ref().is_some_and(|current| current.id != leader);
     if leadership.wait_for(other).await.is_err() {
-        // The group stops here; the answer may still come.
+        // The group stopped on this node, but the response may still arrive.
         std::future::pending::<()>().await;
     }
-}
-
-/// True when no byte of the call can have reached the other side.
-fn never_left(status: &tonic::Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
-}
-
-/// The reply of a call that was served here, with the headers that go with its outcome.
-pub fn respond<A: Answer>(
-    call: &CallContext,
-    leadership: Option<&Leadership>,
-    result: Result<A, Error>,
-) -> tonic::Response<A> {
-    let mut response = reply_in(call.language, result);
-    if let Some(leader) = leadership.and_then(|seen| seen.leader.as_ref().map(|leader| (seen.term, leader))) {
-        let (term, leader) = leader;
-        if let Ok(value) = format!("{},{},{}", leader.id, term, leader.client_address).parse() {
-            response.metadata_mut().insert(headers::LEADER, value);
-        }
-    }
-    response
-}
-
-/// The reply of an outcome, in the codes that a client of this language knows.
-pub fn reply_in<A: Answer>(language: Language, result: Result<A, Error>) -> tonic::Response<A> {
-    let mut reason = None;
-    let body = result.unwrap_or_else(|error| {
-        reason = status::reason(&error);
-        A::refused(status::of(&error))
-    });
-    let mut response = tonic::Response::new(body);
-    if let Some(reason) = reason {
-        response.metadata_mut().insert(headers::REASON, tonic::metadata::MetadataValue::from_static(reason));
-    }
-    if language == Language::Rust500 {
-        response.get_mut().map_codes(status::for_rust_5_0_0);
-    }
-    response
 }
 
 #[cfg(test)]

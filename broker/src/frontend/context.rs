@@ -1,291 +1,81 @@
-//! What the headers of a call say: who calls, until when, and how it may be served.
+//! Reads the request context from gRPC metadata.
 
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
-
-use mq_protocol::headers::{self, HeaderError, ProducerNumbers, parse_timeout};
-use mq_protocol::{names, v2};
-use tokio::sync::Notify;
+use mq_node::listener::{Peer, Port};
+use mq_protocol::headers::{self, parse_timeout};
 use tonic::metadata::MetadataMap;
 
-use crate::group::produce::admit;
-use crate::model::InvalidRequest;
+use crate::model::{ClientInfo, Forwarding, InvalidRequest, Principal, RequestContext};
 
-/// A call without a deadline of its own gets the official clients' one.
-pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(3);
-/// No call runs longer, whatever its header says.
-const LONGEST_DEADLINE: Duration = Duration::from_secs(120);
-
-/// Longest text of a header that is kept, bytes.
+/// Header values that are stored or echoed are truncated to this many bytes.
 const TEXT_MAX: usize = 64;
 
-/// The listener that a connection came in on; put into the request's extensions by the listener.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Port {
-    /// Clients.
-    Client,
-    /// Nodes and administrators: only here a call can be a forwarded one.
-    Api,
+/// Returns a header's value, unless it is missing, empty or not ASCII.
+pub(super) fn header<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
+    metadata.get(name)?.to_str().ok().filter(|value| !value.is_empty())
 }
 
-/// Where a connection came from.
-#[derive(Debug, Clone, Copy)]
-pub struct Peer {
-    /// The other side's address.
-    pub address: SocketAddr,
-    /// Our listener.
-    pub port: Port,
+pub(super) fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_MAX)].to_owned()
 }
 
-/// Whether the connection of a call still stands; put into the request's extensions by the listener.
-#[derive(Debug, Clone, Default)]
-pub struct Link(Weak<Notify>);
-
-impl Link {
-    /// The link of a connection that lasts as long as `connected`, and ends when that is notified.
-    pub fn of(connected: &Arc<Notify>) -> Self {
-        Self(Arc::downgrade(connected))
+/// Builds the context. The original address and principal are trusted only in a forwarded request on the API port.
+pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, InvalidRequest> {
+    let (metadata, peer) = (request.metadata(), request.extensions().get::<Peer>());
+    let text = |name| header(metadata, name);
+    let invalid = || InvalidRequest::BadRequest("grpc-timeout must be 1 to 8 digits and a unit".into());
+    let timeout = metadata.get(headers::TIMEOUT).map(|value| value.to_str().ok().and_then(parse_timeout).ok_or_else(invalid));
+    let client = ClientInfo {
+        id: text(headers::CLIENT_ID).unwrap_or("").to_owned(),
+        language: truncated(text(headers::LANGUAGE).unwrap_or("")),
+        version: truncated(text(headers::CLIENT_VERSION).unwrap_or("")),
+        address: peer.map(|peer| peer.address),
+        connection: request.extensions().get().cloned().unwrap_or_default(),
+    };
+    let mut cx = RequestContext::new(client, timeout.transpose()?);
+    if let Some(node) = text(headers::FORWARDED).filter(|_| peer.is_some_and(|peer| peer.port == Port::Api)) {
+        cx.forwarding = Forwarding::AlreadyForwarded(node.to_owned());
+        cx.client.address = text(headers::CLIENT_ADDRESS).and_then(|address| address.parse().ok()).or(cx.client.address);
+        let user = metadata.get_bin(headers::PRINCIPAL).and_then(|user| String::from_utf8(user.to_bytes().ok()?.into()).ok());
+        cx.principal = user.map_or(Principal::Anonymous, Principal::User);
+    } else if text(headers::NO_FORWARD) == Some("1") {
+        cx.forwarding = Forwarding::Disabled;
     }
-
-    /// Ends the connection, with all calls on it.
-    pub fn close(&self) {
-        if let Some(connected) = self.0.upgrade() {
-            connected.notify_one();
-        }
-    }
-
-    /// False once the connection is closed.
-    pub fn stands(&self) -> bool {
-        self.0.strong_count() > 0
-    }
-}
-
-/// Client implementations that need answers of their own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Language {
-    /// Understands a customized back-off list only, and names all addresses of a route entry as one host.
-    Python,
-    /// Understands a growing back-off only, and one address.
-    Node,
-    /// Its crate 5.0.0 panics on codes that it does not know, and never asks for a route again.
-    Rust500,
-    /// Goes on to the next address of a route entry.
-    Java,
-    /// Names all addresses of a route entry as one host.
-    Go,
-    /// Everything else.
-    Other,
-}
-
-/// The headers of one call, parsed once.
-#[derive(Debug, Clone)]
-pub struct CallContext {
-    /// `x-mq-client-id`; may be blank (then [`CallContext::admit`] refuses).
-    pub client_id: String,
-    /// `x-mq-language` as sent.
-    pub language_text: String,
-    /// `x-mq-client-version` as sent.
-    pub version: String,
-    /// Which special rules hold for the client.
-    pub language: Language,
-    /// The caller waits until here.
-    pub deadline: Instant,
-    /// True when the caller named a deadline.
-    pub has_deadline: bool,
-    /// Node that forwarded the call.
-    pub forwarded: Option<String>,
-    /// The caller goes to leaders itself: refuse instead of forwarding.
-    pub no_forward: bool,
-    /// Numbers of a native producer (P14).
-    pub producer: Option<ProducerNumbers>,
-    /// The broker group that a send is for.
-    pub broker_group: Option<String>,
-    /// What all tries of this call have in common ([`headers::CALL_KEY`]).
-    pub key: Option<NonZeroU64>,
-    /// The other side of the connection.
-    pub peer: Option<SocketAddr>,
-    /// The connection itself.
-    pub link: Link,
-    /// The call means the same however often it is done: an unknown outcome is tried again.
-    pub idempotent: bool,
-}
-
-impl CallContext {
-    /// Reads the headers of a request.
-    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, InvalidRequest> {
-        let peer = request.extensions().get::<Peer>().copied();
-        let port = peer.map_or(Port::Client, |peer| peer.port);
-        let link = request.extensions().get::<Link>().cloned().unwrap_or_default();
-        Ok(Self { link, ..Self::parse(request.metadata(), port, peer.map(|peer| peer.address))? })
-    }
-
-    fn parse(metadata: &MetadataMap, port: Port, peer: Option<SocketAddr>) -> Result<Self, InvalidRequest> {
-        let text =
-            |name: &str| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned();
-        let language_text = shortened(text(headers::LANGUAGE));
-        let version = shortened(text(headers::CLIENT_VERSION));
-        let language = match language_text.as_str() {
-            "PYTHON" => Language::Python,
-            // As its header says; only its settings name it.
-            "HTTP" | "NODE_JS" => Language::Node,
-            "RUST" if version == "5.0.0" => Language::Rust500,
-            "JAVA" => Language::Java,
-            "GO" => Language::Go,
-            _ => Language::Other,
-        };
-        let timeout =
-            match metadata.get(headers::TIMEOUT) {
-                None => None,
-                Some(value) => Some(value.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
-                    InvalidRequest::BadRequest("grpc-timeout is not 1 to 8 digits and a unit".into())
-                })?),
-            };
-        let now = Instant::now();
-        let deadline = now + timeout.unwrap_or(DEFAULT_DEADLINE).min(LONGEST_DEADLINE);
-        let producer = match text(headers::PRODUCER) {
-            empty if empty.is_empty() => None,
-            numbers => {
-                Some(numbers.parse().map_err(|error: HeaderError| InvalidRequest::BadRequest(error.to_string()))?)
-            }
-        };
-        let forwarded = match port {
-            Port::Api => Some(text(headers::FORWARDED)).filter(|node| !node.is_empty()),
-            Port::Client => None,
-        };
-        let no_forward = text(headers::NO_FORWARD) == "1";
-        let client_id = text(headers::CLIENT_ID);
-        let has_deadline = timeout.is_some();
-        Ok(Self {
-            client_id,
-            language_text,
-            version,
-            language,
-            deadline,
-            has_deadline,
-            forwarded,
-            no_forward,
-            producer,
-            broker_group: Some(text(headers::BROKER_GROUP)).filter(|name| !name.is_empty()),
-            key: call_key(text(headers::CALL_KEY))?,
-            peer,
-            link: Link::default(),
-            idempotent: false,
-        })
-    }
-
-    /// Refuses calls without a client id and calls whose time is over.
-    pub fn admit(&self) -> Result<(), InvalidRequest> {
-        names::client_id(&self.client_id)?;
-        if self.deadline <= Instant::now() {
-            return Err(InvalidRequest::Expired);
-        }
-        Ok(())
-    }
-
-    /// When the answer has to be ready, so that it reaches the caller before its deadline.
-    pub fn answer_by(&self) -> Instant {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        self.deadline - (left / 10).min(Duration::from_millis(150))
-    }
-
-    /// True when this node must answer itself, whoever leads.
-    pub fn stays_here(&self) -> bool {
-        self.no_forward || self.forwarded.is_some()
-    }
-}
-
-fn call_key(text: String) -> Result<Option<NonZeroU64>, InvalidRequest> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    text.parse().map(Some).map_err(|_| {
-        let (header, expected) = (headers::CALL_KEY, "a number of 1 to 2^64 - 1");
-        InvalidRequest::BadRequest(HeaderError { header, value: shortened(text), expected }.to_string())
-    })
-}
-
-/// What is kept of a client that is known must not be as long as headers may be.
-fn shortened(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(TEXT_MAX));
-    text
-}
-
-/// `namespace%name`, as logs and metrics show it.
-pub fn resource_text(resource: Option<&v2::Resource>) -> String {
-    resource.map_or_else(String::new, |resource| {
-        names::resource_key(&resource.resource_namespace, &resource.name)
-    })
-}
-
-/// Refuses the client types that this version does not serve.
-pub fn served_type(client_type: i32) -> Result<(), InvalidRequest> {
-    use v2::ClientType as T;
-    match T::try_from(client_type) {
-        Ok(T::LitePushConsumer | T::LiteSimpleConsumer) => Err(InvalidRequest::NotOffered("lite consumers".into())),
-        _ => Ok(()),
-    }
-}
-
-/// The same of the subscription group that a client says it belongs to; empty when it names none.
-pub fn own_group(group: Option<&v2::Resource>) -> Result<String, InvalidRequest> {
-    let Some(group) = group.filter(|group| !group.name.is_empty()) else { return Ok(String::new()) };
-    admit::group_name(group)?;
-    Ok(resource_text(Some(group)))
+    Ok(cx)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::cluster::forward::Forwarder;
 
-    fn metadata(pairs: &[(&'static str, &str)]) -> MetadataMap {
-        let mut map = MetadataMap::new();
-        for (name, value) in pairs {
-            map.insert(*name, value.parse().expect("ASCII"));
-        }
-        map
+    /// Returns the context of a request that node b2, at 10.0.0.2, forwards for a client at 10.0.0.9.
+    fn forwarded(port: Port, language: String) -> RequestContext {
+        let client = ClientInfo { address: "10.0.0.9:9".parse().ok(), language, ..ClientInfo::default() };
+        let cx = RequestContext { principal: Principal::User("用户".into()), ..RequestContext::new(client, None) };
+        let mut request = tonic::Request::new(());
+        *request.metadata_mut() = Forwarder::new("b2".into(), Duration::ZERO).metadata(&cx);
+        request.extensions_mut().insert(Peer { address: "10.0.0.2:2".parse().expect("address"), port });
+        parse(&request).expect("valid headers")
     }
 
     #[test]
-    fn a_client_cannot_pretend_to_be_a_node() {
-        let map = metadata(&[("x-mq-forwarded", "b2"), ("x-mq-client-id", "c")]);
-        let of = |port| CallContext::parse(&map, port, None).expect("valid headers");
-        assert_eq!(of(Port::Client).forwarded, None);
-        assert_eq!(of(Port::Api).forwarded.as_deref(), Some("b2"));
+    fn forwarding_carries_the_address_and_the_principal() {
+        let cx = forwarded(Port::Api, String::new());
+        assert_eq!(cx.forwarded_by(), Some("b2"));
+        assert_eq!((cx.client.address, cx.principal), ("10.0.0.9:9".parse().ok(), Principal::User("用户".into())));
     }
 
     #[test]
-    fn texts_that_are_kept_are_short() {
-        let long = "J".repeat(60_000);
-        let map = metadata(&[("x-mq-language", &long), ("x-mq-client-version", &long)]);
-        let call = CallContext::parse(&map, Port::Client, None).expect("valid headers");
-        assert_eq!((call.language_text.len(), call.version.len()), (TEXT_MAX, TEXT_MAX));
+    fn client_cannot_impersonate_a_node() {
+        let cx = forwarded(Port::Client, String::new());
+        assert_eq!(cx.forwarding, Forwarding::Allowed);
+        assert_eq!((cx.client.address, cx.principal), ("10.0.0.2:2".parse().ok(), Principal::Anonymous));
     }
 
     #[test]
-    fn a_clients_group_is_none_or_a_valid_one() {
-        let of = |namespace: &str, name: &str| {
-            own_group(Some(&v2::Resource { resource_namespace: namespace.into(), name: name.into() }))
-        };
-        assert_eq!(own_group(None), Ok(String::new()));
-        assert_eq!(
-            of(&"n".repeat(1_000), ""),
-            Ok(String::new()),
-            "nothing is kept of a group without a name"
-        );
-        assert_eq!(of("", "g"), Ok("g".to_owned()));
-        assert!(of("", "a b").is_err() && of("", &"g".repeat(1_000)).is_err() && of("a b", "g").is_err());
-    }
-
-    #[test]
-    fn missing_client_id_and_expired_deadline_are_refused() {
-        let of =
-            |pairs: &[_]| CallContext::parse(&metadata(pairs), Port::Client, None).expect("valid headers");
-        assert!(matches!(of(&[]).admit(), Err(InvalidRequest::Invalid(_))));
-        assert!(matches!(of(&[("x-mq-client-id", " ")]).admit(), Err(InvalidRequest::Invalid(_))));
-        let expired = of(&[("x-mq-client-id", "c"), ("grpc-timeout", "0n")]);
-        assert!(matches!(expired.admit(), Err(InvalidRequest::Expired)));
-        assert!(of(&[("x-mq-client-id", "c")]).admit().is_ok());
+    fn stored_header_values_are_truncated() {
+        assert_eq!(forwarded(Port::Client, "J".repeat(60_000)).client.language.len(), TEXT_MAX);
     }
 }

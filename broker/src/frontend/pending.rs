@@ -1,146 +1,137 @@
-//! Answers with messages that their clients have not read yet (P13).
+//! Bounds the memory of receive and pull responses that clients have not read yet.
 //!
-//! What always holds: with more bytes of them than the limit no receive or pull is admitted, after those were dropped whose
-//! callers no longer wait. Calls that were waiting already still add theirs; at twice the limit the oldest are dropped. The
-//! connection of a dropped answer is closed, for it holds a part of it; what it had handed out comes again.
+//! Above the limit, responses past their deadline are dropped, and if that is not enough no new receive or pull is
+//! admitted. Requests that were already waiting still add their responses; at twice the limit the oldest are dropped.
+//! Dropping a response closes its connection, which buffers a part of it. Its messages are redelivered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::stream::{self, BoxStream};
+use mq_node::listener::Connection;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::context::Link;
-use crate::model::BrokerError;
+use crate::model::{BrokerError, RequestContext};
 
-/// All of a process.
-pub struct Unread {
+/// How long a client without a deadline has to read a response.
+const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The unread responses of the process.
+pub(super) struct PendingResponses {
     limit: u64,
-    answers: Mutex<Answers>,
+    responses: Mutex<Responses>,
 }
 
 #[derive(Default)]
-struct Answers {
+struct Responses {
     bytes: u64,
-    next: u64,
-    by_age: BTreeMap<u64, Kept>,
+    next_id: u64,
+    by_age: BTreeMap<u64, Pending>,
 }
 
-struct Kept {
+struct Pending {
     bytes: u64,
     deadline: Instant,
-    link: Link,
-    /// The only owner of the items.
+    connection: Connection,
+    /// The only strong reference to the items.
     _items: Arc<dyn Send + Sync>,
 }
 
-impl Kept {
-    /// The bytes that this frees.
-    fn give_up(self) -> u64 {
-        self.link.close();
+impl Pending {
+    /// Drops the response and returns the bytes freed.
+    fn evict(self) -> u64 {
+        self.connection.close();
         self.bytes
     }
 }
 
-/// Takes an answer out when its stream ends.
-struct Entry(Arc<Unread>, u64);
+/// Removes a response when its stream is dropped.
+struct Guard(Arc<PendingResponses>, u64);
 
-impl Drop for Entry {
+impl Drop for Guard {
     fn drop(&mut self) {
-        let mut answers = self.0.answers.lock();
-        answers.bytes -= answers.by_age.remove(&self.1).map_or(0, |kept| kept.bytes);
+        let mut responses = self.0.responses.lock();
+        responses.bytes -= responses.by_age.remove(&self.1).map_or(0, |pending| pending.bytes);
     }
 }
 
-impl Unread {
-    /// None yet; `limit` is in bytes.
-    pub fn new(limit: u64) -> Self {
-        Self { limit, answers: Mutex::default() }
+impl PendingResponses {
+    pub(super) fn new(limit_bytes: u64) -> Self {
+        Self { limit: limit_bytes, responses: Mutex::default() }
     }
 
-    /// Whether one more answer may be made.
+    /// Rejects a new receive or pull while the limit is exceeded.
     pub(super) fn admit(&self) -> Result<(), BrokerError> {
-        let (mut answers, limit) = (self.answers.lock(), self.limit);
-        if answers.bytes > limit {
+        let (mut responses, limit) = (self.responses.lock(), self.limit);
+        if responses.bytes > limit {
             let now = Instant::now();
-            let over = answers.by_age.extract_if(.., |_, kept| kept.deadline <= now);
-            answers.bytes -= over.map(|(_, kept)| kept.give_up()).sum::<u64>();
+            let expired = responses.by_age.extract_if(.., |_, pending| pending.deadline <= now);
+            responses.bytes -= expired.map(|(_, pending)| pending.evict()).sum::<u64>();
         }
-        match answers.bytes {
-            value if value > limit => {
-                Err(BrokerError::Busy { what: "bytes of answers that are not read", value, limit })
-            }
+        match responses.bytes {
+            value if value > limit => Err(BrokerError::Busy { what: "bytes of unread responses", value, limit }),
             _ => Ok(()),
         }
     }
 
-    /// The stream of an answer whose caller waits until `deadline`.
+    /// Returns a stream of the items, which count against the limit until it is dropped.
     pub(super) fn stream<T: prost::Message + 'static>(
         self: &Arc<Self>,
         items: Vec<T>,
-        deadline: Instant,
-        link: Link,
+        cx: &RequestContext,
     ) -> BoxStream<'static, Result<T, Status>> {
-        let bytes = items.iter().map(|item| item.encoded_len() as u64).sum();
-        let count = items.len();
+        let (count, bytes) = (items.len(), items.iter().map(|item| item.encoded_len() as u64).sum());
+        let deadline = if cx.explicit_deadline { cx.deadline } else { Instant::now() + DEFAULT_READ_TIMEOUT };
         let items = Arc::new(Mutex::new(items.into_iter()));
-        let left = Arc::downgrade(&items);
-        let entry = self.keep(Kept { bytes, deadline, link, _items: items });
+        let remaining = Arc::downgrade(&items);
+        let guard = self.insert(Pending { bytes, deadline, connection: cx.client.connection.clone(), _items: items });
         Box::pin(stream::iter((0..count).map(move |_| {
-            let _until_the_end = &entry;
-            let next = left.upgrade().and_then(|left| left.lock().next());
-            next.ok_or_else(|| {
-                Status::resource_exhausted("not read in time: limits.unread_bytes_max is reached")
-            })
+            let _guard = &guard;
+            let next = remaining.upgrade().and_then(|remaining| remaining.lock().next());
+            next.ok_or_else(|| Status::resource_exhausted("response not read in time: limits.unread_bytes_max is reached"))
         })))
     }
 
-    fn keep(self: &Arc<Self>, kept: Kept) -> Entry {
-        let mut answers = self.answers.lock();
-        answers.bytes += kept.bytes;
-        while answers.bytes > 2 * self.limit
-            && let Some((_, oldest)) = answers.by_age.pop_first()
-        {
-            answers.bytes -= oldest.give_up();
+    fn insert(self: &Arc<Self>, pending: Pending) -> Guard {
+        let mut responses = self.responses.lock();
+        responses.bytes += pending.bytes;
+        while responses.bytes > 2 * self.limit && let Some((_, oldest)) = responses.by_age.pop_first() {
+            responses.bytes -= oldest.evict();
         }
-        let number = answers.next;
-        answers.next += 1;
-        answers.by_age.insert(number, kept);
-        Entry(Arc::clone(self), number)
+        let id = responses.next_id;
+        responses.next_id += 1;
+        responses.by_age.insert(id, pending);
+        Guard(Arc::clone(self), id)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures::{FutureExt as _, TryStreamExt as _};
 
     use super::*;
+    use crate::model::ClientInfo;
 
     #[tokio::test]
-    async fn answers_that_nobody_reads_are_bounded_and_hold_nobody_up_beyond_their_deadline() {
-        let unread = Arc::new(Unread::new(100));
-        let connected = Arc::default();
-        let answer = |seconds| {
-            unread.stream(
-                vec!["x".repeat(28); 2],
-                Instant::now() + Duration::from_secs(seconds),
-                Link::of(&connected),
-            )
+    async fn unread_responses_are_bounded_and_expire() {
+        let pending = Arc::new(PendingResponses::new(100));
+        let closed = Arc::default();
+        let respond = |seconds| {
+            let client = ClientInfo { connection: Connection::new(&closed), ..ClientInfo::default() };
+            pending.stream(vec!["x".repeat(28); 2], &RequestContext::new(client, Some(Duration::from_secs(seconds))))
         };
-        let (over, oldest) = (answer(0), answer(60));
-        assert!(unread.admit().is_ok());
-        assert!(over.try_collect::<Vec<_>>().await.is_err(), "nobody waited for it any more");
-        assert!(connected.notified().now_or_never().is_some(), "its connection is closed");
-        let later = [answer(60), answer(60), answer(60)];
-        assert!(matches!(unread.admit(), Err(BrokerError::Busy { value: 180, limit: 100, .. })));
-        assert!(oldest.try_collect::<Vec<_>>().await.is_err(), "it made room");
-        for answer in later {
-            assert_eq!(answer.try_collect::<Vec<_>>().await.expect("whole").len(), 2);
+        let (expired, oldest) = (respond(0), respond(60));
+        assert!(pending.admit().is_ok());
+        assert!(expired.try_collect::<Vec<_>>().await.is_err(), "dropped after its deadline");
+        assert!(closed.notified().now_or_never().is_some(), "its connection is closed");
+        let later = [respond(60), respond(60), respond(60)];
+        assert!(matches!(pending.admit(), Err(BrokerError::Busy { value: 180, limit: 100, .. })));
+        assert!(oldest.try_collect::<Vec<_>>().await.is_err(), "evicted at twice the limit");
+        for response in later {
+            assert_eq!(response.try_collect::<Vec<_>>().await.expect("complete").len(), 2);
         }
-        assert_eq!(unread.answers.lock().bytes, 0);
+        assert_eq!(pending.responses.lock().bytes, 0);
     }
 }

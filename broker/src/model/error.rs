@@ -29,6 +29,12 @@ pub enum BrokerError {
         /// The limit.
         limit: u64,
     },
+    /// A disk read did not complete before the deadline. Nothing was proposed.
+    #[error("{operation} timed out waiting for a disk read")]
+    ReadTimeout {
+        /// The operation that timed out.
+        operation: &'static str,
+    },
     /// The call does not fit into one log entry. Nothing was proposed.
     #[error("{value} bytes do not fit into one log entry of at most {limit} bytes")]
     TooLarge {
@@ -151,6 +157,12 @@ fn leader_text(leader: Option<&LeaderInfo>) -> String {
 }
 
 impl BrokerError {
+    /// Returns the error for a consumer group that has too many messages in flight.
+    pub(crate) fn in_flight_limit() -> Self {
+        let limit = super::MAX_IN_FLIGHT_PER_QUEUE;
+        Self::Busy { what: "in-flight messages of the consumer group and queue", value: limit, limit }
+    }
+
     /// The error for a result of apply that is not OK; `name` is the topic or group that the call is about.
     #[must_use]
     pub fn from_result(result: &ItemResult, name: &str) -> Option<Self> {
@@ -169,7 +181,7 @@ impl BrokerError {
             Code::UnsupportedKind => Self::Unsupported { detail: detail() },
             Code::Invalid => Self::Invalid { detail: detail() },
             Code::NotWritable => Self::NotWritable { topic: name() },
-            Code::InFlightLimit => in_flight_limit(),
+            Code::InFlightLimit => Self::in_flight_limit(),
             Code::SourceGone => Self::SourceGone,
             Code::StillNeeded => {
                 Self::Invalid { detail: "records below the bound are still needed".to_owned() }
@@ -182,12 +194,6 @@ impl BrokerError {
 
 /// Reason of a handle that apply refused.
 pub(crate) const HANDLE_OVER: &str = "it was replaced or its invisible time is over";
-
-/// The refusal of a delivery for which a consumer group has too many messages in flight.
-pub(crate) fn in_flight_limit() -> BrokerError {
-    let limit = crate::state::MAX_IN_FLIGHT_PER_QUEUE;
-    BrokerError::Busy { what: "messages in flight of the subscription group and queue", value: limit, limit }
-}
 
 impl From<tokio::task::JoinError> for BrokerError {
     fn from(error: tokio::task::JoinError) -> Self {

@@ -3,8 +3,6 @@
 
 use mq_protocol::names::Invalid;
 
-use crate::model::BrokerError;
-
 /// Why a request is refused whatever the state of the group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRequest {
@@ -55,15 +53,4 @@ pub enum InvalidRequest {
     /// A name that no broker group of the cluster has.
     #[error("broker group {0:?} is not known")]
     UnknownBrokerGroup(String),
-}
-
-/// What ends a call that was not done.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum Error {
-    /// The request is wrong.
-    #[error(transparent)]
-    Refused(#[from] InvalidRequest),
-    /// The request is right, the broker could not do it.
-    #[error(transparent)]
-    Failed(#[from] BrokerError),
 }

@@ -1,39 +1,124 @@
-//! Errors to wire codes, here and nowhere else. Both matches are exhaustive: a new variant has to be given a code.
-//!
-//! What a code says about a send (D19): 50002, 501xx, 505xx, 42900 and all 4xxxx mean *certainly not
-//! stored* (40800 is never sent); 50400 and everything else mean *unknown*.
+//! The error type of the service layer: an error code, a message, and whether the request took effect.
 
-use mq_protocol::headers;
+use mq_protocol::cluster::AdminResult;
+use mq_protocol::forward::Failure;
+use mq_protocol::headers::{self, LeaderHint};
 use mq_protocol::names::{Field, Invalid, Problem};
-use mq_protocol::v2::{Code, Status};
 
-use crate::model::BrokerError;
-use crate::model::{Error, InvalidRequest};
+use super::{BrokerError, ErrorCode as Code, InvalidRequest};
 
-/// The status of a call that was done.
-pub fn ok() -> Status {
-    Status { code: Code::Ok as i32, message: "OK".into() }
+/// The result of a request.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// What a failed attempt did. Retries are decided by this, not by the code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// Not applied, because no leader was available.
+    NoLeader,
+    /// Not applied, because a limit is reached.
+    Busy,
+    /// Not applied.
+    NotApplied,
+    /// The attempt may have been applied, or may still be.
+    Unknown,
+    /// The error holds whatever earlier attempts did, for example that the log has replaced a receipt handle.
+    Final,
 }
 
-/// The status of a call that was not done.
-pub fn of(error: &Error) -> Status {
-    Status { code: code(error) as i32, message: error.to_string() }
+/// A failed request.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// RocketMQ's error code.
+    pub code: Code,
+    /// The description for the client.
+    pub message: String,
+    /// Whether the request took effect.
+    pub outcome: Outcome,
+    /// Why the outcome of an idempotent send cannot be known, as a value of [`headers::REASON`].
+    pub reason: Option<&'static str>,
+    /// The leader, if the request was rejected instead of forwarded.
+    pub leader: Option<Box<LeaderHint>>,
 }
 
-/// The code of a call that was not done.
-pub fn code(error: &Error) -> Code {
-    match error {
-        Error::Refused(refusal) => refused(refusal),
-        Error::Failed(error) => failed(error),
+impl Error {
+    /// Creates an error with the outcome that its code implies.
+    pub fn new(code: Code, message: String) -> Self {
+        let outcome = match code {
+            Code::HaNotAvailable => Outcome::NoLeader,
+            Code::TooManyRequests => Outcome::Busy,
+            Code::ProxyTimeout => Outcome::Unknown,
+            Code::InvalidReceiptHandle | Code::InvalidTransactionId | Code::NotFound => Outcome::Final,
+            _ if matches!(code as i32, 40_000..=49_999 | 50_100..=50_199 | 50_500..=50_599) => Outcome::NotApplied,
+            _ => Outcome::Final,
+        };
+        Self { code, message, outcome, reason: None, leader: None }
+    }
+
+    /// Returns whether the failed attempt certainly had no effect.
+    pub fn not_applied(&self) -> bool {
+        matches!(self.outcome, Outcome::NoLeader | Outcome::Busy | Outcome::NotApplied)
+    }
+
+    fn with_reason(self, reason: &str) -> Self {
+        let known = [headers::REASON_BELOW_FLOOR, headers::REASON_OLDER_EPOCH];
+        match known.into_iter().find(|known| *known == reason) {
+            Some(reason) => Self { reason: Some(reason), outcome: Outcome::Final, ..self },
+            None => self,
+        }
     }
 }
 
-fn refused(refusal: &InvalidRequest) -> Code {
-    match refusal {
-        // Certain; 40800 is not sent, it would leave the outcome open.
+impl From<InvalidRequest> for Error {
+    fn from(error: InvalidRequest) -> Self {
+        Self::new(request_code(&error), error.to_string())
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(error: Invalid) -> Self {
+        InvalidRequest::from(error).into()
+    }
+}
+
+impl From<BrokerError> for Error {
+    fn from(error: BrokerError) -> Self {
+        let converted = Self::new(broker_code(&error), error.to_string());
+        match error {
+            BrokerError::BelowFloor => converted.with_reason(headers::REASON_BELOW_FLOOR),
+            BrokerError::OlderEpoch => converted.with_reason(headers::REASON_OLDER_EPOCH),
+            // Another node may serve the request, but retrying on this one is pointless.
+            BrokerError::Damaged(_) | BrokerError::Stopped => Self { outcome: Outcome::NotApplied, ..converted },
+            _ => converted,
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let code = Code::try_from(failure.code).unwrap_or(Code::InternalError);
+        Self::new(code, failure.message).with_reason(&failure.reason)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self { code: error.code as i32, message: error.message, reason: error.reason.unwrap_or_default().to_owned() }
+    }
+}
+
+impl From<Error> for AdminResult {
+    fn from(error: Error) -> Self {
+        Self { code: error.code as i32, message: error.message, changed: false }
+    }
+}
+
+fn request_code(error: &InvalidRequest) -> Code {
+    match error {
+        // Not 40800, which clients treat as an unknown outcome.
         InvalidRequest::Expired => Code::BadRequest,
         InvalidRequest::BadRequest(_) => Code::BadRequest,
-        InvalidRequest::Invalid(invalid) => broken_rule(invalid),
+        InvalidRequest::Invalid(invalid) => field_code(invalid),
         InvalidRequest::Batch(_) => Code::MessageCorrupted,
         InvalidRequest::TypeConflict { .. } => Code::MessagePropertyConflictWithType,
         InvalidRequest::InvisibleTime { .. } => Code::IllegalInvisibleTime,
@@ -45,7 +130,7 @@ fn refused(refusal: &InvalidRequest) -> Code {
     }
 }
 
-fn broken_rule(invalid: &Invalid) -> Code {
+fn field_code(invalid: &Invalid) -> Code {
     match invalid.field {
         Field::Namespace | Field::Topic => Code::IllegalTopic,
         Field::Group => Code::IllegalConsumerGroup,
@@ -64,14 +149,14 @@ fn broken_rule(invalid: &Invalid) -> Code {
     }
 }
 
-fn failed(error: &BrokerError) -> Code {
+fn broker_code(error: &BrokerError) -> Code {
     match error {
-        // Nothing was proposed, another try may pass: what clients repeat elsewhere.
+        // Nothing was proposed; clients retry on another node.
         BrokerError::NotLeader { .. }
         | BrokerError::NoQuorum
         | BrokerError::Damaged(_)
         | BrokerError::Stopped => Code::HaNotAvailable,
-        BrokerError::Busy { .. } | BrokerError::SequenceTooFar => Code::TooManyRequests,
+        BrokerError::Busy { .. } | BrokerError::ReadTimeout { .. } | BrokerError::SequenceTooFar => Code::TooManyRequests,
         BrokerError::TooLarge { .. } => Code::PayloadTooLarge,
         BrokerError::Unknown { .. } | BrokerError::OlderEpoch | BrokerError::BelowFloor => Code::ProxyTimeout,
         BrokerError::UnknownTopic { .. } => Code::TopicNotFound,
@@ -92,120 +177,36 @@ fn failed(error: &BrokerError) -> Code {
     }
 }
 
-/// The value of `x-mq-reason` for an error that needs one.
-pub fn reason(error: &Error) -> Option<&'static str> {
-    match error {
-        Error::Failed(BrokerError::BelowFloor) => Some(headers::REASON_BELOW_FLOOR),
-        Error::Failed(BrokerError::OlderEpoch) => Some(headers::REASON_OLDER_EPOCH),
-        _ => None,
-    }
-}
-
-/// The value of `x-mq-reason` for several failures: the one that all of them have.
-pub fn common_reason<'a>(failures: impl IntoIterator<Item = &'a Error>) -> Option<&'static str> {
-    let mut reasons = failures.into_iter().map(reason);
-    let first = reasons.next()??;
-    reasons.all(|other| other == Some(first)).then_some(first)
-}
-
-/// True when the call was refused before anything was proposed, so that a node may repeat it.
-pub fn not_proposed(code: i32) -> bool {
-    code == Code::HaNotAvailable as i32
-}
-
-/// True when the call may have been done or not.
-pub fn unknown(code: i32) -> bool {
-    code == Code::ProxyTimeout as i32
-}
-
-/// True when the same call may pass later.
-pub fn busy(code: i32) -> bool {
-    code == Code::TooManyRequests as i32
-}
-
-/// True when the code says of one try that nothing was done. That a handle, a transaction or a waiting message is over is
-/// said by the log, which knows of every try.
-pub fn certainly_not_done(code: i32) -> bool {
-    let refused = matches!(code, 40_000..=49_999 | 50_100..=50_199 | 50_500..=50_599);
-    let of_all_tries = [Code::InvalidReceiptHandle, Code::InvalidTransactionId, Code::NotFound];
-    (refused || not_proposed(code)) && !of_all_tries.iter().any(|said| *said as i32 == code)
-}
-
-/// The common status of several results: their code when they agree, else `MULTIPLE_RESULTS`.
-pub fn common<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Status {
-    let mut statuses = statuses.into_iter();
-    let Some(first) = statuses.next() else { return ok() };
-    if statuses.all(|status| status.code == first.code) {
-        return first.clone();
-    }
-    Status { code: Code::MultipleResults as i32, message: "see the status of each entry".into() }
-}
-
-/// The Rust crate 5.0.0 panics on codes that were added after it; it gets the class's general code instead.
-pub fn for_rust_5_0_0(code: i32) -> i32 {
-    let known = match Code::try_from(code) {
-        Ok(
-            Code::MessageBodyEmpty
-            | Code::IllegalOffset
-            | Code::IllegalLiteTopic
-            | Code::InvalidClientProperties,
-        ) => Code::BadRequest,
-        Ok(Code::OffsetNotFound) => Code::NotFound,
-        Ok(Code::LiteTopicQuotaExceeded | Code::LiteSubscriptionQuotaExceeded) => Code::TooManyRequests,
-        _ => return code,
-    };
-    known as i32
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn remote(code: i32) -> Error {
+        Failure { code, ..Failure::default() }.into()
+    }
+
     #[test]
-    fn certain_and_unknown_outcomes_have_different_codes() {
+    fn known_and_unknown_outcomes_have_different_codes() {
         let unknown = Error::from(BrokerError::Unknown { reason: "x" });
-        assert_eq!(code(&unknown) as i32, 50_400);
-        let not_proposed = Error::from(BrokerError::NotLeader { leader: None });
-        assert_eq!(code(&not_proposed) as i32, 50_002);
-        assert!(super::not_proposed(50_002) && !super::not_proposed(50_400));
-        assert_eq!(reason(&Error::from(BrokerError::BelowFloor)), Some("below-floor"));
+        assert_eq!((unknown.code as i32, unknown.outcome), (50_400, Outcome::Unknown));
+        let not_leader = Error::from(BrokerError::NotLeader { leader: None });
+        assert_eq!((not_leader.code as i32, not_leader.outcome), (50_002, Outcome::NoLeader));
     }
 
     #[test]
-    fn what_says_that_nothing_was_done() {
-        for certain in [40_000, 40_301, 40_402, 42_900, 50_002, 50_100, 50_500] {
-            assert!(certainly_not_done(certain), "{certain}");
+    fn reason_survives_forwarding() {
+        let error = Error::from(Failure::from(Error::from(BrokerError::BelowFloor)));
+        assert_eq!((error.code as i32, error.reason, error.outcome), (50_400, Some("below-floor"), Outcome::Final));
+    }
+
+    #[test]
+    fn only_rejections_count_as_not_applied() {
+        for code in [40_000, 40_300, 40_402, 42_900, 50_002, 50_100, 50_500] {
+            assert!(remote(code).not_applied(), "{code}");
         }
-        for open in [0, 20_000, 30_000, 40_008, 40_013, 40_400, 50_000, 50_001, 50_400] {
-            assert!(!certainly_not_done(open), "{open}");
+        for code in [0, 30_000, 40_008, 40_013, 40_400, 50_000, 50_001, 50_400, 77_777] {
+            assert!(!remote(code).not_applied(), "{code}");
         }
-        assert!(busy(42_900) && !busy(50_002));
-    }
-
-    #[test]
-    fn several_failures_have_a_reason_when_they_agree() {
-        let [below, older] = [BrokerError::BelowFloor, BrokerError::OlderEpoch].map(Error::from);
-        let other = Error::from(BrokerError::NoQuorum);
-        assert_eq!(common_reason([&below, &below]), Some("below-floor"));
-        for mixed in [vec![&below, &older], vec![&below, &other], vec![&other, &below], vec![&other], vec![]]
-        {
-            assert_eq!(common_reason(mixed), None);
-        }
-    }
-
-    #[test]
-    fn several_results_have_a_common_status() {
-        let [good, bad] = [ok(), of(&InvalidRequest::Handle("x").into())];
-        assert_eq!(common([&good, &good]).code, 20_000);
-        assert_eq!(common([&bad, &bad]).code, 40_013);
-        assert_eq!(common([&good, &bad]).code, 30_000);
-    }
-
-    #[test]
-    fn the_first_rust_client_gets_codes_that_it_knows() {
-        assert_eq!(for_rust_5_0_0(41_302), 40_000);
-        assert_eq!(for_rust_5_0_0(40_404), 40_400);
-        assert_eq!(for_rust_5_0_0(42_902), 42_900);
-        assert_eq!(for_rust_5_0_0(41_301), 41_301);
+        assert_eq!(remote(42_900).outcome, Outcome::Busy);
     }
 }

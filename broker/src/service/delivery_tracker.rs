@@ -1,160 +1,110 @@
-//! Which answers reached their push consumers. The node that talks with the client sees an answer written to its end; if
-//! the connection still stands half a second later, the client has it, and the leader is told so: only then it renews
-//! these deliveries, as every leader after it does. What a node did not see through comes again after its first invisible
-//! time.
+//! Tracks which automatically renewed deliveries reached their consumers.
+//!
+//! The node that holds the client's connection sees a response written to its end. If the connection is still open half a
+//! second later, it confirms the deliveries to the leader. Leaders renew only confirmed deliveries, so one that was lost
+//! in transit is redelivered after its first invisible duration although its consumer is alive.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::task::{Poll, ready};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt as _, stream};
+use mq_node::listener::Connection;
 use mq_protocol::cluster::ConfirmDeliveriesRequest;
-use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::token::ReceiptHandle;
-use mq_protocol::v2;
-use mq_protocol::v2::receive_message_response::Content;
 use parking_lot::Mutex;
 
-use super::context::Link;
-use super::receive::ReceiveStream;
-use super::{MessagingApi, Target};
-use crate::api::admin::HANDLES_MAX;
-use crate::model::BrokerError;
-use crate::model::Error;
+use super::BrokerService;
+use super::routing::Target;
+use crate::model::{ClientInfo, RequestContext};
 
-/// How often it is looked what there is to confirm.
-const EVERY: Duration = Duration::from_millis(100);
-/// So long a connection must stand after an answer; what is settled by then needs no confirmation.
-const STANDS_FOR: Duration = Duration::from_millis(500);
-/// Longest wait for one confirmation.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
-/// Answers that wait to be confirmed. Of more, the oldest are left to their first invisible time.
-const WAITING_MAX: usize = 100_000;
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How long the connection must stay open after a response. Deliveries settled by then need no confirmation.
+const CONFIRM_DELAY: Duration = Duration::from_millis(500);
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of receipt handles in one confirmation.
+pub(super) const HANDLES_MAX: usize = 1_024;
+/// Maximum number of unconfirmed responses. Beyond it the oldest are dropped, and their messages redelivered.
+const PENDING_MAX: usize = 100_000;
 
-/// An answer that was written to its end.
+/// A response that was written completely.
 #[derive(Debug)]
 struct Written {
     at: Instant,
-    link: Link,
+    connection: Connection,
     handles: Vec<String>,
 }
 
-/// Answers that were written and not confirmed yet, oldest first.
+/// The unconfirmed responses, oldest first.
 #[derive(Debug)]
-pub struct HandedOver {
-    waiting: Mutex<VecDeque<Written>>,
-    stands_for: Duration,
-    /// Then the first invisible time has ended.
-    give_up_after: Duration,
+pub(crate) struct DeliveryTracker {
+    pending: Mutex<VecDeque<Written>>,
+    /// The first invisible duration, after which a confirmation is useless.
+    expiry: Duration,
 }
 
-impl HandedOver {
-    /// None yet; `renewed_invisible_ms` is the first invisible time of what the server renews.
-    pub fn new(renewed_invisible_ms: u64) -> Self {
-        let give_up_after = Duration::from_millis(renewed_invisible_ms);
-        Self { waiting: Mutex::default(), stands_for: STANDS_FOR.min(give_up_after / 4), give_up_after }
+impl DeliveryTracker {
+    pub(super) fn new(renewed_invisible_ms: u64) -> Self {
+        Self { pending: Mutex::default(), expiry: Duration::from_millis(renewed_invisible_ms) }
     }
 
-    /// The same stream; notes it when it was taken to its end.
-    pub(super) fn watch(self: &std::sync::Arc<Self>, mut stream: ReceiveStream, link: Link) -> ReceiveStream {
-        let (handed_over, mut handles) = (std::sync::Arc::clone(self), Vec::new());
-        Box::pin(stream::poll_fn(move |context| {
-            let item = ready!(stream.poll_next_unpin(context));
-            match &item {
-                Some(Ok(v2::ReceiveMessageResponse { content: Some(Content::Message(message)) })) => {
-                    let system = message.system_properties.as_ref();
-                    handles.extend(system.and_then(|system| system.receipt_handle.clone()));
-                }
-                None if !handles.is_empty() => {
-                    handed_over.note(std::mem::take(&mut handles), link.clone());
-                }
-                _ => {}
-            }
-            Poll::Ready(item)
-        }))
-    }
-
-    fn note(&self, handles: Vec<String>, link: Link) {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
-            waiting.pop_front();
+    /// Records that a front end has written a response with these receipt handles to a connection.
+    pub(crate) fn written(&self, handles: Vec<String>, connection: Connection) {
+        let mut pending = self.pending.lock();
+        if pending.len() >= PENDING_MAX {
+            pending.pop_front();
         }
-        waiting.push_back(Written { at: Instant::now(), link, handles });
+        pending.push_back(Written { at: Instant::now(), connection, handles });
     }
 
-    /// What is old enough, as far as its connection stands.
-    fn due(&self) -> Vec<Written> {
-        let mut waiting = self.waiting.lock();
-        let due = waiting.iter().take_while(|written| written.at.elapsed() >= self.stands_for).count();
-        waiting.drain(..due).filter(|written| written.link.stands()).collect()
+    /// Removes the responses that are old enough, and returns those whose connection is still open.
+    fn take_due(&self) -> Vec<Written> {
+        let (mut pending, delay) = (self.pending.lock(), CONFIRM_DELAY.min(self.expiry / 4));
+        let due = pending.iter().take_while(|written| written.at.elapsed() >= delay).count();
+        pending.drain(..due).filter(|written| written.connection.is_open()).collect()
     }
 }
 
-/// Handles by broker group, each with the time of its answer.
-type ByGroup = BTreeMap<String, Vec<(Instant, ReceiptHandle)>>;
+/// Receipt handles, each with the time of its response.
+type Unconfirmed = Vec<(Instant, ReceiptHandle)>;
 
-impl MessagingApi {
-    /// Tells leaders which deliveries reached their clients, until the server stops.
-    pub async fn confirm_deliveries(self) {
-        let mut open = ByGroup::new();
-        while tokio::time::timeout(EVERY, self.stopping.cancelled()).await.is_err() {
-            for written in self.handed_over.due() {
+impl BrokerService {
+    /// Confirms deliveries to their leaders until the server stops.
+    pub(crate) async fn confirm_deliveries(self: Arc<Self>) {
+        let mut by_group: BTreeMap<String, Unconfirmed> = BTreeMap::new();
+        let stopping = self.tasks.token();
+        while tokio::time::timeout(INTERVAL, stopping.cancelled()).await.is_err() {
+            for written in self.deliveries.take_due() {
                 for handle in written.handles.iter().filter_map(|text| ReceiptHandle::decode(text).ok()) {
-                    open.entry(handle.broker_group.clone()).or_default().push((written.at, handle));
+                    by_group.entry(handle.broker_group.clone()).or_default().push((written.at, handle));
                 }
             }
-            let give_up_after = self.handed_over.give_up_after;
-            let confirming = std::mem::take(&mut open).into_iter().map(|(group, mut handles)| {
-                handles.retain(|(at, _)| at.elapsed() < give_up_after);
-                self.confirm(group, handles)
-            });
-            open = futures::future::join_all(confirming).await.into_iter().collect();
-            open.retain(|_, handles| !handles.is_empty());
+            futures::future::join_all(by_group.iter_mut().map(|(group, handles)| self.confirm(group, handles))).await;
+            by_group.retain(|_, handles| !handles.is_empty());
         }
     }
 
-    /// Confirms as many as it can; gives back the rest.
-    async fn confirm(
-        &self,
-        group: String,
-        mut handles: Vec<(Instant, ReceiptHandle)>,
-    ) -> (String, Vec<(Instant, ReceiptHandle)>) {
+    /// Confirms and removes as many handles as possible.
+    async fn confirm(&self, group: &str, handles: &mut Unconfirmed) {
+        handles.retain(|(at, _)| at.elapsed() < self.deliveries.expiry);
         while !handles.is_empty() {
-            let part = handles.len().min(HANDLES_MAX);
-            let confirmed: Vec<_> = handles[..part].iter().map(|(_, handle)| handle.clone()).collect();
-            let outcome = tokio::time::timeout(CONFIRM_WITHIN, self.confirm_part(&group, &confirmed)).await;
-            match outcome {
-                Ok(Ok(())) => drop(handles.drain(..part)),
-                Ok(Err(error)) => {
-                    tracing::debug!(group, ?error, "deliveries were not confirmed");
-                    break;
-                }
-                Err(_) => break,
+            let batch: Vec<_> = handles.iter().take(HANDLES_MAX).map(|(_, handle)| handle.clone()).collect();
+            if tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_batch(group, &batch)).await != Ok(Some(())) {
+                tracing::debug!(group, "failed to confirm deliveries");
+                break;
             }
+            handles.drain(..batch.len());
         }
-        handles.truncate(WAITING_MAX);
-        (group, handles)
+        handles.truncate(PENDING_MAX);
     }
 
-    async fn confirm_part(&self, group: &str, handles: &[ReceiptHandle]) -> Result<(), Error> {
-        let target = self.target_of_broker(group)?;
-        if let Target::Here(here) = &target
-            && here.leads()
-        {
-            let consumer = &here.open()?.consumer;
-            return Ok(consumer.confirm(handles, Instant::now() + CONFIRM_WITHIN).await?);
+    async fn confirm_batch(&self, group: &str, handles: &[ReceiptHandle]) -> Option<()> {
+        let cx = RequestContext::new(ClientInfo::default(), Some(CONFIRM_TIMEOUT));
+        let target = self.cluster.named_target(group).ok()?;
+        if let Target::Local(local) = &target && local.leads() {
+            return local.open().ok()?.consumer.confirm(handles, cx.deadline).await.ok();
         }
-        let leader = target.leadership().borrow().leader.clone();
-        let leader = leader.ok_or(BrokerError::NotLeader { leader: None })?;
-        let mut client = BrokerAdminClient::new(self.forward.channel(&leader.api_address)?);
-        let request = ConfirmDeliveriesRequest {
-            group: group.to_owned(),
-            handles: handles.iter().map(ReceiptHandle::encode).collect(),
-        };
-        match client.confirm_deliveries(request).await {
-            Ok(answer) if answer.get_ref().code == v2::Code::Ok as i32 => Ok(()),
-            Ok(answer) => Err(BrokerError::Internal { detail: answer.into_inner().message }.into()),
-            Err(status) => Err(BrokerError::Internal { detail: status.to_string() }.into()),
-        }
+        let leader = target.leadership().borrow().leader.clone()?;
+        let request = ConfirmDeliveriesRequest { group: group.to_owned(), handles: handles.iter().map(ReceiptHandle::encode).collect() };
+        self.cluster.forwarder.try_send(&cx, &leader.api_address, &request, CONFIRM_TIMEOUT).await.map(drop)
     }
 }

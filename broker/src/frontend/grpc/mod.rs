@@ -1,255 +1,228 @@
-//! The RocketMQ 5 service, on the client port and, for forwarded calls, on the API port. Handlers translate: headers
-//! and request to a call of `produce` or `consume`, its outcome to a reply. A file per request family.
+//! The RocketMQ 5 gRPC protocol.
 
-pub mod answer;
-mod assignment;
-pub mod context;
-mod end_transaction;
-pub mod handed_over;
-mod heartbeat;
-mod offsets;
-mod pull;
-mod recall;
-mod receive;
+mod call;
+mod decode;
+mod language;
 mod route;
-mod send;
-mod service;
-mod settle;
-mod subscription_group;
+mod streaming;
 mod telemetry;
-pub mod unread;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use futures::FutureExt as _;
+use futures::stream::BoxStream;
 use mq_protocol::v2;
-use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
-use mq_raft::Leadership;
-use mq_runtime::clock::Clock;
-use mq_runtime::tasks::Tasks;
-use mq_store::Term;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
+use mq_protocol::v2::messaging_service_server::MessagingService;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::context::CallContext;
-use self::handed_over::HandedOver;
-use self::unread::Unread;
-use super::status;
-use crate::service::clients::Clients;
-use crate::config::Limits;
-use crate::model::BrokerError;
-use crate::cluster::forward::{Answer, Forward, MESSAGE_BYTES_MAX};
-use crate::group::{BrokerGroup, Groups, Lookup};
-use crate::service::metrics::Metrics;
-use crate::model::{Error, InvalidRequest};
-use crate::cluster::routes::Routes;
-use crate::state::Topic;
-use crate::streams::Streams;
+use self::call::Call;
+use self::language::Language;
+use super::pending::PendingResponses;
+use crate::cluster::convert::{decode_resource, signed};
+use crate::model::{self, ErrorCode, InvalidRequest, Result};
+use crate::service::{BrokerService, validate};
 
-/// What is made at first use.
-#[derive(Debug, Clone, Copy)]
-pub struct AutoCreate {
-    /// Topics, at a route query, send or receive.
-    pub topics: bool,
-    /// Subscription groups, at a receive.
-    pub groups: bool,
+type Reply<T> = tonic::Result<Response<T>>;
+
+pub(super) struct GrpcFrontend {
+    service: Arc<BrokerService>,
+    pending: Arc<PendingResponses>,
+    /// One permit per open telemetry stream.
+    sessions: Arc<Semaphore>,
 }
 
-/// The service. Cheap to clone.
-#[derive(Clone)]
-pub struct MessagingApi {
-    /// Broker groups of this process.
-    pub groups: Arc<Groups>,
-    /// Way to other nodes.
-    pub forward: Arc<Forward>,
-    /// Broker groups elsewhere.
-    pub routes: Arc<Routes>,
-    /// Who is connected.
-    pub clients: Arc<Clients>,
-    /// Figures.
-    pub metrics: Arc<Metrics>,
-    /// Bounds.
-    pub limits: Arc<Limits>,
-    /// What is made at first use.
-    pub auto: AutoCreate,
-    /// Where clients reach this node.
-    pub client_address: Arc<str>,
-    /// Store host of messages.
-    pub store_host: SocketAddr,
-    /// Wall clock of born times and delivery times.
-    pub clock: Arc<dyn Clock>,
-    /// Heartbeats on their way to leaders.
-    pub copies: Arc<Semaphore>,
-    /// Receives that wait.
-    pub waiting: Arc<Semaphore>,
-    /// Answers with messages that are not read yet.
-    pub unread: Arc<Unread>,
-    /// Answers to push consumers that were written.
-    pub handed_over: Arc<HandedOver>,
-    /// Open Telemetry streams.
-    pub streams: Arc<Semaphore>,
-    /// Those of producers, by topic.
-    pub producers: Arc<Streams>,
-    /// Tasks that calls leave behind.
-    pub tasks: Tasks,
-    /// Cancelled when the server stops: ends polls and streams.
-    pub stopping: CancellationToken,
-}
-
-/// A connection to the node that leads a broker group.
-type Leader = MessagingServiceClient<Channel>;
-
-/// Where a call is served.
-#[derive(Debug)]
-enum Target {
-    /// A broker group of this process.
-    Here(Arc<BrokerGroup>),
-    /// Another one.
-    Elsewhere(watch::Receiver<Leadership>),
-}
-
-impl Target {
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        match self {
-            Self::Here(group) => group.leadership(),
-            Self::Elsewhere(leadership) => leadership.clone(),
-        }
+impl GrpcFrontend {
+    pub(super) fn new(service: Arc<BrokerService>, pending: Arc<PendingResponses>) -> Self {
+        let sessions = Arc::new(Semaphore::new(service.config.limits.clients_max as usize));
+        Self { service, pending, sessions }
     }
 
-    fn group(&self) -> Option<&Arc<BrokerGroup>> {
-        match self {
-            Self::Here(group) => Some(group),
-            Self::Elsewhere(_) => None,
-        }
-    }
-}
-
-/// The broker group of this process that serves a call, and a topic that must be there.
-async fn known_topic<'a>(
-    target: &'a Target,
-    topic: &v2::Resource,
-    term: Term,
-    deadline: Instant,
-) -> Result<(&'a Arc<BrokerGroup>, Arc<Topic>), BrokerError> {
-    let group = target.group().ok_or(BrokerError::NotLeader { leader: None })?;
-    let (namespace, name) = (&topic.resource_namespace, &topic.name);
-    let known = group.require_topic(Lookup { namespace, name, create: false, term, deadline }).await?;
-    Ok((group, known))
-}
-
-/// The items of a leader's stream, at least the first, and why it broke, if it did. They are taken at once: what waited for a slow
-/// client would use up the window of the connection that all calls to that leader share.
-async fn drained<T>(stream: Response<Streaming<T>>) -> Result<(Response<Vec<T>>, Option<Status>), Status> {
-    let (metadata, mut stream, extensions) = stream.into_parts();
-    let first = stream.message().await?;
-    let mut items = vec![first.ok_or_else(|| Status::internal("the leader's answer is empty"))?];
-    loop {
-        match stream.message().await {
-            Ok(Some(item)) => items.push(item),
-            end => return Ok((Response::from_parts(metadata, items, extensions), end.err())),
-        }
-    }
-}
-
-impl MessagingApi {
-    /// The call's headers, or the reply that refuses it.
-    fn admitted<T, A: Answer>(&self, request: &Request<T>) -> Result<CallContext, Box<Response<A>>> {
-        let refused = |refusal: InvalidRequest| Box::new(Response::new(A::refused(status::of(&refusal.into()))));
-        let call = CallContext::of(request).map_err(refused)?;
-        call.admit().map_err(refused)?;
-        Ok(call)
-    }
-
-    /// The broker group for a topic: the named one, else one that has it, else the one that decides about it.
-    async fn target_of_topic(
+    /// Builds a unary response from its status and its value, which is the default after a failure.
+    fn reply<T: Default, R>(
         &self,
-        topic: &v2::Resource,
-        broker: Option<&str>,
-        deadline: Instant,
-    ) -> Result<Target, Error> {
-        if let Some(name) = broker {
-            // Never another one: its positions and sequences mean nothing there.
-            return self.target_of_broker(name);
-        }
-        if let Some(group) = self.groups.with_topic(&topic.resource_namespace, &topic.name) {
-            return Ok(Target::Here(Arc::clone(group)));
-        }
-        let mut elsewhere = self.routes.cached(topic);
-        if elsewhere.is_empty() {
-            elsewhere = self.routes.look_up(topic, deadline).await;
-        }
-        if let Some(leadership) =
-            elsewhere.iter().find_map(|route| self.routes.leadership(&route.broker_group))
-        {
-            return Ok(Target::Elsewhere(leadership));
-        }
-        let group = self.groups.to_ask().ok_or(BrokerError::NotLeader { leader: None })?;
-        Ok(Target::Here(Arc::clone(group)))
+        mut call: Call,
+        rpc: &'static str,
+        result: Result<T>,
+        encode: impl FnOnce(Option<v2::Status>, T) -> R,
+    ) -> Reply<R> {
+        let body = encode(Some(call.status(&result)), result.unwrap_or_default());
+        Ok(call.finish(&self.service.metrics, rpc, body))
     }
 
-    fn target_of_broker(&self, name: &str) -> Result<Target, Error> {
-        if let Some(group) = self.groups.serving_named(name) {
-            return Ok(Target::Here(Arc::clone(group)));
-        }
-        if let Some(leadership) = self.routes.leadership(name) {
-            return Ok(Target::Elsewhere(leadership));
-        }
-        if !self.groups.expects(name) && !self.routes.may_learn() {
-            return Err(InvalidRequest::UnknownBrokerGroup(name.to_owned()).into());
-        }
-        // It starts or has stopped here, or was not told of yet.
-        self.routes.refresh_soon();
-        Err(BrokerError::NotLeader { leader: None }.into())
+    /// Acks the entries. Those of lite topics fail individually.
+    async fn ack(&self, call: &Call, request: &v2::AckMessageRequest) -> Result<Vec<Result<()>>> {
+        let supported = |entry: &v2::AckMessageEntry| decode::no_lite_topic(entry.lite_topic());
+        let handles = request.entries.iter().map(|entry| supported(entry).map_or(String::new(), |()| entry.receipt_handle.clone()));
+        let (group, topic) = (decode_resource(request.group.clone()), decode_resource(request.topic.clone()));
+        let results = self.service.ack(&call.cx, model::AckRequest { group, topic, receipt_handles: handles.collect() }).await?;
+        Ok(request.entries.iter().zip(results).map(|(entry, result)| supported(entry).and(result)).collect())
+    }
+}
+
+#[tonic::async_trait]
+impl MessagingService for GrpcFrontend {
+    type ReceiveMessageStream = BoxStream<'static, tonic::Result<v2::ReceiveMessageResponse>>;
+    type PullMessageStream = BoxStream<'static, tonic::Result<v2::PullMessageResponse>>;
+    type TelemetryStream = telemetry::Outgoing;
+
+    async fn query_route(&self, request: Request<v2::QueryRouteRequest>) -> Reply<v2::QueryRouteResponse> {
+        let (call, request) = Call::new(request);
+        let result = call.run(self.queues(&call, decode_resource(request.topic), request.endpoints)).await;
+        self.reply(call, "QueryRoute", result, |status, message_queues| v2::QueryRouteResponse { status, message_queues })
     }
 
-    /// A checked call at the leader of its broker group: `local` while this node leads in that term, else `remote` with a
-    /// connection to the leader and the request as it is passed on.
-    async fn at_leader<A, Q, LF, RF>(
+    async fn query_assignment(&self, request: Request<v2::QueryAssignmentRequest>) -> Reply<v2::QueryAssignmentResponse> {
+        let (call, request) = Call::new(request);
+        let result = call.run(async {
+            let (topic, group) = (decode_resource(request.topic), decode_resource(request.group));
+            validate::context(&call.cx)?;
+            validate::topic(&topic)?;
+            validate::group(&group)?;
+            let queues = self.queues(&call, topic.clone(), request.endpoints).await?;
+            let ordered = self.service.consumer_group(&group).await?.is_some_and(|group| group.ordered);
+            route::assignments(queues, ordered, topic.name)
+        });
+        let result = result.await;
+        self.reply(call, "QueryAssignment", result, |status, assignments| v2::QueryAssignmentResponse { status, assignments })
+    }
+
+    async fn heartbeat(&self, request: Request<v2::HeartbeatRequest>) -> Reply<v2::HeartbeatResponse> {
+        let (call, request) = Call::new(request);
+        let request = model::HeartbeatRequest { client_type: request.client_type, group: decode_resource(request.group) };
+        let result = call.run(self.service.heartbeat(&call.cx, request)).await;
+        self.reply(call, "Heartbeat", result, |status, ()| v2::HeartbeatResponse { status })
+    }
+
+    async fn notify_client_termination(
         &self,
-        call: &CallContext,
-        (target, request): (&Target, &Q),
-        local: impl Fn(Term) -> LF,
-        remote: impl Fn(Leader, Request<Q>) -> RF,
-    ) -> Response<A>
-    where
-        A: Answer,
-        Q: Clone,
-        LF: Future<Output = Result<A, Error>>,
-        RF: Future<Output = Result<Response<A>, Status>>,
-    {
-        let passed_on = |channel, headers| {
-            let leader = Leader::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let request = Request::from_parts(headers, tonic::Extensions::new(), request.clone());
-            remote(leader, request).inspect(|tried| self.after(target, tried.as_ref().ok()))
+        request: Request<v2::NotifyClientTerminationRequest>,
+    ) -> Reply<v2::NotifyClientTerminationResponse> {
+        let (call, request) = Call::new(request);
+        let request = model::TerminateRequest { group: decode_resource(request.group) };
+        let result = call.run(self.service.terminate(&call.cx, request)).await;
+        self.reply(call, "NotifyClientTermination", result, |status, ()| v2::NotifyClientTerminationResponse { status })
+    }
+
+    async fn send_message(&self, request: Request<v2::SendMessageRequest>) -> Reply<v2::SendMessageResponse> {
+        let (mut call, v2::SendMessageRequest { messages }) = Call::new(request);
+        let ids: Vec<_> = messages.iter().map(|message| Some(message.system_properties.as_ref()?.message_id.clone())).collect();
+        let request = decode::send(messages, &call.headers, &self.service.config.limits);
+        let results = call.run(async { self.service.send(&call.cx, request?).await }).await;
+        let (status, statuses) = call.batch_status(&results);
+        let entries = results.unwrap_or_default().into_iter().zip(statuses).zip(ids).map(|((result, status), id)| {
+            let offset = result.as_ref().map_or(0, |sent| sent.queue_offset.map_or(-1, signed));
+            let model::SendResult { recall_handle, transaction_id, .. } = result.unwrap_or_default();
+            v2::SendResultEntry { status: Some(status), message_id: id.unwrap_or_default(), transaction_id, offset, recall_handle }
+        });
+        let response = v2::SendMessageResponse { status: Some(status), entries: entries.collect() };
+        Ok(call.finish(&self.service.metrics, "SendMessage", response))
+    }
+
+    async fn recall_message(&self, request: Request<v2::RecallMessageRequest>) -> Reply<v2::RecallMessageResponse> {
+        let (call, request) = Call::new(request);
+        let request = model::RecallRequest { topic: decode_resource(request.topic), recall_handle: request.recall_handle };
+        let result = call.run(self.service.recall(&call.cx, request)).await;
+        self.reply(call, "RecallMessage", result, |status, message_id| v2::RecallMessageResponse { status, message_id })
+    }
+
+    async fn end_transaction(&self, request: Request<v2::EndTransactionRequest>) -> Reply<v2::EndTransactionResponse> {
+        let (call, request) = Call::new(request);
+        let commit = match request.resolution() {
+            v2::TransactionResolution::Commit => Some(true),
+            v2::TransactionResolution::Rollback => Some(false),
+            v2::TransactionResolution::Unspecified => None,
         };
-        let response = self.forward.at_leader(call, target.leadership(), local, passed_on).await;
-        self.after(target, Some(&response));
-        response
+        let (topic, transaction_id) = (decode_resource(request.topic), request.transaction_id);
+        let request = model::EndTransactionRequest { topic, transaction_id, commit };
+        let result = call.run(self.service.end_transaction(&call.cx, request)).await;
+        self.reply(call, "EndTransaction", result, |status, ()| v2::EndTransactionResponse { status })
     }
 
-    /// A try at another broker group that failed, or got no answer, makes its leader be asked for again.
-    fn after<A: Answer>(&self, target: &Target, response: Option<&Response<A>>) {
-        let code = response.map(|response| response.get_ref().code());
-        let failed = code.is_none_or(|code| status::not_proposed(code) || status::unknown(code));
-        if failed && matches!(target, Target::Elsewhere(_)) {
-            self.routes.refresh_soon();
-        }
+    async fn receive_message(&self, request: Request<v2::ReceiveMessageRequest>) -> Reply<Self::ReceiveMessageStream> {
+        Ok(self.receive(request).await)
     }
 
-    /// Room for one more call that waits for messages, until it is dropped.
-    fn may_wait(&self) -> Result<OwnedSemaphorePermit, BrokerError> {
-        self.unread.admit()?;
-        let limit = self.limits.waiting_receives_max.into();
-        let busy = |_| BrokerError::Busy { what: "waiting receives", value: limit, limit };
-        Arc::clone(&self.waiting).try_acquire_owned().map_err(busy)
+    async fn pull_message(&self, request: Request<v2::PullMessageRequest>) -> Reply<Self::PullMessageStream> {
+        Ok(self.pull(request).await)
     }
 
-    /// Until when a commit is waited for.
-    fn commit_by(&self, call: &CallContext) -> Instant {
-        call.answer_by().min(Instant::now() + Duration::from_millis(self.limits.commit_wait_ms_max))
+    async fn ack_message(&self, request: Request<v2::AckMessageRequest>) -> Reply<v2::AckMessageResponse> {
+        let (mut call, request) = Call::new(request);
+        let results = call.run(self.ack(&call, &request)).await;
+        let (status, statuses) = call.batch_status(&results);
+        // The Go client ignores the status, so a transient failure must be a gRPC error. It is not UNAVAILABLE, on which
+        // that client closes its connection and cancels all its other requests.
+        let transient = status.code == ErrorCode::TooManyRequests as i32 || status.code >= ErrorCode::InternalError as i32;
+        let aborted = (transient && call.language == Language::Go && call.cx.forwarded_by().is_none())
+            .then(|| Status::aborted(format!("{} {}", status.code, status.message)));
+        let entries = request.entries.into_iter().zip(statuses).map(|(entry, status)| {
+            v2::AckMessageResultEntry { message_id: entry.message_id, receipt_handle: entry.receipt_handle, status: Some(status) }
+        });
+        let response = v2::AckMessageResponse { status: Some(status), entries: entries.collect() };
+        let response = call.finish(&self.service.metrics, "AckMessage", response);
+        aborted.map_or(Ok(response), Err)
+    }
+
+    async fn change_invisible_duration(
+        &self,
+        request: Request<v2::ChangeInvisibleDurationRequest>,
+    ) -> Reply<v2::ChangeInvisibleDurationResponse> {
+        let (call, request) = Call::new(request);
+        let old_handle = request.receipt_handle.clone();
+        let request = decode::change_invisible(request, &call.headers);
+        let result = call.run(async { self.service.change_invisible(&call.cx, request?).await.map(Some) }).await;
+        // The official clients adopt the returned handle before they check the status.
+        self.reply(call, "ChangeInvisibleDuration", result, |status, handle| {
+            v2::ChangeInvisibleDurationResponse { status, receipt_handle: handle.unwrap_or(old_handle) }
+        })
+    }
+
+    async fn forward_message_to_dead_letter_queue(
+        &self,
+        request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
+    ) -> Reply<v2::ForwardMessageToDeadLetterQueueResponse> {
+        let (call, request) = Call::new(request);
+        let request = decode::no_lite_topic(request.lite_topic()).map(|()| model::DeadLetterRequest {
+            group: decode_resource(request.group),
+            topic: decode_resource(request.topic),
+            receipt_handle: request.receipt_handle,
+        });
+        let result = call.run(async { self.service.dead_letter(&call.cx, request?).await }).await;
+        let encode = |status, ()| v2::ForwardMessageToDeadLetterQueueResponse { status };
+        self.reply(call, "ForwardMessageToDeadLetterQueue", result, encode)
+    }
+
+    async fn update_offset(&self, request: Request<v2::UpdateOffsetRequest>) -> Reply<v2::UpdateOffsetResponse> {
+        let (call, request) = Call::new(request);
+        let result = call.run(async { self.service.commit_offset(&call.cx, decode::commit_offset(request)?).await }).await;
+        self.reply(call, "UpdateOffset", result, |status, ()| v2::UpdateOffsetResponse { status })
+    }
+
+    async fn get_offset(&self, request: Request<v2::GetOffsetRequest>) -> Reply<v2::GetOffsetResponse> {
+        let (call, request) = Call::new(request);
+        let group = decode_resource(request.group);
+        let request = decode::queue(request.message_queue).map(|queue| model::GetOffsetRequest { group, queue });
+        let result = call.run(async { self.service.get_offset(&call.cx, request?).await.map(signed) }).await;
+        self.reply(call, "GetOffset", result, |status, offset| v2::GetOffsetResponse { status, offset })
+    }
+
+    async fn query_offset(&self, request: Request<v2::QueryOffsetRequest>) -> Reply<v2::QueryOffsetResponse> {
+        let (call, request) = Call::new(request);
+        let request = decode::search_offset(request);
+        let result = call.run(async { self.service.search_offset(&call.cx, request?).await.map(signed) }).await;
+        self.reply(call, "QueryOffset", result, |status, offset| v2::QueryOffsetResponse { status, offset })
+    }
+
+    async fn telemetry(&self, request: Request<Streaming<v2::TelemetryCommand>>) -> Reply<Self::TelemetryStream> {
+        self.open_session(request).map(Response::new)
+    }
+
+    async fn sync_lite_subscription(
+        &self,
+        request: Request<v2::SyncLiteSubscriptionRequest>,
+    ) -> Reply<v2::SyncLiteSubscriptionResponse> {
+        let ((call, _), rpc) = (Call::new(request), "SyncLiteSubscription");
+        let result = validate::context(&call.cx).and(Err(InvalidRequest::NotOffered(rpc.to_owned())));
+        self.reply(call, rpc, result.map_err(Into::into), |status, ()| v2::SyncLiteSubscriptionResponse { status })
     }
 }

@@ -1,106 +1,32 @@
-//! Is a send right in itself? What needs no state: the rules of [`mq_protocol::convert::check_message`] for each
-//! message, one topic for all of them, and the message's type against the topic's.
+//! Checks a message against its topic's type and decides when it becomes visible.
 
-use std::time::Duration;
-
-use mq_protocol::convert::{MessageLimits, check_message, content_type, duration, timestamp_ms};
 use mq_protocol::message::Release;
-use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
-use mq_protocol::{topic_type, v2};
+use mq_protocol::message::properties::name;
+use mq_protocol::names::{Field, Invalid, Problem};
+use mq_protocol::topic_type;
 
-use crate::config::Limits;
-use crate::model::InvalidRequest;
+use crate::model::{InvalidRequest, Message, MessageType as T, content_type, property};
 
-/// Messages of one request; official clients send one, the native one up to 256.
-const MESSAGES_MAX: usize = 1_024;
+/// Longest delay before the first transaction check that a message may request.
+const CHECK_AFTER_MS_MAX: u64 = 3_600_000;
 
-/// Checks a send request and returns the topic that all its messages name.
-pub fn request<'a>(
-    request: &'a v2::SendMessageRequest,
-    limits: &Limits,
-) -> Result<&'a v2::Resource, InvalidRequest> {
-    let first = request.messages.first().ok_or(InvalidRequest::Batch("the request holds no message"))?;
-    let count = request.messages.len();
-    if count > MESSAGES_MAX {
-        return Err(InvalidRequest::BadRequest(format!(
-            "{count} messages in one request, the limit is {MESSAGES_MAX}"
-        )));
-    }
-    if request.messages.iter().any(|message| message.topic != first.topic) {
-        return Err(InvalidRequest::Batch("the messages of one request must have one topic"));
-    }
-    let topic = present(first.topic.as_ref(), Field::Topic)?;
-    topic_to_send_to(topic)?;
-    let limits = MessageLimits {
-        body_bytes: limits.body_bytes_max as usize,
-        properties_bytes: limits.properties_bytes_max as usize,
-        properties: limits.properties_count_max as usize,
-    };
-    request.messages.iter().try_for_each(|message| check_message(message, &limits))?;
-    Ok(topic)
-}
-
-/// A resource that a request must name.
-pub fn present(resource: Option<&v2::Resource>, field: Field) -> Result<&v2::Resource, InvalidRequest> {
-    resource.ok_or_else(|| Invalid::new(field, "", Problem::Blank).into())
-}
-
-/// The rules for a topic that clients send to: no reserved one, no retry or dead letter topic.
-pub fn topic_to_send_to(topic: &v2::Resource) -> Result<(), InvalidRequest> {
-    topic_name(topic)?;
-    if topic.name.starts_with(RETRY_PREFIX) || topic.name.starts_with(DEAD_LETTER_PREFIX) {
-        return Err(Invalid::new(Field::Topic, &topic.name, Problem::Reserved).into());
-    }
-    Ok(())
-}
-
-/// The rules for any topic that a client names.
-pub fn topic_name(topic: &v2::Resource) -> Result<(), InvalidRequest> {
-    names::topic(&topic.name)?;
-    Ok(names::namespace(&topic.resource_namespace)?)
-}
-
-/// The rules for a topic that `group` consumes: no retry topic of another group.
-pub fn topic_to_consume(topic: &v2::Resource, group: &v2::Resource) -> Result<(), InvalidRequest> {
-    topic_name(topic)?;
-    if topic.name.strip_prefix(RETRY_PREFIX).is_some_and(|owner| owner != group.name) {
-        return Err(Invalid::new(Field::Topic, &topic.name, Problem::Reserved).into());
-    }
-    Ok(())
-}
-
-/// The rules for a subscription group.
-pub fn group_name(group: &v2::Resource) -> Result<(), InvalidRequest> {
-    names::group(&group.name)?;
-    let as_group = |error: Invalid| Invalid { field: Field::Group, ..error };
-    Ok(names::namespace(&group.resource_namespace).map_err(as_group)?)
-}
-
-/// The message's type as its content says, refused when its declared type says something else.
-fn message_type(message: &v2::Message) -> Result<v2::MessageType, &'static str> {
-    use v2::MessageType as T;
-    let Some(system) = &message.system_properties else { return Ok(T::Normal) };
-    if !system.message_group().is_empty() && system.delivery_timestamp.is_some() {
-        return Err("both FIFO and DELAY (message group and delivery time)");
-    }
+/// Returns the message's type, or a description of how its properties and its declared type conflict.
+fn message_type(message: &Message) -> Result<T, &'static str> {
+    let (fifo, delay) = (property(message, name::SHARDING_KEY).is_some(), property(message, name::TIMER_DELIVER_MS).is_some());
     let content = content_type(message);
-    if content == T::Transaction
-        && (!system.message_group().is_empty() || system.delivery_timestamp.is_some())
-    {
-        return Err("TRANSACTION with a message group or a delivery time");
-    }
-    match system.message_type() {
-        T::Fifo if content != T::Fifo => Err("FIFO without a message group"),
-        T::Delay if content != T::Delay => Err("DELAY without a delivery time"),
-        T::Priority if content != T::Priority => Err("PRIORITY without a priority"),
-        T::Lite if content != T::Lite => Err("LITE without a lite topic"),
+    match message.declared_type.try_into() {
+        _ if fifo && delay => Err("both FIFO and DELAY (message group and delivery time)"),
+        _ if content == T::Transaction && (fifo || delay) => Err("TRANSACTION with a message group or a delivery time"),
+        Ok(T::Fifo) if content != T::Fifo => Err("FIFO without a message group"),
+        Ok(T::Delay) if content != T::Delay => Err("DELAY without a delivery time"),
+        Ok(T::Priority) if content != T::Priority => Err("PRIORITY without a priority"),
+        Ok(T::Lite) if content != T::Lite => Err("LITE without a lite topic"),
         _ => Ok(content),
     }
 }
 
-/// Does the topic take messages of this type? `topic_type` is the number that the topic has in the state.
-pub fn fits(topic: &str, topic_type: u32, message: &v2::Message) -> Result<(), InvalidRequest> {
-    use v2::MessageType as T;
+/// Rejects a message whose type the topic does not accept.
+pub(super) fn check_type(topic: &str, topic_type: u32, message: &Message) -> Result<(), InvalidRequest> {
     let conflict = |sent: &str| InvalidRequest::TypeConflict {
         topic: topic.to_owned(),
         allowed: topic_type::name(topic_type).to_owned(),
@@ -116,170 +42,96 @@ pub fn fits(topic: &str, topic_type: u32, message: &v2::Message) -> Result<(), I
     }
 }
 
-/// What decides when a message is shown.
+/// The times, in milliseconds, that decide when a message becomes visible.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// The group's due time, ms.
+pub(super) struct Bounds {
+    /// The group's due time.
     pub now: u64,
-    /// Latest delivery time, ms.
+    /// The latest allowed delivery time.
     pub latest: u64,
-    /// Pause before the first check of a transaction, ms.
+    /// The default delay before the first transaction check.
     pub check_after_ms: u64,
 }
 
-/// When the message becomes visible. A delivery time that is over already is now; one too far ahead is refused.
-pub fn release(message: &v2::Message, bounds: &Bounds) -> Result<Release, InvalidRequest> {
-    let system = message.system_properties.as_ref();
-    if content_type(message) == v2::MessageType::Transaction {
-        let asked = system.and_then(|system| system.orphaned_transaction_recovery_duration.as_ref());
-        let asked = asked.and_then(duration).filter(|asked| !asked.is_zero());
-        let after =
-            asked.map_or(bounds.check_after_ms, |asked| asked.min(CHECK_AFTER_MAX).as_millis() as u64);
-        return Ok(Release::Commit { check_after_ms: after });
+/// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
+pub(super) fn release(message: &Message, bounds: &Bounds) -> Result<Release, InvalidRequest> {
+    if property(message, name::TRAN_MSG).is_some() {
+        let check_after_ms = message.check_after_ms.map_or(bounds.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
+        return Ok(Release::Commit { check_after_ms });
     }
-    let Some(time) = system.and_then(|system| system.delivery_timestamp.as_ref()) else {
-        return Ok(Release::AtOnce);
-    };
-    let out_of_range = || Invalid::new(Field::DeliveryTime, &time.seconds.to_string(), Problem::OutOfRange);
-    let due = u64::try_from(timestamp_ms(time).ok_or_else(out_of_range)?).unwrap_or(0);
-    if due > bounds.latest {
-        return Err(out_of_range().into());
+    let Some(time) = property(message, name::TIMER_DELIVER_MS) else { return Ok(Release::AtOnce) };
+    match time.parse::<i64>().map(|ms| u64::try_from(ms).unwrap_or(0)) {
+        Ok(due) if due <= bounds.now => Ok(Release::AtOnce),
+        Ok(due) if due <= bounds.latest => Ok(Release::Due(due)),
+        _ => Err(Invalid::new(Field::DeliveryTime, time, Problem::OutOfRange).into()),
     }
-    Ok(if due <= bounds.now { Release::AtOnce } else { Release::Due(due) })
 }
-
-/// Longest pause before the first check that a message may ask for.
-const CHECK_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 #[cfg(test)]
 mod tests {
+    use mq_protocol::message::properties::PropertiesBuilder;
+
     use super::*;
 
-    fn valid() -> v2::Message {
-        v2::Message {
-            topic: Some(v2::Resource { resource_namespace: String::new(), name: "t".into() }),
-            system_properties: Some(v2::SystemProperties { message_id: "01AB".into(), ..Default::default() }),
-            body: "x".into(),
-            ..v2::Message::default()
-        }
+    const GROUP: (&str, &str) = (name::SHARDING_KEY, "g");
+    const DELAY: (&str, &str) = (name::TIMER_DELIVER_MS, "0");
+    const HALF: (&str, &str) = (name::TRAN_MSG, "true");
+
+    fn message(declared: T, properties: &[(&str, &str)]) -> Message {
+        let mut builder = PropertiesBuilder::new();
+        properties.iter().for_each(|(key, value)| builder.push(key, value).expect("no separator"));
+        Message { declared_type: declared as i32, properties: builder.finish().into(), ..Message::default() }
     }
 
-    fn system(message: &mut v2::Message) -> &mut v2::SystemProperties {
-        message.system_properties.get_or_insert_default()
-    }
-
-    #[test]
-    fn clients_send_to_ordinary_topics_only() {
-        for name in
-            ["../../x", "a b", "a.b", "", "TBW102", "rmq_sys_x", "%DLQ%g", "%RETRY%g", &"t".repeat(128)]
-        {
-            let mut message = valid();
-            message.topic = Some(v2::Resource { name: name.into(), ..Default::default() });
-            let sent = v2::SendMessageRequest { messages: vec![message] };
-            let result = request(&sent, &Limits::default());
-            assert!(matches!(result, Err(InvalidRequest::Invalid(Invalid { field: Field::Topic, .. }))), "{name:?}");
-        }
+    fn conflicts(topic: T, message: &Message) -> bool {
+        let result = check_type("t", topic as u32, message);
+        assert!(matches!(result, Ok(()) | Err(InvalidRequest::TypeConflict { .. })), "{result:?}");
+        result.is_err()
     }
 
     #[test]
-    fn a_request_has_messages_of_one_topic() {
-        let limits = Limits::default();
-        let of = |messages| request(&v2::SendMessageRequest { messages }, &limits).map(|_| ());
-        assert!(matches!(of(vec![]), Err(InvalidRequest::Batch(_))));
-        let mut other = valid();
-        other.topic = Some(v2::Resource { name: "u".into(), ..Default::default() });
-        assert!(matches!(of(vec![valid(), other]), Err(InvalidRequest::Batch(_))));
-        assert_eq!(of(vec![valid(), valid(), valid()]), Ok(()));
-        assert_eq!(of(vec![valid(); MESSAGES_MAX]), Ok(()));
-        assert!(matches!(of(vec![valid(); MESSAGES_MAX + 1]), Err(InvalidRequest::BadRequest(_))));
+    fn properties_and_declared_type_must_agree() {
+        assert!(!conflicts(T::Unspecified, &message(T::Unspecified, &[])));
+        assert!(!conflicts(T::Fifo, &message(T::Unspecified, &[GROUP])));
+        assert!(conflicts(T::Normal, &message(T::Unspecified, &[GROUP])));
+        assert!(conflicts(T::Fifo, &message(T::Unspecified, &[GROUP, DELAY])));
+        assert!(conflicts(T::Transaction, &message(T::Transaction, &[HALF, GROUP])));
+        assert!(conflicts(T::Fifo, &message(T::Fifo, &[])));
+        let lite = check_type("t", T::Lite as u32, &message(T::Unspecified, &[(name::LITE_TOPIC, "l")]));
+        assert!(matches!(lite, Err(InvalidRequest::NotOffered(_))));
     }
 
     #[test]
-    fn settings_limit_the_body() {
-        let limits = Limits { body_bytes_max: 3, ..Limits::default() };
-        let of = |body: &'static str| {
-            let message = v2::Message { body: body.into(), ..valid() };
-            request(&v2::SendMessageRequest { messages: vec![message] }, &limits).map(|_| ())
-        };
-        assert_eq!(of("abc"), Ok(()));
-        assert!(matches!(of("abcd"), Err(InvalidRequest::Invalid(Invalid { field: Field::Body, .. }))));
-    }
-
-    #[test]
-    fn type_of_content_and_type_of_topic_must_agree() {
-        use v2::MessageType as T;
-        let fits = |topic: T, change: &dyn Fn(&mut v2::SystemProperties)| {
-            let mut message = valid();
-            change(system(&mut message));
-            super::fits("t", topic as u32, &message)
-        };
-        let fifo = |s: &mut v2::SystemProperties| s.message_group = Some("g".into());
-        assert_eq!(fits(T::Normal, &|_| ()), Ok(()));
-        assert_eq!(fits(T::Unspecified, &|_| ()), Ok(()));
-        assert!(matches!(fits(T::Normal, &fifo), Err(InvalidRequest::TypeConflict { .. })));
-        assert!(matches!(fits(T::Fifo, &|_| ()), Err(InvalidRequest::TypeConflict { .. })));
-        assert_eq!(fits(T::Fifo, &fifo), Ok(()));
-        let lite = |s: &mut v2::SystemProperties| s.lite_topic = Some("l".into());
-        assert!(matches!(fits(T::Lite, &lite), Err(InvalidRequest::NotOffered(_))));
-        let both = |s: &mut v2::SystemProperties| {
-            s.message_group = Some("g".into());
-            s.delivery_timestamp = Some(prost_types::Timestamp::default());
-        };
-        assert!(matches!(fits(T::Fifo, &both), Err(InvalidRequest::TypeConflict { .. })));
-        let half_fifo = |s: &mut v2::SystemProperties| {
-            (s.message_type, s.message_group) = (T::Transaction as i32, Some("g".into()));
-        };
-        assert!(matches!(fits(T::Transaction, &half_fifo), Err(InvalidRequest::TypeConflict { .. })));
-        let lonely = |s: &mut v2::SystemProperties| s.message_type = T::Fifo as i32;
-        assert!(matches!(fits(T::Fifo, &lonely), Err(InvalidRequest::TypeConflict { .. })));
-    }
-
-    /// RB-105: each type on each kind of topic.
-    #[test]
-    fn each_type_fits_the_topic_of_its_kind_only() {
-        use v2::MessageType as T;
-        let kinds = [T::Normal, T::Fifo, T::Delay, T::Transaction, T::Priority];
-        for sent in kinds {
-            let mut message = valid();
-            let system = system(&mut message);
-            system.message_type = sent as i32;
-            match sent {
-                T::Fifo => system.message_group = Some("g".into()),
-                T::Delay => system.delivery_timestamp = Some(prost_types::Timestamp::default()),
-                T::Priority => system.priority = Some(1),
-                _ => {}
-            }
-            for topic in kinds {
-                let fits = super::fits("t", topic as u32, &message);
-                let conflict = matches!(fits, Err(InvalidRequest::TypeConflict { .. }));
-                assert_eq!(conflict, topic != sent, "{sent:?} to a {topic:?} topic: {fits:?}");
+    fn each_type_is_accepted_only_by_a_topic_of_that_type() {
+        let types = [
+            (T::Normal, (name::TAGS, "tag")),
+            (T::Fifo, GROUP),
+            (T::Delay, DELAY),
+            (T::Transaction, HALF),
+            (T::Priority, (name::PRIORITY, "1")),
+        ];
+        for (sent, property) in types {
+            for (topic, _) in types {
+                assert_eq!(conflicts(topic, &message(sent, &[property])), topic != sent, "{sent:?} to {topic:?}");
             }
         }
     }
 
-    /// RB-86, RB-87: nothing wraps around, and what is over is now.
     #[test]
-    fn delivery_time_is_bounded_and_a_past_one_is_now() {
-        let now = 1_000_000_000_000;
-        let bounds = Bounds { now, latest: now + 40 * 86_400_000, check_after_ms: 6_000 };
-        let of = |seconds: i64, nanos: i32| {
-            let mut message = valid();
-            system(&mut message).delivery_timestamp = Some(prost_types::Timestamp { seconds, nanos });
-            release(&message, &bounds)
-        };
-        let now = 1_000_000_000;
-        assert_eq!(of(now + 39 * 86_400, 0), Ok(Release::Due(1_000_000_000_000 + 39 * 86_400_000)));
-        assert_eq!(of(now, 1_000_000), Ok(Release::Due(1_000_000_000_001)));
-        for past in [now, now - 10, 0, -1, -62_135_596_800] {
-            assert_eq!(of(past, 0), Ok(Release::AtOnce), "{past}");
+    fn delivery_time_is_bounded_and_a_past_one_means_now() {
+        let (now, day) = (1_000_000_000_000_i64, 86_400_000);
+        let bounds = Bounds { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
+        let release = |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &bounds);
+        for due in [now + 1, now + 39 * day] {
+            assert_eq!(release(due.into()), Ok(Release::Due(due as u64)));
         }
-        for refused in [now + 41 * 86_400, 253_402_300_799, 253_402_300_800, i64::MAX, i64::MIN] {
+        for past in [now, now - 10_000, 0, -1, -62_135_596_800_000] {
+            assert_eq!(release(past.into()), Ok(Release::AtOnce), "{past}");
+        }
+        for rejected in [(now + 41 * day).into(), i64::MAX.into(), i128::MAX, i128::MIN] {
+            let result = release(rejected);
             let field = Field::DeliveryTime;
-            let answer = of(refused, 0);
-            assert!(
-                matches!(&answer, Err(InvalidRequest::Invalid(invalid)) if invalid.field == field),
-                "{refused}: {answer:?}"
-            );
+            assert!(matches!(&result, Err(InvalidRequest::Invalid(invalid)) if invalid.field == field), "{result:?}");
         }
     }
 }

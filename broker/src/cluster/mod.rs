@@ -1,0 +1,10 @@
+//! Outgoing RPC: forwarding to leaders, the route cache and registration with the name servers.
+
+pub(crate) mod admin;
+pub(crate) mod convert;
+pub mod forward;
+mod legacy;
+pub(crate) mod operations;
+pub(crate) mod other_brokers;
+pub mod registration;
+pub mod routes;

@@ -1,0 +1,148 @@
+//! Sends the requests of `BrokerService` over the `Forward` RPC, and encodes their responses.
+
+use mq_protocol::forward::forward_request::Operation as Payload;
+use mq_protocol::forward::forwarding_client::ForwardingClient;
+use mq_protocol::forward::{Entry, ForwardRequest, ForwardResponse};
+
+use super::forward::{MESSAGE_BYTES_MAX, Operation, Peer};
+use super::legacy;
+use crate::model::{self, Delivery, Error, PullResponse, Result, Route, SendResult};
+
+/// A response as the `Forward` RPC carries it.
+pub(crate) trait Reply: Sized {
+    fn encode(self) -> ForwardResponse;
+    fn decode(response: ForwardResponse) -> Self;
+    fn entry_errors(&mut self) -> Vec<&mut Error> {
+        Vec::new()
+    }
+}
+
+macro_rules! operations {
+    ($($variant:ident($request:ident) -> $response:ty, $name:literal, idempotent: $idempotent:literal;)+) => {
+        $(impl Operation for model::$request {
+            type Response = $response;
+            const NAME: &'static str = $name;
+            const IDEMPOTENT: bool = $idempotent;
+
+            async fn send(&self, peer: Peer) -> tonic::Result<Result<$response>> {
+                let response = match forward(&peer, Payload::$variant(self.clone())).await {
+                    Err(status) if status.code() == tonic::Code::Unimplemented => {
+                        legacy::forward(peer, Payload::$variant(self.clone())).await?
+                    }
+                    response => response?,
+                };
+                Ok(match response.failure {
+                    Some(failure) => Err(failure.into()),
+                    None => Ok(Reply::decode(response)),
+                })
+            }
+
+            fn entry_errors(response: &mut $response) -> Vec<&mut Error> {
+                response.entry_errors()
+            }
+        })+
+
+        /// Returns the name of a request in metrics and traces.
+        pub(crate) fn name(payload: &Payload) -> &'static str {
+            match payload {
+                $(Payload::$variant(_) => $name,)+
+            }
+        }
+    };
+}
+
+operations! {
+    // The leader recognizes a duplicate by its sequence number or its send key.
+    Send(SendRequest) -> Vec<Result<SendResult>>, "SendMessage", idempotent: true;
+    Pop(PopRequest) -> Vec<Delivery>, "ReceiveMessage", idempotent: false;
+    Pull(PullRequest) -> PullResponse, "PullMessage", idempotent: false;
+    // Settling a delivery again succeeds and changes nothing.
+    Ack(AckRequest) -> Vec<Result<()>>, "AckMessage", idempotent: true;
+    DeadLetter(DeadLetterRequest) -> (), "ForwardMessageToDeadLetterQueue", idempotent: true;
+    // A retry has the same idempotency key and gets the same handle.
+    ChangeInvisible(ChangeInvisibleRequest) -> String, "ChangeInvisibleDuration", idempotent: true;
+    CommitOffset(CommitOffsetRequest) -> (), "UpdateOffset", idempotent: false;
+    GetOffset(GetOffsetRequest) -> u64, "GetOffset", idempotent: false;
+    SearchOffset(SearchOffsetRequest) -> u64, "QueryOffset", idempotent: false;
+    // The first decision counts, and repeating it succeeds.
+    EndTransaction(EndTransactionRequest) -> (), "EndTransaction", idempotent: true;
+    Recall(RecallRequest) -> String, "RecallMessage", idempotent: true;
+    Route(RouteRequest) -> Vec<Route>, "QueryRoute", idempotent: false;
+    Heartbeat(HeartbeatRequest) -> (), "Heartbeat", idempotent: false;
+    Terminate(TerminateRequest) -> (), "NotifyClientTermination", idempotent: false;
+    CheckTransaction(CheckTransactionRequest) -> bool, "CheckTransaction", idempotent: false;
+}
+
+async fn forward(peer: &Peer, payload: Payload) -> tonic::Result<ForwardResponse> {
+    let mut client = ForwardingClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut stream = client.forward(peer.request(ForwardRequest { operation: Some(payload) })).await?.into_inner();
+    let response = stream.message().await?;
+    // Dropping the stream before its end would reset it, and servers limit resets.
+    let _ = stream.message().await;
+    response.ok_or_else(|| tonic::Status::internal("the leader's response is empty"))
+}
+
+/// Implements `Reply` for a response that occupies one field.
+macro_rules! replies {
+    ($($response:ty: $field:ident, $read:expr;)+) => {$(
+        impl Reply for $response {
+            fn encode(self) -> ForwardResponse {
+                ForwardResponse { $field: self.into(), ..ForwardResponse::default() }
+            }
+            fn decode(response: ForwardResponse) -> Self {
+                $read(response.$field)
+            }
+        }
+    )+};
+}
+
+replies! {
+    u64: offset, Option::unwrap_or_default;
+    String: text, Option::unwrap_or_default;
+    bool: flag, Option::unwrap_or_default;
+    Vec<Delivery>: deliveries, std::convert::identity;
+    Vec<Route>: routes, std::convert::identity;
+}
+
+impl Reply for () {
+    fn encode(self) -> ForwardResponse {
+        ForwardResponse::default()
+    }
+    fn decode(_: ForwardResponse) -> Self {}
+}
+
+impl Reply for PullResponse {
+    fn encode(self) -> ForwardResponse {
+        ForwardResponse { offset: Some(self.next_offset), flag: Some(self.out_of_range), ..self.messages.encode() }
+    }
+    fn decode(response: ForwardResponse) -> Self {
+        Self { next_offset: response.offset(), out_of_range: response.flag(), messages: response.deliveries }
+    }
+}
+
+/// Implements `Reply` for a response with one result per entry.
+macro_rules! batches {
+    ($($value:ty: $write:expr, $read:expr;)+) => {$(
+        impl Reply for Vec<Result<$value>> {
+            fn encode(self) -> ForwardResponse {
+                let entries = self.into_iter().map(|result| match result {
+                    Ok(value) => Entry { failure: None, sent: $write(value) },
+                    Err(error) => Entry { failure: Some(error.into()), sent: None },
+                });
+                ForwardResponse { entries: entries.collect(), ..ForwardResponse::default() }
+            }
+            fn decode(response: ForwardResponse) -> Self {
+                let result = |entry: Entry| entry.failure.map_or_else(|| Ok($read(entry.sent)), |failure| Err(failure.into()));
+                response.entries.into_iter().map(result).collect()
+            }
+            fn entry_errors(&mut self) -> Vec<&mut Error> {
+                self.iter_mut().filter_map(|result| result.as_mut().err()).collect()
+            }
+        }
+    )+};
+}
+
+batches! {
+    SendResult: Some, Option::unwrap_or_default;
+    (): |()| None, drop;
+}

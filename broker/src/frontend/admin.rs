@@ -1,0 +1,83 @@
+//! Serves the admin API on the API port.
+
+use std::sync::Arc;
+
+use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
+use mq_protocol::cluster::{self, CheckTransactionRequest, CheckTransactionResponse};
+use mq_protocol::v2::TelemetryCommand;
+use mq_protocol::v2::telemetry_command::Command;
+use prost::Message as _;
+use tonic::{Request, Response, Status};
+
+use super::context;
+use crate::cluster::admin::AdminResponse;
+use crate::cluster::convert::decode_delivery;
+use crate::model::{self, Error, Resource};
+use crate::service::AdminService;
+
+pub(super) struct AdminFrontend(pub Arc<AdminService>);
+
+/// Implements each RPC by the `AdminService` method of the same name. The last part is the encoding of its errors.
+macro_rules! rpcs {
+    ($($method:ident($request:ident) -> $response:ident, $on_error:ident;)+) => {
+        #[tonic::async_trait]
+        impl BrokerAdmin for AdminFrontend {
+            $(async fn $method(&self, request: Request<cluster::$request>) -> tonic::Result<Response<cluster::$response>> {
+                let result = async { self.0.$method(&context::parse(&request)?, request.get_ref()).await };
+                result.await.or_else($on_error).map(Response::new)
+            })+
+
+            async fn check_transaction(
+                &self,
+                request: Request<CheckTransactionRequest>,
+            ) -> tonic::Result<Response<CheckTransactionResponse>> {
+                let check = decode_check(request.into_inner()).ok_or_else(|| Status::invalid_argument("malformed command"))?;
+                Ok(Response::new(CheckTransactionResponse { sent: self.0.broker.check_transaction(check) }))
+            }
+        }
+    };
+}
+
+rpcs! {
+    get_status(GetStatusRequest) -> GetStatusResponse, as_status;
+    get_config(GetConfigRequest) -> GetConfigResponse, as_status;
+    put_topic(PutTopicRequest) -> AdminResult, in_body;
+    delete_topic(DeleteTopicRequest) -> AdminResult, in_body;
+    list_topics(ListTopicsRequest) -> ListTopicsResponse, in_body;
+    put_subscription_group(PutSubscriptionGroupRequest) -> AdminResult, in_body;
+    delete_subscription_group(DeleteSubscriptionGroupRequest) -> AdminResult, in_body;
+    list_subscription_groups(ListSubscriptionGroupsRequest) -> ListSubscriptionGroupsResponse, in_body;
+    reset_offset(ResetOffsetRequest) -> ResetOffsetResponse, in_body;
+    mark_digest(MarkDigestRequest) -> MarkDigestResponse, in_body;
+    read_digest(ReadDigestRequest) -> ReadDigestResponse, in_body;
+    delete_expired_commit_log(DeleteExpiredCommitLogRequest) -> DeleteExpiredCommitLogResponse, in_body;
+    transfer_leadership(TransferLeadershipRequest) -> AdminResult, in_body;
+    read_queue(ReadQueueRequest) -> ReadQueueResponse, in_body;
+    queue_offsets(QueueOffsetsRequest) -> QueueOffsetsResponse, in_body;
+    find_messages(FindMessagesRequest) -> FindMessagesResponse, in_body;
+    confirm_deliveries(ConfirmDeliveriesRequest) -> AdminResult, in_body;
+    list_clients(ListClientsRequest) -> ListClientsResponse, in_body;
+    list_given_up(ListGivenUpRequest) -> ListGivenUpResponse, in_body;
+}
+
+fn in_body<T: AdminResponse>(error: Error) -> tonic::Result<T> {
+    let mut response = T::default();
+    *response.result() = error.into();
+    Ok(response)
+}
+
+fn as_status<T>(error: Error) -> tonic::Result<T> {
+    Err(Status::invalid_argument(error.message))
+}
+
+/// Decodes a transaction check from a leader of release 0.1.
+fn decode_check(request: CheckTransactionRequest) -> Option<model::CheckTransactionRequest> {
+    let Command::RecoverOrphanedTransactionCommand(check) = TelemetryCommand::decode(request.command).ok()?.command? else {
+        return None;
+    };
+    Some(model::CheckTransactionRequest {
+        topic: Resource { namespace: request.namespace, name: request.topic },
+        transaction_id: check.transaction_id,
+        half_message: decode_delivery(check.message?).ok()?,
+    })
+}

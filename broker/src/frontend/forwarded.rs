@@ -1,0 +1,68 @@
+//! Serves the `Forward` RPC, which other brokers use to pass requests to this one.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::stream::{self, BoxStream};
+use mq_protocol::forward::forward_request::Operation;
+use mq_protocol::forward::forwarding_server::Forwarding;
+use mq_protocol::forward::{ForwardRequest, ForwardResponse};
+use tonic::{Request, Response, Status};
+
+use super::context;
+use super::pending::PendingResponses;
+use crate::cluster::operations::{self, Reply};
+use crate::model::{ErrorCode, RequestContext, Result};
+use crate::service::BrokerService;
+
+pub(super) struct ForwardedFrontend {
+    pub service: Arc<BrokerService>,
+    pub pending: Arc<PendingResponses>,
+}
+
+#[tonic::async_trait]
+impl Forwarding for ForwardedFrontend {
+    type ForwardStream = BoxStream<'static, Result<ForwardResponse, Status>>;
+
+    async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<Self::ForwardStream>, Status> {
+        let cx = context::parse(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let operation = request.into_inner().operation.ok_or_else(|| Status::unimplemented("unknown operation"))?;
+        let (name, started) = (operations::name(&operation), Instant::now());
+        let polls = matches!(operation, Operation::Pop(_) | Operation::Pull(_));
+        let result = self.execute(&cx, operation, polls).await;
+        let code = match &result {
+            Ok(response) if polls && response.deliveries.is_empty() => ErrorCode::MessageNotFound,
+            Ok(_) => ErrorCode::Ok,
+            Err(error) => error.code,
+        };
+        self.service.metrics.rpc(name, code as i32, polls, started.elapsed());
+        let response = result.unwrap_or_else(|error| ForwardResponse { failure: Some(error.into()), ..Default::default() });
+        Ok(Response::new(if polls { self.pending.stream(vec![response], &cx) } else { Box::pin(stream::iter([Ok(response)])) }))
+    }
+}
+
+impl ForwardedFrontend {
+    async fn execute(&self, cx: &RequestContext, operation: Operation, polls: bool) -> Result<ForwardResponse> {
+        if polls {
+            self.pending.admit()?;
+        }
+        let service = &self.service;
+        match operation {
+            Operation::Send(request) => service.send(cx, request).await.map(Reply::encode),
+            Operation::Pop(request) => service.pop(cx, request).await.map(Reply::encode),
+            Operation::Pull(request) => service.pull(cx, request).await.map(Reply::encode),
+            Operation::Ack(request) => service.ack(cx, request).await.map(Reply::encode),
+            Operation::ChangeInvisible(request) => service.change_invisible(cx, request).await.map(Reply::encode),
+            Operation::DeadLetter(request) => service.dead_letter(cx, request).await.map(Reply::encode),
+            Operation::CommitOffset(request) => service.commit_offset(cx, request).await.map(Reply::encode),
+            Operation::GetOffset(request) => service.get_offset(cx, request).await.map(Reply::encode),
+            Operation::SearchOffset(request) => service.search_offset(cx, request).await.map(Reply::encode),
+            Operation::EndTransaction(request) => service.end_transaction(cx, request).await.map(Reply::encode),
+            Operation::Recall(request) => service.recall(cx, request).await.map(Reply::encode),
+            Operation::Route(request) => service.route(cx, request).await.map(Reply::encode),
+            Operation::Heartbeat(request) => service.heartbeat(cx, request).await.map(Reply::encode),
+            Operation::Terminate(request) => service.terminate(cx, request).await.map(Reply::encode),
+            Operation::CheckTransaction(request) => Ok(service.check_transaction(request).encode()),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The state of one RPC: its context, and the status and metadata of its response.
+
+use std::time::Instant;
+
+use mq_protocol::{headers, v2};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Request, Response};
+
+use super::language::Language;
+use crate::frontend::context;
+use crate::model::{ClientInfo, Error, ErrorCode, InvalidRequest, RequestContext, Result};
+use crate::service::metrics::Metrics;
+
+pub(super) struct Call {
+    pub cx: RequestContext,
+    pub language: Language,
+    /// The request's metadata.
+    pub headers: MetadataMap,
+    invalid_headers: Option<InvalidRequest>,
+    response_headers: MetadataMap,
+    /// The overall code of the response.
+    code: i32,
+    started: Instant,
+}
+
+impl Call {
+    pub(super) fn new<T>(request: Request<T>) -> (Self, T) {
+        let (cx, invalid_headers) = match context::parse(&request) {
+            Ok(cx) => (cx, None),
+            Err(error) => (RequestContext::new(ClientInfo::default(), None), Some(error)),
+        };
+        let (language, (headers, _, body)) = (Language::detect(&cx.client), request.into_parts());
+        let response_headers = MetadataMap::new();
+        (Self { cx, language, headers, invalid_headers, response_headers, code: 0, started: Instant::now() }, body)
+    }
+
+    /// Runs the handler, unless the headers are malformed.
+    pub(super) async fn run<T>(&self, handler: impl Future<Output = Result<T>>) -> Result<T> {
+        match &self.invalid_headers {
+            Some(error) => Err(error.clone().into()),
+            None => handler.await,
+        }
+    }
+
+    /// Encodes the status of a request or of one of its entries.
+    pub(super) fn status<T>(&mut self, result: &Result<T>) -> v2::Status {
+        let (code, message) = match result {
+            Ok(_) => (ErrorCode::Ok, "OK".to_owned()),
+            Err(error) => (self.language.known_code(error.code), error.message.clone()),
+        };
+        if let Err(Error { leader, reason, .. }) = result {
+            if let Some(Ok(leader)) = leader.as_ref().map(|leader| leader.to_string().parse()) {
+                self.response_headers.insert(headers::LEADER, leader);
+            }
+            if let Some(reason) = reason {
+                self.response_headers.insert(headers::REASON, MetadataValue::from_static(reason));
+            }
+        }
+        self.code = code as i32;
+        v2::Status { code: self.code, message }
+    }
+
+    /// Encodes the status of a batch and those of its entries. The former is `MULTIPLE_RESULTS` if their codes differ.
+    pub(super) fn batch_status<T>(&mut self, results: &Result<Vec<Result<T>>>) -> (v2::Status, Vec<v2::Status>) {
+        let Ok(entries) = results else { return (self.status(results), Vec::new()) };
+        let statuses: Vec<_> = entries.iter().map(|entry| self.status(entry)).collect();
+        // The header applies to every failed entry.
+        let mut reasons = entries.iter().filter_map(|entry| Some(entry.as_ref().err()?.reason));
+        if reasons.next().is_some_and(|first| reasons.any(|reason| reason != first)) {
+            self.response_headers.remove(headers::REASON);
+        }
+        let common = statuses.first().filter(|first| statuses.iter().all(|status| status.code == first.code));
+        let mixed = || v2::Status { code: ErrorCode::MultipleResults as i32, message: "see the status of each entry".into() };
+        let status = common.cloned().unwrap_or_else(mixed);
+        self.code = status.code;
+        (status, statuses)
+    }
+
+    /// Records the RPC's metrics and builds the response.
+    pub(super) fn finish<T>(self, metrics: &Metrics, rpc: &'static str, body: T) -> Response<T> {
+        let long_polling = matches!(rpc, "ReceiveMessage" | "PullMessage");
+        metrics.rpc(rpc, self.code, long_polling, self.started.elapsed());
+        Response::from_parts(self.response_headers, body, tonic::Extensions::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::BrokerError;
+
+    /// Returns the code and the reason header of a batch.
+    fn batch(entries: &[Result<(), BrokerError>]) -> (i32, Option<String>) {
+        let (mut call, ()) = Call::new(Request::new(()));
+        let (status, _) = call.batch_status(&Ok(entries.iter().map(|entry| entry.clone().map_err(Error::from)).collect()));
+        (status.code, context::header(&call.response_headers, headers::REASON).map(str::to_owned))
+    }
+
+    #[test]
+    fn batch_has_the_code_and_the_reason_that_its_entries_share() {
+        let [below, older, other] = [BrokerError::BelowFloor, BrokerError::OlderEpoch, BrokerError::NoQuorum].map(Err);
+        assert_eq!(batch(&[Ok(()), Ok(())]), (20_000, None));
+        assert_eq!(batch(&[below.clone(), below.clone()]), (50_400, Some("below-floor".into())));
+        assert_eq!(batch(&[Ok(()), below.clone()]), (30_000, Some("below-floor".into())));
+        assert_eq!(batch(&[below.clone(), older]), (50_400, None));
+        assert_eq!(batch(&[below.clone(), other.clone()]), (30_000, None));
+        assert_eq!(batch(&[other, below]), (30_000, None));
+    }
+}

@@ -1,0 +1,56 @@
+//! Network protocols. A front end decodes a request, calls the service and encodes the result.
+
+mod admin;
+mod context;
+mod fields;
+mod forwarded;
+mod grpc;
+mod pending;
+
+use std::sync::Arc;
+
+use mq_node::listener::{Bound, Limits, Listener};
+use mq_node::tls::Security;
+use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
+use mq_protocol::forward::forwarding_server::ForwardingServer;
+use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use tonic::codegen::Service as _;
+use tonic::service::Routes;
+
+use self::admin::AdminFrontend;
+use self::fields::Counted;
+use self::forwarded::ForwardedFrontend;
+use self::grpc::GrpcFrontend;
+use self::pending::PendingResponses;
+use crate::cluster::forward::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::service::AdminService;
+
+/// Returns the gRPC services of the client port and of the API port.
+pub(crate) fn routes(admin: &Arc<AdminService>) -> (Routes, Routes) {
+    macro_rules! limited {
+        ($server:expr) => {
+            $server.max_decoding_message_size(REQUEST_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+        };
+    }
+    let service = Arc::clone(&admin.broker);
+    let pending = Arc::new(PendingResponses::new(service.config.limits.unread_bytes_max));
+    let messaging = limited!(MessagingServiceServer::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending))));
+    let groups = Arc::clone(admin);
+    let members = mq_raft::member_admin(Arc::new(move |name: &str| Some(groups.group(name).ok()?.raft.clone())));
+    // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
+    let api = Routes::new(messaging.clone())
+        .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending })))
+        .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
+        .add_service(members);
+    (Routes::new(messaging), api)
+}
+
+/// Serves `routes`, limiting the number of protobuf fields in each request before it is decoded.
+pub(crate) fn serve(bound: Bound, routes: Routes, connections_max: u32, security: Security) -> Listener {
+    let (limits, routes) = (Limits::new(bound.port(), connections_max), routes.prepare());
+    bound.serve_with(limits, security, move |request: http::Request<_>| {
+        let (head, body) = request.into_parts();
+        let body = Counted::new(head.uri.path(), body);
+        routes.clone().call(http::Request::from_parts(head, body))
+    })
+}

@@ -1,0 +1,96 @@
+//! The caller, deadline and forwarding state of a request.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use mq_node::listener::Connection;
+
+use super::InvalidRequest;
+
+/// The timeout of a request without one, as in the official clients.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer timeouts are reduced to this.
+const TIMEOUT_MAX: Duration = Duration::from_secs(120);
+
+/// The identity that a request is executed as.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Principal {
+    /// The client was not authenticated.
+    #[default]
+    Anonymous,
+    /// A user that the first broker authenticated.
+    User(String),
+}
+
+/// The client that issued a request, also after forwarding.
+#[derive(Debug, Clone, Default)]
+pub struct ClientInfo {
+    /// The id that the client chose.
+    pub id: String,
+    /// The language that the client reports, such as `JAVA`.
+    pub language: String,
+    /// The version that the client reports.
+    pub version: String,
+    /// The client's address as the first broker saw it.
+    pub address: Option<SocketAddr>,
+    /// The connection on which the request reached this broker.
+    pub connection: Connection,
+}
+
+/// Whether a request may be forwarded to the leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Forwarding {
+    /// A follower forwards the request.
+    Allowed,
+    /// The client follows leaders itself: a follower rejects the request with a leader hint.
+    Disabled,
+    /// The named node forwarded the request. It is never forwarded twice.
+    AlreadyForwarded(String),
+}
+
+/// Everything that the service needs to know about a request apart from its payload.
+#[derive(Debug, Clone)]
+pub struct RequestContext {
+    /// The authenticated identity.
+    pub principal: Principal,
+    /// The originating client.
+    pub client: ClientInfo,
+    /// When the caller stops waiting.
+    pub deadline: Instant,
+    /// Whether the caller set the deadline. A default deadline is extended for long polling.
+    pub explicit_deadline: bool,
+    /// Whether the request may be forwarded.
+    pub forwarding: Forwarding,
+}
+
+impl RequestContext {
+    /// Creates the context of an anonymous request that may be forwarded.
+    pub fn new(client: ClientInfo, timeout: Option<Duration>) -> Self {
+        Self {
+            principal: Principal::Anonymous,
+            client,
+            deadline: Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT).min(TIMEOUT_MAX),
+            explicit_deadline: timeout.is_some(),
+            forwarding: Forwarding::Allowed,
+        }
+    }
+
+    /// Returns when the response must be ready in order to reach the caller before the deadline.
+    pub fn respond_by(&self) -> Instant {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        self.deadline - (left / 10).min(Duration::from_millis(150))
+    }
+
+    /// Returns the node that forwarded the request.
+    pub fn forwarded_by(&self) -> Option<&str> {
+        match &self.forwarding {
+            Forwarding::AlreadyForwarded(node) => Some(node),
+            Forwarding::Allowed | Forwarding::Disabled => None,
+        }
+    }
+
+    /// Rejects a request whose deadline has passed.
+    pub fn check_deadline(&self) -> Result<(), InvalidRequest> {
+        if self.deadline <= Instant::now() { Err(InvalidRequest::Expired) } else { Ok(()) }
+    }
+}

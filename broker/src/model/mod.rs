@@ -1,0 +1,47 @@
+//! Protocol-neutral requests, responses and errors. This is the lowest layer of the broker.
+//!
+//! The request types are generated from `forward.proto`, so that any of them can be forwarded to a leader unchanged.
+
+mod context;
+mod error;
+mod invalid;
+mod message;
+mod status;
+
+pub use context::{ClientInfo, Forwarding, Principal, RequestContext};
+pub use error::BrokerError;
+pub(crate) use error::HANDLE_OVER;
+pub use invalid::InvalidRequest;
+pub(crate) use message::{content_type, property};
+pub use mq_protocol::forward::{
+    AckRequest, ChangeInvisibleRequest, CheckTransactionRequest, CommitOffsetRequest, DeadLetterRequest,
+    Delivery, EndTransactionRequest, FilterExpression, GetOffsetRequest, HeartbeatRequest, Message,
+    PopRequest, ProducerSequence, PullRequest, Queue, RecallRequest, Resource, Route, RouteRequest,
+    SearchOffsetRequest, SendRequest, SendResult, TerminateRequest,
+};
+// The log and the admin API store RocketMQ's numbers for these, whichever protocol the client speaks.
+pub use mq_protocol::{ClientType, ErrorCode, MessageType};
+pub use status::{Error, Outcome, Result};
+
+/// The result of a pull.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PullResponse {
+    /// Empty if no message arrived within the long-polling timeout.
+    pub messages: Vec<Delivery>,
+    /// The offset for the next pull.
+    pub next_offset: u64,
+    /// The queue does not contain the requested offset; `next_offset` is the nearest valid one.
+    pub out_of_range: bool,
+}
+
+/// A command that the broker pushes to a client.
+#[derive(Clone, Debug)]
+pub enum ClientCommand {
+    /// Asks a producer to commit or roll back a half message.
+    CheckTransaction(CheckTransactionRequest),
+}
+
+/// Creates the name of a topic or consumer group.
+pub fn resource(namespace: &str, name: &str) -> Resource {
+    Resource { namespace: namespace.to_owned(), name: name.to_owned() }
+}

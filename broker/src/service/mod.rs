@@ -1,0 +1,141 @@
+//! The broker's logic, independent of any client protocol.
+//!
+//! A front end decodes a request, calls [`BrokerService`] or [`AdminService`], and encodes the result. The service
+//! validates the request, opens its tracing span, finds the broker group and executes the request on the leader.
+
+mod admin;
+pub mod clients;
+mod consumer_group;
+mod delivery_tracker;
+mod heartbeat;
+pub mod metrics;
+mod offsets;
+mod pop;
+mod routing;
+mod send;
+mod settle;
+mod transaction;
+pub(crate) mod validate;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_runtime::clock::Clock;
+use mq_runtime::tasks::Tasks;
+use tokio::sync::Semaphore;
+use tracing::Instrument as _;
+
+pub use self::admin::AdminService;
+use self::clients::Clients;
+use self::clients::producers::Producers;
+use self::delivery_tracker::DeliveryTracker;
+use self::metrics::Metrics;
+use crate::cluster::forward::{Forwarder, Operation};
+use crate::cluster::other_brokers::OtherBrokers;
+use crate::cluster::routes::{NameServers, Routes};
+use crate::config::Config;
+use crate::group::Groups;
+use crate::model::{RequestContext, Result};
+
+/// Maximum number of heartbeats that are being relayed to leaders.
+const RELAYED_HEARTBEATS_MAX: usize = 2_048;
+
+/// Serves producers and consumers on any node. A follower forwards requests to the leader.
+pub struct BrokerService {
+    pub(crate) config: Config,
+    pub(crate) cluster: Arc<ClusterView>,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) producers: Arc<Producers>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) deliveries: DeliveryTracker,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) tasks: Tasks,
+    /// The address at which clients reach this node.
+    pub(crate) client_address: String,
+    /// The store host in records that this node writes.
+    store_host: SocketAddr,
+    relayed_heartbeats: Arc<Semaphore>,
+    long_polls: Semaphore,
+}
+
+/// The broker groups of this process and the way to all others.
+pub(crate) struct ClusterView {
+    pub groups: Arc<Groups>,
+    pub forwarder: Arc<Forwarder>,
+    pub name_servers: Arc<NameServers>,
+    pub routes: Arc<Routes>,
+    other_brokers: OtherBrokers,
+}
+
+impl ClusterView {
+    fn new(config: &Config) -> Self {
+        let leader_wait = Duration::from_millis(config.limits.leader_wait_ms_max);
+        let forwarder = Arc::new(Forwarder::new(config.node.clone(), leader_wait));
+        let name_servers = Arc::new(NameServers::new(config.name.members.clone(), Arc::clone(&forwarder)));
+        let groups = Arc::new(Groups::expecting(config.broker.group.iter().map(|group| group.name.clone())));
+        let local = Arc::clone(&groups);
+        let routes = Routes::new(Arc::clone(&name_servers), Box::new(move |name| local.is_current(name)));
+        let other_brokers = OtherBrokers::new(Arc::clone(&name_servers));
+        Self { groups, forwarder, name_servers, routes: Arc::new(routes), other_brokers }
+    }
+}
+
+impl BrokerService {
+    pub(crate) fn new(
+        config: &Config,
+        client_address: String,
+        store_host: SocketAddr,
+        clock: Arc<dyn Clock>,
+        tasks: Tasks,
+    ) -> Self {
+        Self {
+            config: config.clone(),
+            cluster: Arc::new(ClusterView::new(config)),
+            clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
+            producers: Arc::default(),
+            metrics: Arc::new(Metrics::new(config)),
+            deliveries: DeliveryTracker::new(config.consume.renewed_invisible_ms),
+            clock,
+            tasks,
+            client_address,
+            store_host,
+            relayed_heartbeats: Arc::new(Semaphore::new(RELAYED_HEARTBEATS_MAX)),
+            long_polls: Semaphore::new(config.limits.waiting_receives_max as usize),
+        }
+    }
+
+    /// Returns how long to wait for a commit.
+    fn commit_by(&self, cx: &RequestContext) -> Instant {
+        cx.respond_by().min(Instant::now() + Duration::from_millis(self.config.limits.commit_wait_ms_max))
+    }
+}
+
+/// Runs a client's request in its span, after checking the context.
+async fn serve<R: Operation>(
+    cx: &RequestContext,
+    request: impl Future<Output = Result<R::Response>>,
+) -> Result<R::Response> {
+    traced(cx, R::NAME, async {
+        validate::context(cx)?;
+        request.await
+    })
+    .await
+}
+
+/// Runs a request in a span that identifies it and its client.
+async fn traced<T>(cx: &RequestContext, operation: &str, request: impl Future<Output = Result<T>>) -> Result<T> {
+    let span = tracing::info_span!(
+        "request",
+        operation,
+        client_id = &cx.client.id[..cx.client.id.floor_char_boundary(255)],
+        client_address = cx.client.address.map(tracing::field::display),
+        principal = ?cx.principal,
+        forwarded_by = cx.forwarded_by(),
+    );
+    let result = Box::pin(request).instrument(span.clone()).await;
+    if let Err(error) = &result {
+        tracing::debug!(parent: &span, code = error.code as i32, error = error.message, "request failed");
+    }
+    result
+}
