@@ -1,9 +1,9 @@
-//! The only writer of a broker group's state: runs the state machine over committed frames, writes what it says, and
-//! makes checkpoints.
+//! The only writer of a broker group's state: runs the state machine over committed frames, writes the
+//! changes and takes checkpoints.
 //!
-//! What always holds: `dispatched <= applied <= committed`. The changes of one call are one batch together with the
-//! applied entry. A crash between any two steps below loses only what a restart makes again from the log, because a
-//! restart begins at a checkpoint, whose queues were synced before it became valid (D7).
+//! Invariant: `dispatched <= applied <= committed`. Changes are written in one batch with the applied entry
+//! id. A crash at any step loses only data that replay restores, because a restart begins at a checkpoint
+//! whose queues were synced before it became valid.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, MachineError};
 use super::view::{Shared, StateView};
 
-/// The state of a broker group behind its log.
+/// Applies a broker group's log to its state.
 pub struct BrokerApply {
     machine: Machine,
     store: Arc<StateStore>,
@@ -45,7 +45,7 @@ pub struct BrokerApply {
     /// End and chain value of the newest frame applied by this process.
     last: Option<(LogOffset, u32)>,
     checkpoints: Checkpoints,
-    /// Where the log may be dropped is told to Raft.
+    /// Tells Raft how far the log may be purged.
     retention: RetentionFloor,
 }
 
@@ -56,7 +56,7 @@ struct Checkpoints {
 }
 
 impl Drop for Checkpoints {
-    /// Whoever opens the folder next in this process must not meet a thread that still renames in it.
+    /// Joins the thread so that it cannot rename files after the directory is reopened.
     fn drop(&mut self) {
         if let Some(running) = self.running.take() {
             drop(running.join());
@@ -65,7 +65,7 @@ impl Drop for Checkpoints {
 }
 
 impl Drop for BrokerApply {
-    /// The index' thread must not write into a folder that is opened anew.
+    /// Stops the index thread so that it cannot write after the directory is reopened.
     fn drop(&mut self) {
         self.shared.index.close();
     }
@@ -77,42 +77,42 @@ impl std::fmt::Debug for BrokerApply {
     }
 }
 
-/// Opens the state at its newest checkpoint and cuts the queues to it; what the log has beyond is applied again.
+/// Opens the state at its newest checkpoint and truncates the queues to it. Later log entries are replayed.
 ///
 /// # Errors
-/// State, queues or the log behind the checkpoint are damaged or older than the checkpoint says.
+/// Fails if the state, the queues or the log are corrupt or older than the checkpoint.
 pub fn open(
     deps: ApplyDeps,
-    kept_in: (Backend, QueueConfig),
+    storage: (Backend, QueueConfig),
 ) -> Result<(BrokerApply, StateView), ApplyError> {
-    let (apply, shared) = open_parts(deps, kept_in, None)?;
+    let (apply, shared) = open_parts(deps, storage, None)?;
     Ok((apply, StateView::new(shared)))
 }
 
-/// As [`open`], after the group was started again in place: `view` and its clones show the state opened here from now on.
+/// Like [`open`], for a group restarted in place: switches `view` and its clones to the new state.
 ///
 /// # Errors
-/// As [`open`]; `view` then shows what it showed before.
+/// Fails like [`open`], leaving `view` unchanged.
 pub fn reopen(
     deps: ApplyDeps,
-    kept_in: (Backend, QueueConfig),
+    storage: (Backend, QueueConfig),
     view: &StateView,
 ) -> Result<BrokerApply, ApplyError> {
-    let (apply, shared) = open_parts(deps, kept_in, Some(&view.shared()))?;
+    let (apply, shared) = open_parts(deps, storage, Some(&view.shared()))?;
     view.swap(shared);
     Ok(apply)
 }
 
 fn open_parts(
     deps: ApplyDeps,
-    (backend, files_of_queues): (Backend, QueueConfig),
-    before: Option<&Shared>,
+    (backend, queue_config): (Backend, QueueConfig),
+    previous: Option<&Shared>,
 ) -> Result<(BrokerApply, Arc<Shared>), ApplyError> {
     let ApplyDeps { log, files, dir, meta, fs, retention } = deps;
     let store = StateStore::open(Arc::clone(&fs), &dir.join("state"), FAMILIES, backend)?;
     store.check(&log, files.vote())?;
-    let machine = Machine::load(&store.state(), Windows::new(meta.segment_size)).map_err(failed)?;
-    let queues = QueueTable::open_with(Arc::clone(&fs), &dir.join("consumequeue"), files_of_queues)?;
+    let machine = Machine::load(&store.state(), Windows::new(meta.segment_size)).map_err(apply_error)?;
+    let queues = QueueTable::open_with(Arc::clone(&fs), &dir.join("consumequeue"), queue_config)?;
     let source = StateQueues {
         state: Arc::downgrade(&store.state()),
         log: log.clone(),
@@ -131,20 +131,20 @@ fn open_parts(
         index.drop_below(floor.offset);
         retention.raise(floor.index, floor.offset);
     }
-    let arrivals = before.map_or_else(Arc::default, |before| Arc::clone(&before.arrivals));
-    let topics_changed = before.map_or_else(
+    let arrivals = previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.arrivals));
+    let topics_changed = previous.map_or_else(
         || Arc::new(watch::Sender::new(applied.index.0)),
-        |before| Arc::clone(&before.topics_changed),
+        |previous| Arc::clone(&previous.topics_changed),
     );
     let state = store.state();
-    let schedule = |families, schedule: &Schedule, before: Option<&Arc<ScheduleView>>| {
-        let notifier = before.map_or_else(Arc::default, |before| Arc::clone(&before.notifier));
+    let schedule = |families, schedule: &Schedule, previous: Option<&Arc<ScheduleView>>| {
+        let notifier = previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.notifier));
         let view = ScheduleView::new(&state, families, notifier);
         view.set_len(schedule.len());
         Arc::new(view)
     };
-    let timers = schedule(TIMER_FAMILIES, &machine.timers, before.map(|before| &before.timers));
-    let halves = schedule(HALF_FAMILIES, &machine.halves, before.map(|before| &before.halves));
+    let timers = schedule(TIMER_FAMILIES, &machine.timers, previous.map(|previous| &previous.timers));
+    let halves = schedule(HALF_FAMILIES, &machine.halves, previous.map(|previous| &previous.halves));
     let expired = schedule(GIVEN_UP_FAMILIES, &machine.expired, None);
     #[cfg(feature = "seeded-bugs")]
     timers.forget_up_to(log.last().map_or(0, |last| last.index.0));
@@ -180,7 +180,7 @@ fn open_parts(
     Ok((apply, shared))
 }
 
-fn failed(error: MachineError) -> ApplyError {
+fn apply_error(error: MachineError) -> ApplyError {
     match error {
         MachineError::Store(error) => ApplyError::Store(error),
         MachineError::BadCommand { detail, .. } => ApplyError::Other(detail),
@@ -207,7 +207,7 @@ impl BrokerApply {
         self.machine.begin_frame(head, &mut self.batch);
         match frame.kind {
             FrameKind::Items => {
-                self.machine.apply_frame(head, &frame.body, &mut self.batch, effects).map_err(failed)
+                self.machine.apply_frame(head, &frame.body, &mut self.batch, effects).map_err(apply_error)
             }
             FrameKind::Membership => {
                 self.batch.set_membership(&encode_membership(frame));
@@ -217,7 +217,7 @@ impl BrokerApply {
         }
     }
 
-    /// Writes everything gathered up to the entry `id` and makes it visible.
+    /// Writes all changes up to entry `id` and makes them visible.
     fn commit(&mut self, id: EntryId, effects: &mut Effects) -> Result<(), ApplyError> {
         let Effects { units, removed, wake, topics_changed, marks, timer, check, floor } =
             std::mem::take(effects);
@@ -243,7 +243,7 @@ impl BrokerApply {
             view.set_len(schedule.len());
         }
         if let Some(floor) = floor {
-            self.give_up(floor, id)?;
+            self.purge(floor, id)?;
         }
         if let Some((end, _)) = self.last {
             self.shared.index.follow(end);
@@ -271,9 +271,9 @@ impl BrokerApply {
         Ok(())
     }
 
-    /// Queues, cursors and deliveries follow the log's new bound. A crash before the second batch loses nothing: a
-    /// restart begins at a checkpoint, and none is made in between.
-    fn give_up(&mut self, floor: LogFloor, id: EntryId) -> Result<(), ApplyError> {
+    /// Advances queues, cursors and deliveries to the new retention floor. A crash before this second batch
+    /// is safe: a restart begins at a checkpoint, and none is taken between the two batches.
+    fn purge(&mut self, floor: LogFloor, id: EntryId) -> Result<(), ApplyError> {
         let queues = &self.shared.queues;
         queues.drop_below(floor.offset)?;
         let minimums: BTreeMap<_, _> =
@@ -282,19 +282,19 @@ impl BrokerApply {
         let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);
         let state = self.store.state();
         queue_ranges::drop_below(&*state, minimums.into_keys(), floor.offset, &mut self.batch)?;
-        self.machine.drop_below(floor.offset, &mut self.batch).map_err(failed)?;
+        self.machine.drop_below(floor.offset, &mut self.batch).map_err(apply_error)?;
         self.batch.set_applied(id);
         state.write(&self.batch)?;
         self.batch.clear();
         self.shared.index.drop_below(floor.offset);
         self.retention.raise(floor.index, floor.offset);
-        tracing::info!(offset = %floor.offset, index = %floor.index, "the log is given up below this bound");
+        tracing::info!(offset = %floor.offset, index = %floor.index, "retention floor raised");
         self.report(&skipped);
         self.dispatch.wake(&effects.wake);
         Ok(())
     }
 
-    /// One line for each group and topic that lost something.
+    /// Logs a warning for each group and topic that lost messages.
     fn report(&self, skipped: &[Skipped]) {
         let catalog = self.machine.catalog.read();
         for Skipped { group, topic_id, count } in skipped {
@@ -326,7 +326,8 @@ impl BrokerApply {
         }
     }
 
-    /// Takes the state between two applies; queues are synced and the checkpoint made valid by a thread of its own.
+    /// Captures the state between two applies. A background thread syncs the queues and finalizes the
+    /// checkpoint.
     fn begin_checkpoint(&mut self) -> Result<(), ApplyError> {
         let Some((log_end, chain)) = self.last else { return Ok(()) };
         let record = CheckpointRecord { vote: self.files.vote(), log_end, chain };
@@ -343,7 +344,7 @@ impl BrokerApply {
             };
             let thread = std::thread::Builder::new().name("checkpoint".to_owned()).spawn(finish);
             let thread =
-                thread.map_err(|error| ApplyError::Other(format!("no checkpoint thread: {error}")))?;
+                thread.map_err(|error| ApplyError::Other(format!("failed to spawn checkpoint thread: {error}")))?;
             self.checkpoints.running = Some(thread);
         }
         Ok(())
@@ -360,8 +361,8 @@ impl Apply for BrokerApply {
         for frame in frames {
             results.push(self.apply_frame(frame, &mut effects)?);
             if !effects.marks.is_empty() || effects.floor.is_some() {
-                // A digest shows the state after exactly this frame, on every member; frames behind a raised bound find
-                // the queues as they are then.
+                // Every member must digest the state after exactly this frame, and frames after a raised
+                // floor must see the purged queues.
                 self.commit(frame.id, &mut effects)?;
             }
         }

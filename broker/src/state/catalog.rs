@@ -1,22 +1,22 @@
-//! Topics and subscription groups as the rest of the broker sees them.
+//! The catalog of topics and subscription groups that readers share.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mq_store::LogOffset;
 
-/// One life of a topic.
+/// One incarnation of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
     /// Tenant prefix; empty for none.
     pub namespace: String,
-    /// Its name.
+    /// Topic name.
     pub name: String,
-    /// Given once for each name, counted up from 1.
+    /// Permanent id of the name, starting at 1.
     pub id: u32,
-    /// Counts the creations of the name from 1.
+    /// Starts at 1 and increases each time the name is recreated.
     pub incarnation: u32,
-    /// Queues 0 … n - 1.
+    /// Number of queues.
     pub queues: u32,
     /// RocketMQ's permission bits: 4 = read, 2 = write.
     pub permission: u32,
@@ -30,136 +30,136 @@ pub const READ: u32 = 4;
 pub const WRITE: u32 = 2;
 
 impl Topic {
-    /// Whether it takes messages.
+    /// Returns whether the topic accepts sends.
     #[must_use]
     pub fn writable(&self) -> bool {
         self.permission & WRITE != 0
     }
 
-    /// Whether it hands out messages.
+    /// Returns whether the topic can be consumed.
     #[must_use]
     pub fn readable(&self) -> bool {
         self.permission & READ != 0
     }
 }
 
-/// One life of a subscription group.
+/// One incarnation of a subscription group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriptionGroup {
     /// Tenant prefix; empty for none.
     pub namespace: String,
-    /// Its name.
+    /// Group name.
     pub name: String,
-    /// Given once for each name, counted up from 1.
+    /// Permanent id of the name, starting at 1.
     pub id: u32,
-    /// Counts the creations of the name from 1.
+    /// Starts at 1 and increases each time the name is recreated.
     pub incarnation: u32,
     /// Whether messages of a queue are consumed in order.
     pub ordered: bool,
-    /// Deliveries of a message, with the first.
+    /// Maximum delivery attempts, including the first.
     pub max_attempts: u32,
-    /// Pauses between deliveries; empty = the default list.
+    /// Backoff before each redelivery; empty for the default.
     pub retry_pauses_ms: Vec<u64>,
-    /// Growing pauses, in force instead of a list.
+    /// Exponential backoff, which replaces the list.
     pub exponential: Option<Exponential>,
     /// Whether the group may consume.
     pub consume_enabled: bool,
-    /// Whether its consumers may read by positions of their own, so that each gets every message.
+    /// Whether consumers may track their own offsets, so that each gets every message.
     pub broadcast_enabled: bool,
-    /// Whether it begins behind what was stored before it, else at the oldest message.
+    /// Whether the group starts at `created_at` instead of the oldest message.
     pub from_latest: bool,
-    /// Where the log was when it was made.
+    /// Physical offset at which the group was created.
     pub created_at: LogOffset,
 }
 
-/// Pauses that grow by a factor.
+/// Exponential backoff between delivery attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exponential {
-    /// First pause.
+    /// Initial backoff.
     pub initial_ms: u64,
-    /// Longest pause.
+    /// Maximum backoff.
     pub max_ms: u64,
-    /// Growth; 200 = each pause twice the one before.
+    /// Multiplier; 200 doubles the backoff each time.
     pub multiplier_percent: u32,
 }
 
-/// Pauses of a group that was never told any, as RocketMQ's: 1 s … 2 h.
+/// Default backoff steps, the same as RocketMQ's: 1 s to 2 h.
 pub const DEFAULT_BACKOFF_MS: [u64; 18] = [
     1_000, 5_000, 10_000, 30_000, 60_000, 120_000, 180_000, 240_000, 300_000, 360_000, 420_000, 480_000,
     540_000, 600_000, 1_200_000, 1_800_000, 3_600_000, 7_200_000,
 ];
 
 impl SubscriptionGroup {
-    /// Pause between the end of the `attempt`-th delivery without success and the next one.
+    /// Returns the backoff after delivery attempt number `attempt` fails.
     #[must_use]
     pub fn backoff_ms(&self, attempt: u32) -> u64 {
         if let Some(Exponential { initial_ms, max_ms, multiplier_percent }) = self.exponential {
-            let mut pause = initial_ms.min(max_ms);
-            // It grows until it no longer does: at most as often as there are bits, but for a factor of one.
+            let mut backoff = initial_ms.min(max_ms);
+            // Stop at the cap or when growth stalls, so that a large `attempt` stays cheap.
             for _ in 1..attempt {
-                let next = pause.saturating_mul(u64::from(multiplier_percent)) / 100;
-                if pause >= max_ms || next <= pause {
+                let next = backoff.saturating_mul(u64::from(multiplier_percent)) / 100;
+                if backoff >= max_ms || next <= backoff {
                     break;
                 }
-                pause = next.min(max_ms);
+                backoff = next.min(max_ms);
             }
-            return pause;
+            return backoff;
         }
-        let pauses =
+        let steps =
             if self.retry_pauses_ms.is_empty() { &DEFAULT_BACKOFF_MS[..] } else { &self.retry_pauses_ms };
-        let place = (attempt.max(1) as usize - 1).min(pauses.len() - 1);
-        pauses[place]
+        let step = (attempt.max(1) as usize - 1).min(steps.len() - 1);
+        steps[step]
     }
 }
 
-/// Living topics and groups by namespace and name.
+/// Existing topics and groups, by name and by id.
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     topics: BTreeMap<String, Arc<Topic>>,
     topics_by_id: BTreeMap<u32, Arc<Topic>>,
     groups: BTreeMap<String, Arc<SubscriptionGroup>>,
     groups_by_id: BTreeMap<u32, Arc<SubscriptionGroup>>,
-    /// Log index of the last change of a topic; at first, of what was applied when the state was opened.
+    /// Log index of the last topic change; initially the applied index at open.
     topics_index: u64,
     topics_removed: u64,
     changes: TopicChanges,
 }
 
-/// Changes of topics that are remembered.
+/// Maximum length of the topic change history.
 const CHANGES_MAX: usize = 20_000;
 
-/// Which topics changed lately, by log index: so that telling of a change costs what the change costs, however many
-/// topics there are. Begun anew with each start.
+/// In-memory history of topic changes by log index, so that reporting a change does not cost time
+/// proportional to the number of topics.
 #[derive(Debug, Default)]
 struct TopicChanges {
-    /// Everything behind this index is known.
+    /// The history is complete after this index.
     floor: u64,
     changed: VecDeque<(u64, String)>,
 }
 
 impl TopicChanges {
-    fn note(&mut self, index: u64, key: String) {
+    fn record(&mut self, index: u64, key: String) {
         self.changed.push_back((index, key));
         if self.changed.len() > CHANGES_MAX
-            && let Some((gone, _)) = self.changed.pop_front()
+            && let Some((removed, _)) = self.changed.pop_front()
         {
-            self.floor = gone;
+            self.floor = removed;
         }
     }
 }
 
-/// What became of the topics that changed.
+/// Topic changes since some log index.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ChangedTopics {
     /// Log index of the last change.
     pub index: u64,
-    /// Those that there are.
+    /// Created or updated topics.
     pub present: Vec<Arc<Topic>>,
-    /// Namespace and name of those that are gone.
+    /// Namespace and name of deleted topics.
     pub deleted: Vec<(String, String)>,
 }
 
-/// Namespace and name as one key; neither may hold a NUL.
+/// Joins namespace and name into one key. Neither may contain a NUL.
 pub(crate) fn full_name(namespace: &str, name: &str) -> String {
     format!("{namespace}\0{name}")
 }
@@ -177,17 +177,16 @@ impl Catalog {
         self.topics.values().cloned().collect()
     }
 
-    /// All topics and the log index of their last change: one cannot be newer than the other.
+    /// Returns the index of the last topic change and all topics, as one snapshot.
     pub(crate) fn topics_with_index(&self) -> (u64, Vec<Arc<Topic>>) {
         (self.topics_index, self.topics())
     }
 
-    /// Log index of the last change of a topic.
     pub(crate) fn topics_index(&self) -> u64 {
         self.topics_index
     }
 
-    /// What changed behind `index`; `None` when that is not known any more.
+    /// Returns the changes after `index`, or `None` if the history does not reach that far back.
     pub(crate) fn topics_changed_since(&self, index: u64) -> Option<ChangedTopics> {
         if index < self.changes.floor {
             return None;
@@ -207,7 +206,7 @@ impl Catalog {
         Some(changed)
     }
 
-    /// The topics are what the log says up to this index.
+    /// Starts the change history at the applied `index`.
     pub(crate) fn opened_at(&mut self, index: u64) {
         self.topics_index = index;
         self.changes = TopicChanges { floor: index, changed: VecDeque::new() };
@@ -216,12 +215,12 @@ impl Catalog {
     pub(crate) fn put_topic(&mut self, topic: Arc<Topic>, index: u64) {
         let key = full_name(&topic.namespace, &topic.name);
         self.topics_index = index;
-        self.changes.note(index, key.clone());
+        self.changes.record(index, key.clone());
         self.topics_by_id.insert(topic.id, Arc::clone(&topic));
         self.topics.insert(key, topic);
     }
 
-    /// Topics that were deleted since the state was opened.
+    /// Returns the number of topics deleted since the state was opened.
     pub(crate) fn topics_removed(&self) -> u64 {
         self.topics_removed
     }
@@ -232,7 +231,7 @@ impl Catalog {
         self.topics_removed += 1;
         self.topics_by_id.remove(&topic.id);
         self.topics.remove(&key);
-        self.changes.note(index, key);
+        self.changes.record(index, key);
     }
 
     pub(crate) fn group(&self, namespace: &str, name: &str) -> Option<Arc<SubscriptionGroup>> {
@@ -283,8 +282,8 @@ mod tests {
         catalog.remove_topic(&topic, 9);
         assert_eq!(catalog.topics_with_index(), (9, vec![]));
         let changed = catalog.topics_changed_since(6).expect("known");
-        let gone = vec![(String::new(), "t".to_owned())];
-        assert_eq!(changed, ChangedTopics { index: 9, present: vec![], deleted: gone });
+        let removed = vec![(String::new(), "t".to_owned())];
+        assert_eq!(changed, ChangedTopics { index: 9, present: vec![], deleted: removed });
         assert_eq!(catalog.topics_changed_since(9), Some(ChangedTopics { index: 9, ..Default::default() }));
         assert_eq!(catalog.topics_changed_since(3), None, "before this process");
         for index in 10..10 + CHANGES_MAX as u64 {

@@ -1,12 +1,11 @@
-//! Dead letters: a delivery that has no attempt left, or whose client gives up, becomes a pointer in `%DLQ%group`.
+//! Dead-lettering: turns a failed delivery into a pointer in `%DLQ%group`.
 //!
 //! ```text
-//! source key of the pointer = key of the delivery in family `in_flight` 28 | deliver index u64 | why u8    big-endian
-//! why: 1 = no attempt left, 2 = the client gives up, 3 = no receive of the group wants it any more
+//! pointer source key: `in_flight` key 28 | deliver index u64 | reason u8    (big-endian)
 //! ```
 //!
-//! What always holds: the delivery ends in the step in which its pointer gets a queue offset, so that a message has one
-//! copy there, however often it is asked for.
+//! Invariant: the delivery ends in the step that assigns the pointer's queue offset, so retries cannot
+//! dead-letter a message twice.
 
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::message::Place as Pointer;
@@ -18,15 +17,15 @@ use super::keys::{IN_FLIGHT_KEY_LEN, KeyReader, ProgressKey};
 use super::machine::{Effects, Machine};
 use super::types::LogTime;
 
-/// Why a delivery becomes a dead letter. The numbers are persisted.
+/// Why a delivery is dead-lettered. The discriminants are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum DeadLetterReason {
-    /// It ended without success, and was the last one.
+    /// The last attempt failed.
     AttemptsExhausted = 1,
-    /// The client gives it up while it has it.
+    /// The client that holds the delivery requested it.
     ClientRequest = 2,
-    /// It ended without success, and the filters of all receives that could have it again pass it over.
+    /// The delivery failed, and no receive's filter matches the message any more.
     Filtered = 3,
 }
 
@@ -38,13 +37,13 @@ impl DeadLetterReason {
     }
 }
 
-/// Name of the topic that holds the dead letters of a subscription group.
+/// Returns the name of a subscription group's dead-letter topic.
 #[must_use]
 pub(crate) fn dead_letter_topic(group: &SubscriptionGroup) -> String {
     format!("{DEAD_LETTER_PREFIX}{}", group.name)
 }
 
-/// A delivery that is to become a dead letter.
+/// A delivery to dead-letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetter {
     pub key: ProgressKey,
@@ -72,7 +71,7 @@ impl DeadLetter {
 }
 
 impl Machine {
-    /// Ends the delivery that a pointer comes from; its own queue exists. An error leaves both as they are.
+    /// Ends the delivery of a dead-letter pointer whose queue exists. Changes nothing on error.
     pub(super) fn end_delivery(
         &mut self,
         pointer: &Pointer<'_>,
@@ -89,7 +88,7 @@ impl Machine {
             return Err(Code::Invalid);
         }
         self.deliveries.lock().bury(&letter, at, batch)?;
-        // An ordered queue may have waited for it.
+        // An ordered queue may have been blocked by it.
         effects.wake.insert(queue.topic_id);
         Ok(())
     }

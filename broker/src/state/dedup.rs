@@ -1,6 +1,6 @@
-//! Repeated sends of clients that know nothing of P14: the window of send keys (P15).
+//! Deduplicates retries from producers without sequence numbers, using a window of recent send keys.
 //!
-//! A value of family `repeats` holds what one frame stored, and is kept in memory as it is in the store:
+//! A value in family `repeats` holds the sends of one frame, and has the same layout in memory:
 //!
 //! ```text
 //! 0            8            16
@@ -11,11 +11,11 @@
 //! big-endian; both times are those of the frame
 //! ```
 //!
-//! What always holds:
-//! * Frames leave in log order: when their lease time lies more than two minutes back, or when the frames behind them
-//!   hold the last 1,000,000 stored sends.
-//! * A key is compared in full before a send is called a repeat: a false repeat would be a lost message.
-//! * Entries of deleted topics are gone. (They could match nothing: the key covers the topic's incarnation.)
+//! Invariants:
+//! - Frames are evicted in log order, once they are more than two minutes old in lease time or newer frames
+//!   hold 1,000,000 sends.
+//! - The full key is compared before a send counts as a duplicate: a false positive would lose a message.
+//! - Entries of deleted topics are removed. They could never match, as the key covers the incarnation.
 
 use std::collections::VecDeque;
 
@@ -25,22 +25,22 @@ use rustc_hash::FxHashMap;
 use super::keys::{CorruptState, KeyReader, REPEATS, queue_key};
 use super::types::{FrameHead, ItemId, StoredLocation};
 
-/// Lease time, in milliseconds, for which a send is remembered.
+/// How long a send key is kept, in milliseconds of lease time.
 pub const DEDUP_TTL_MS: u64 = 2 * 60 * 1_000;
-/// Stored sends that are remembered at most (and one frame more).
+/// Maximum number of send keys kept, exceeded by at most one frame.
 pub const MAX_DEDUP_ENTRIES: usize = 1_000_000;
 
 const HEAD: usize = 16;
 const ENTRY: usize = 48;
 
-/// Names a send by client, message id, topic and content (D26).
+/// Hash of a send's client id, message id, topic and content.
 pub(crate) type SendKey = [u8; 16];
 
 #[derive(Debug)]
 struct Frame {
     index: u64,
     lease_time: u64,
-    /// The value in the store; empty when a deleted topic took all entries away.
+    /// The stored value; empty if topic deletion removed all entries.
     value: Vec<u8>,
 }
 
@@ -56,23 +56,23 @@ impl Frame {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Slot {
-    /// Running number of the frame.
+    /// Sequence number of the frame.
     frame: u64,
     item: u32,
 }
 
-/// The window of stored sends.
+/// The window of recent sends.
 #[derive(Debug)]
 pub(crate) struct DedupWindow {
     frames: VecDeque<Frame>,
-    /// Running number of the first frame.
+    /// Sequence number of the first frame.
     first: u64,
-    /// By the first 8 bytes of the key. Of two keys that begin alike the later one is found.
+    /// Indexed by the first 8 bytes of the key. On a collision the later key wins.
     slots: FxHashMap<u64, Slot>,
     entries: usize,
     max: usize,
-    open: Vec<u8>,
-    /// Of the frame being applied.
+    current: Vec<u8>,
+    /// Store time and index of the frame being applied.
     store_time: u64,
     index: u64,
 }
@@ -93,15 +93,15 @@ impl DedupWindow {
             slots: FxHashMap::default(),
             entries: 0,
             max,
-            open: Vec::new(),
+            current: Vec::new(),
             store_time: 0,
             index: 0,
         };
         let mut good = true;
         state.scan(REPEATS, &[], None, &mut |key, value| {
-            let whole = value.len() > HEAD && (value.len() - HEAD).is_multiple_of(ENTRY);
+            let well_formed = value.len() > HEAD && (value.len() - HEAD).is_multiple_of(ENTRY);
             match (KeyReader(key).u64(), KeyReader(value).u64()) {
-                (Some(index), Some(lease_time)) if whole => {
+                (Some(index), Some(lease_time)) if well_formed => {
                     loaded.push(Frame { index, lease_time, value: value.to_vec() });
                 }
                 _ => good = false,
@@ -120,16 +120,16 @@ impl DedupWindow {
         self.frames.push_back(frame);
     }
 
-    /// Forgets what is too old for a frame of this lease time. Called before a frame's items.
+    /// Evicts expired frames. Must be called before a frame's items.
     pub(crate) fn begin_frame(&mut self, head: FrameHead, batch: &mut WriteBatch) {
         let FrameHead { index, store_time, lease_time, .. } = head;
         while self.frames.front().is_some_and(|frame| frame.lease_time + DEDUP_TTL_MS < lease_time) {
-            self.forget_first(batch);
+            self.evict_first(batch);
         }
         (self.store_time, self.index) = (store_time, index);
     }
 
-    fn forget_first(&mut self, batch: &mut WriteBatch) {
+    fn evict_first(&mut self, batch: &mut WriteBatch) {
         let Some(frame) = self.frames.pop_front() else { return };
         let number = self.first;
         self.first += 1;
@@ -146,7 +146,7 @@ impl DedupWindow {
         batch.delete(REPEATS, &frame.index.to_be_bytes());
     }
 
-    /// Where the send of this key was stored, if it is remembered.
+    /// Returns where the send with this key was stored.
     pub(crate) fn find(&self, key: &SendKey) -> Option<StoredLocation> {
         let slot = self.slots.get(&prefix(key))?;
         let number = slot.frame - self.first;
@@ -155,7 +155,7 @@ impl DedupWindow {
                 let time = KeyReader(frame.value.get(8..16)?).u64()?;
                 (frame.entry(slot.item as usize)?, time, frame.index)
             }
-            None => (self.open.as_chunks::<ENTRY>().0.get(slot.item as usize)?, self.store_time, self.index),
+            None => (self.current.as_chunks::<ENTRY>().0.get(slot.item as usize)?, self.store_time, self.index),
         };
         let mut numbers = KeyReader(&entry[16..]);
         (entry[..16] == key[..]).then_some(StoredLocation {
@@ -167,48 +167,48 @@ impl DedupWindow {
         })
     }
 
-    /// Notes a stored send of the frame being applied.
+    /// Records a send stored by the current frame.
     pub(crate) fn stored(&mut self, key: &SendKey, place: &StoredLocation) {
         let slot =
-            Slot { frame: self.first + self.frames.len() as u64, item: (self.open.len() / ENTRY) as u32 };
-        self.open.extend_from_slice(key);
-        self.open.extend_from_slice(&queue_key(place.queue));
-        self.open.extend_from_slice(&place.queue_offset.0.to_be_bytes());
-        self.open.extend_from_slice(&place.item_offset.0.to_be_bytes());
-        self.open.extend_from_slice(&place.at.item.to_be_bytes());
+            Slot { frame: self.first + self.frames.len() as u64, item: (self.current.len() / ENTRY) as u32 };
+        self.current.extend_from_slice(key);
+        self.current.extend_from_slice(&queue_key(place.queue));
+        self.current.extend_from_slice(&place.queue_offset.0.to_be_bytes());
+        self.current.extend_from_slice(&place.item_offset.0.to_be_bytes());
+        self.current.extend_from_slice(&place.at.item.to_be_bytes());
         self.slots.insert(prefix(key), slot);
     }
 
-    /// Writes what the frame stored. Called after a frame's items.
+    /// Writes the current frame's sends. Must be called after its items.
     pub(crate) fn end_frame(&mut self, index: u64, lease_time: u64, batch: &mut WriteBatch) {
-        if self.open.is_empty() {
+        if self.current.is_empty() {
             return;
         }
-        let mut value = Vec::with_capacity(HEAD + self.open.len());
+        let mut value = Vec::with_capacity(HEAD + self.current.len());
         value.extend_from_slice(&lease_time.to_be_bytes());
         value.extend_from_slice(&self.store_time.to_be_bytes());
-        value.append(&mut self.open);
+        value.append(&mut self.current);
         batch.put(REPEATS, &index.to_be_bytes(), &value);
         let frame = Frame { index, lease_time, value };
         self.entries += frame.entries();
         self.frames.push_back(frame);
         while self.frames.front().is_some_and(|first| self.entries - first.entries() >= self.max) {
-            self.forget_first(batch);
+            self.evict_first(batch);
         }
     }
 
-    /// Drops all entries of a topic that is deleted.
+    /// Drops all entries of a deleted topic.
     pub(crate) fn remove_topic(&mut self, topic_id: u32, batch: &mut WriteBatch) {
-        let gone = |entry: &[u8; ENTRY]| topic_of(entry) == topic_id;
+        let is_deleted = |entry: &[u8; ENTRY]| topic_of(entry) == topic_id;
         let touched =
-            |value: &[u8]| value.get(HEAD..).is_some_and(|rest| rest.as_chunks::<ENTRY>().0.iter().any(gone));
-        let mut changed = self.open.as_chunks::<ENTRY>().0.iter().any(gone);
+            |value: &[u8]| value.get(HEAD..).is_some_and(|rest| rest.as_chunks::<ENTRY>().0.iter().any(is_deleted));
+        let mut changed = self.current.as_chunks::<ENTRY>().0.iter().any(is_deleted);
         for frame in self.frames.iter_mut().filter(|frame| touched(&frame.value)) {
             changed = true;
             let before = frame.entries();
             let mut kept = frame.value[..HEAD].to_vec();
             let rest = frame.value[HEAD..].as_chunks::<ENTRY>().0;
-            rest.iter().filter(|entry| !gone(entry)).for_each(|entry| kept.extend_from_slice(entry));
+            rest.iter().filter(|entry| !is_deleted(entry)).for_each(|entry| kept.extend_from_slice(entry));
             if kept.len() == HEAD {
                 kept.clear();
                 batch.delete(REPEATS, &frame.index.to_be_bytes());
@@ -218,20 +218,20 @@ impl DedupWindow {
             frame.value = kept;
             self.entries -= before - frame.entries();
         }
-        let open = std::mem::take(&mut self.open);
-        open.as_chunks::<ENTRY>().0.iter().filter(|entry| !gone(entry)).for_each(|entry| {
-            self.open.extend_from_slice(entry);
+        let current = std::mem::take(&mut self.current);
+        current.as_chunks::<ENTRY>().0.iter().filter(|entry| !is_deleted(entry)).for_each(|entry| {
+            self.current.extend_from_slice(entry);
         });
-        // Entries after those that are gone have other places now; mostly there are none, and nothing moved.
+        // Removal shifts later entries. Usually nothing was removed.
         if changed {
-            self.find_slots_again();
+            self.rebuild_slots();
         }
     }
 
-    fn find_slots_again(&mut self) {
+    fn rebuild_slots(&mut self) {
         self.slots.clear();
         let frames = self.frames.iter().map(|frame| frame.value.get(HEAD..).unwrap_or_default());
-        for (number, entries) in (self.first..).zip(frames.chain([self.open.as_slice()])) {
+        for (number, entries) in (self.first..).zip(frames.chain([self.current.as_slice()])) {
             for (item, entry) in entries.as_chunks::<ENTRY>().0.iter().enumerate() {
                 self.slots.insert(prefix(entry), Slot { frame: number, item: item as u32 });
             }

@@ -1,12 +1,13 @@
-//! Who has which message: the cursor of each group in each queue and the deliveries in flight (POP).
+//! POP consumption state: each group's cursor in each queue, and the in-flight deliveries.
 //!
-//! What always holds:
-//! * A position below the cursor is in flight or settled for ever; one at or above it was never handed out.
-//! * A position is in flight once, with the number of its last `deliver` or of the client's last `change_invisible`.
-//! * In a queue of an ordered group new positions are handed out while nothing is in flight there, and retries while
-//!   nothing of it is invisible, from the lowest position on.
-//! * What was handed out for the last time is not handed out again: it becomes a dead letter.
-//! * Whether an invisible time has ended is judged by the lease time of the frame that asks, never by a clock.
+//! Invariants:
+//! - An offset below the cursor is in flight or permanently settled; one at or above it was never delivered.
+//! - An offset has at most one in-flight entry, tagged with the log index of its last `deliver` or of the
+//!   client's last `change_invisible`.
+//! - An ordered group gets new offsets only while nothing in the queue is in flight, and retries, lowest
+//!   offset first, only while nothing is invisible.
+//! - After its last attempt a message is dead-lettered, never redelivered.
+//! - Invisible durations expire by the lease time of the current frame, never by a clock.
 
 mod checks;
 mod ends;
@@ -28,12 +29,12 @@ use super::keys::{CURSORS, CorruptState, IN_FLIGHT, KeyReader, ProgressKey};
 use super::settled::Settled;
 use super::types::LogTime;
 
-/// Most messages that one group may have in flight in one queue.
+/// Maximum in-flight messages per subscription group and queue.
 pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
-/// Most messages that all groups of a broker group may have in flight.
+/// Maximum in-flight messages per broker group.
 pub const MAX_IN_FLIGHT: u64 = 1_000_000;
 
-/// What a subscription group says of its deliveries.
+/// The delivery settings of a subscription group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rules {
     pub ordered: bool,
@@ -45,7 +46,7 @@ pub(crate) struct Rules {
 pub(crate) struct Progress {
     pub cursor: u64,
     pub in_flight: BTreeMap<u64, InFlight>,
-    /// (invisible end, position) of everything in flight.
+    /// (invisible end, queue offset) of each in-flight delivery.
     pub due: BTreeSet<(u64, u64)>,
 }
 
@@ -54,10 +55,10 @@ pub(crate) struct Progress {
 pub(crate) struct Deliveries {
     queues: BTreeMap<ProgressKey, Progress>,
     renewed: BTreeMap<Arc<str>, BTreeSet<(ProgressKey, u64)>>,
-    /// (invisible end, queue, position) of what the server renews.
+    /// (invisible end, queue, queue offset) of each auto-renewed delivery.
     renewals: BTreeSet<(u64, ProgressKey, u64)>,
-    /// The same of what becomes a dead letter then.
-    dead: BTreeSet<(u64, ProgressKey, u64)>,
+    /// Likewise for each delivery on its last attempt.
+    last_attempts: BTreeSet<(u64, ProgressKey, u64)>,
     total: u64,
 }
 
@@ -75,11 +76,11 @@ impl Deliveries {
         if !good {
             return Ok(Err(CorruptState::new(CURSORS)));
         }
-        let mut texts = BTreeSet::new();
+        let mut interned = BTreeSet::new();
         state.scan(IN_FLIGHT, &[], None, &mut |key, value| {
             let mut numbers = KeyReader(key);
             let (key, position) = (ProgressKey::decode(&mut numbers), numbers.u64());
-            match (key, position, InFlight::decode(value, &mut texts)) {
+            match (key, position, InFlight::decode(value, &mut interned)) {
                 (Some(key), Some(position), Some(entry)) => loaded.insert(key, position, entry),
                 _ => good = false,
             }
@@ -96,12 +97,12 @@ impl Deliveries {
         self.total
     }
 
-    /// Whether a client has deliveries that the server is to renew.
+    /// Returns whether the client has auto-renewed deliveries.
     pub(crate) fn has_auto_renewed(&self, client: &str) -> bool {
         self.renewed.contains_key(client)
     }
 
-    /// The cursor and the number of messages in flight of every group and queue.
+    /// Returns the cursor and in-flight count of every group and queue.
     pub(crate) fn cursors(&self) -> Vec<(ProgressKey, u64, u64)> {
         self.queues
             .iter()
@@ -109,7 +110,7 @@ impl Deliveries {
             .collect()
     }
 
-    /// Every group and queue of which there is something to say.
+    /// Returns every group and queue that has progress.
     pub(crate) fn keys(&self) -> Vec<ProgressKey> {
         self.queues.keys().copied().collect()
     }
@@ -120,7 +121,7 @@ impl Deliveries {
             self.renewals.insert((entry.invisible_end, key, position));
         }
         if entry.last_attempt {
-            self.dead.insert((entry.invisible_end, key, position));
+            self.last_attempts.insert((entry.invisible_end, key, position));
         }
         let progress = self.queues.entry(key).or_default();
         progress.due.insert((entry.invisible_end, position));
@@ -134,7 +135,7 @@ impl Deliveries {
         progress.due.remove(&(entry.invisible_end, position));
         self.total -= 1;
         self.renewals.remove(&(entry.invisible_end, key, position));
-        self.dead.remove(&(entry.invisible_end, key, position));
+        self.last_attempts.remove(&(entry.invisible_end, key, position));
         if entry.auto_renew
             && let Some(entries) = self.renewed.get_mut(&entry.client)
         {
@@ -145,16 +146,16 @@ impl Deliveries {
         }
     }
 
-    /// Replaces or adds what is in flight at `position`, here and in the store.
+    /// Inserts or replaces a delivery, in memory and in the store.
     fn put(&mut self, key: ProgressKey, position: u64, entry: InFlight, batch: &mut WriteBatch) {
         self.remove(key, position);
         batch.put(IN_FLIGHT, &key.with_offset(position), &entry.encode());
         self.insert(key, position, entry);
     }
 
-    /// Hands out what the command names and is still free. `(min, next)` is the queue's range.
+    /// Delivers the requested offsets that are still available. `(min, next)` is the queue's range.
     ///
-    /// New positions are taken all or not at all; each redelivery stands for itself.
+    /// New offsets are accepted all or nothing; redeliveries are accepted individually.
     pub(crate) fn deliver(
         &mut self,
         key: ProgressKey,
@@ -165,7 +166,7 @@ impl Deliveries {
     ) -> Result<DeliverResult, Code> {
         check_new_positions(command, next)?;
         if command.taken.first().is_some_and(|first| *first < min) {
-            // Picked before the log was given up up to here.
+            // The offsets were purged after the leader selected them.
             return Err(Code::Rejected);
         }
         let progress = self.queues.get(&key);
@@ -204,40 +205,40 @@ impl Deliveries {
         Ok(result)
     }
 
-    /// Ends what is in flight at `position`, here and in the store.
+    /// Removes a delivery, in memory and in the store.
     fn settle(&mut self, key: ProgressKey, position: u64, batch: &mut WriteBatch) {
         self.remove(key, position);
         batch.delete(IN_FLIGHT, &key.with_offset(position));
     }
 
-    /// Deliveries whose invisible time ends within `ahead` and that `wanted` wants to be renewed; at most `most`.
+    /// Returns up to `limit` auto-renewed deliveries that match `filter` and expire within `ahead`.
     pub(crate) fn renewal_candidates(
         &self,
         (lease_time, ahead): (u64, u64),
-        most: usize,
-        mut wanted: impl FnMut(&InFlight) -> bool,
+        limit: usize,
+        mut filter: impl FnMut(&InFlight) -> bool,
     ) -> Vec<(ProgressKey, u64, InFlight)> {
         let begin = (lease_time.saturating_add(1), ProgressKey::LEAST, 0);
         let end = (lease_time.saturating_add(ahead), ProgressKey::LEAST, 0);
         let ending = self.renewals.range(begin..end.max(begin));
         let entries = ending.filter_map(|(_, key, position)| {
-            let entry = self.queues.get(key)?.in_flight.get(position).filter(|entry| wanted(entry))?;
+            let entry = self.queues.get(key)?.in_flight.get(position).filter(|entry| filter(entry))?;
             Some((*key, *position, entry.clone()))
         });
-        entries.take(most).collect()
+        entries.take(limit).collect()
     }
 
-    /// Deliveries that ended without success and have no attempt left; at most `most`.
-    pub(crate) fn exhausted(&self, lease_time: u64, most: usize) -> Vec<(ProgressKey, u64, InFlight)> {
-        let ended = self.dead.iter().take_while(|(end, ..)| *end <= lease_time);
+    /// Returns up to `limit` deliveries whose last attempt has expired.
+    pub(crate) fn exhausted(&self, lease_time: u64, limit: usize) -> Vec<(ProgressKey, u64, InFlight)> {
+        let ended = self.last_attempts.iter().take_while(|(end, ..)| *end <= lease_time);
         let entries = ended.filter_map(|(_, key, position)| {
             let entry = self.queues.get(key)?.in_flight.get(position)?;
             Some((*key, *position, entry.clone()))
         });
-        entries.take(most).collect()
+        entries.take(limit).collect()
     }
 
-    /// Settles one position.
+    /// Acknowledges one offset. Idempotent.
     pub(crate) fn ack(
         &mut self,
         key: ProgressKey,
@@ -245,26 +246,26 @@ impl Deliveries {
         at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<(), Code> {
-        if self.held(key, ack.position, ack.deliver_index, at)? {
+        if self.check_handle(key, ack.position, ack.deliver_index, at)? {
             self.settle(key, ack.position, batch);
         }
         Ok(())
     }
 
-    /// Ends a delivery that becomes a dead letter.
+    /// Ends a delivery that is being dead-lettered.
     pub(crate) fn bury(
         &mut self,
         letter: &DeadLetter,
         at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<(), Code> {
-        let DeadLetter { key, queue_offset: position, deliver_index, reason: why } = *letter;
+        let DeadLetter { key, queue_offset: position, deliver_index, reason: reason } = *letter;
         let progress = self.queues.get(&key).ok_or(Code::SourceGone)?;
         match progress.in_flight.get(&position) {
             None if position < progress.cursor => return Err(Code::SourceGone),
             Some(entry) if entry.deliver_index == deliver_index => {
                 let ended = entry.invisible_end <= at.lease_time;
-                match why {
+                match reason {
                     DeadLetterReason::ClientRequest if ended => return Err(Code::HandleExpired),
                     DeadLetterReason::AttemptsExhausted if !(ended && entry.last_attempt) => {
                         return Err(Code::Rejected);
@@ -279,8 +280,9 @@ impl Deliveries {
         Ok(())
     }
 
-    /// `true`: in flight under this number and invisible; `false`: settled before.
-    fn held(&self, key: ProgressKey, position: u64, deliver_index: u64, at: LogTime) -> Result<bool, Code> {
+    /// Validates a receipt handle. Returns true if the delivery is still invisible, false if it is already
+    /// settled.
+    fn check_handle(&self, key: ProgressKey, position: u64, deliver_index: u64, at: LogTime) -> Result<bool, Code> {
         let progress = self.queues.get(&key).ok_or(Code::HandleExpired)?;
         match progress.in_flight.get(&position) {
             Some(entry) if entry.deliver_index == deliver_index && at.lease_time < entry.invisible_end => {
@@ -291,7 +293,8 @@ impl Deliveries {
         }
     }
 
-    /// Moves the end of one invisible time; by a client this makes a new handle. Gives the number of the valid handle.
+    /// Changes an invisible duration and returns the deliver index of the valid handle. A change by the
+    /// client, unlike a renewal, issues a new handle.
     pub(crate) fn change(
         &mut self,
         key: ProgressKey,
@@ -303,18 +306,18 @@ impl Deliveries {
         let mut entry = entry.cloned().ok_or(Code::HandleExpired)?;
         let call_key = NonZeroU64::new(command.call_key);
         if call_key.is_some() && entry.changed_by == call_key && command.deliver_index < entry.deliver_index {
-            // An earlier try of this call has made the change.
+            // An earlier attempt of this request already made the change.
             return Ok(entry.deliver_index);
         }
-        self.held(key, command.position, command.deliver_index, at)?;
+        self.check_handle(key, command.position, command.deliver_index, at)?;
         entry.invisible_end = at.lease_time.saturating_add(command.invisible_ms);
         match command.renewal {
-            // Nothing is renewed for a client that is not known to have it.
+            // The leader only renews deliveries that the client is known to have received.
             true => entry.received = true,
             false => {
                 entry.deliver_index = at.index;
                 entry.changed_by = call_key;
-                // The client said itself when it is to come again.
+                // The client has chosen the redelivery time itself.
                 entry.auto_renew = false;
             }
         }
@@ -323,7 +326,7 @@ impl Deliveries {
         Ok(deliver_index)
     }
 
-    /// Shortens what the server would renew for a client; returns the topics in which something moved.
+    /// Shortens the auto-renewed deliveries of a terminated client and returns the affected topics.
     pub(crate) fn client_gone(
         &mut self,
         client: &str,
@@ -337,7 +340,7 @@ impl Deliveries {
             let entry = self.queues.get(&key).and_then(|progress| progress.in_flight.get(&position)).cloned();
             let end = at.lease_time.saturating_add(invisible_ms);
             let Some(mut entry) = entry else { continue };
-            // A leader that is new takes all clients to be there: it must not renew for one that said goodbye.
+            // A new leader assumes all clients are alive, so it must not renew for this one.
             entry.auto_renew = false;
             if entry.invisible_end > end {
                 entry.invisible_end = end;
@@ -348,7 +351,7 @@ impl Deliveries {
         topics
     }
 
-    /// What the groups have settled, of all topics at once.
+    /// Returns the settled offsets of all topics.
     pub(crate) fn settled(&self) -> Settled {
         let mut settled = Settled::default();
         for (key, progress) in &self.queues {

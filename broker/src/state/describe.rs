@@ -1,4 +1,4 @@
-//! Rows of the state in words, for `mqbroker dump`. The layouts are those of `keys`.
+//! Formats state rows for `mqbroker dump`, following the layouts in `keys`.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::keys::{
 };
 use super::topics::TopicRecord;
 
-/// Name and width in bytes: 1, 4 and 8 are numbers, another one is shown as hexadecimal digits.
+/// Name and width in bytes. Widths 1, 4 and 8 are printed as integers, others as hex.
 type Field = (&'static str, usize);
 
 const QUEUE: [Field; 3] = [("topic_id", 4), ("incarnation", 4), ("queue", 4)];
@@ -23,10 +23,10 @@ const ITEM: [Field; 2] = [("index", 8), ("item", 4)];
 const TARGET: [Field; 6] = [QUEUE[0], QUEUE[1], QUEUE[2], ("item_offset", 8), ("size", 4), ("tag_hash", 8)];
 const SENT: [Field; 5] = [QUEUE[0], QUEUE[1], QUEUE[2], ("offset", 8), ("item_offset", 8)];
 
-/// Key, value, and what is repeated behind it.
-type Shape = (Vec<Field>, Vec<Field>, Vec<Field>);
+/// Key fields, value fields, and fields that repeat after the value.
+type Layout = (Vec<Field>, Vec<Field>, Vec<Field>);
 
-fn shape(family: usize) -> Shape {
+fn layout(family: usize) -> Layout {
     let progress = || [&GROUP[..], &QUEUE].concat();
     match family {
         TOPICS => (vec![("topic_id", 4)], Vec::new(), Vec::new()),
@@ -101,7 +101,7 @@ fn take<'a>(bytes: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
     Some(head)
 }
 
-/// Adds the fields that are there in full.
+/// Appends the fields that are fully present.
 fn add(mut line: Line, bytes: &mut &[u8], fields: &[Field]) -> Line {
     for (name, width) in fields {
         let Some(raw) = take(bytes, *width) else { break };
@@ -115,11 +115,11 @@ fn add(mut line: Line, bytes: &mut &[u8], fields: &[Field]) -> Line {
     line
 }
 
-/// Adds what a row says to its line; what has no known layout is shown as bytes.
+/// Appends a row's fields to `line`. Bytes with no known layout are printed as hex.
 pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) -> Line {
-    let (of_key, of_value, repeated) = shape(family);
+    let (key_fields, value_fields, repeated) = layout(family);
     let (mut key, mut value) = (key, value);
-    let mut line = add(line, &mut key, &of_key);
+    let mut line = add(line, &mut key, &key_fields);
     match family {
         META => {
             line = line.with("name", String::from_utf8_lossy(key).into_owned());
@@ -142,7 +142,7 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
         _ => {}
     }
     let delivery = (family == IN_FLIGHT).then(|| InFlight::decode(value, &mut BTreeSet::new())).flatten();
-    line = add(line, &mut value, &of_value);
+    line = add(line, &mut value, &value_fields);
     if let Some(InFlight { client, attempt_id, changed_by, .. }) = delivery {
         line = line.with("client", client.to_string()).with("attempt_id", attempt_id.to_string());
         if let Some(key) = changed_by {

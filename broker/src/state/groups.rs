@@ -1,4 +1,4 @@
-//! Subscription groups and the commands that change them. As with topics, a name keeps its id for ever.
+//! Subscription group commands. As with topics, a name keeps its id permanently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use super::catalog::{Exponential, SubscriptionGroup, full_name};
 use super::keys::{CorruptState, GROUPS, GroupRef, KeyReader};
 use super::topics::check_names;
 
-/// Deliveries of a message, with the first, when a group was never told another number.
+/// Default maximum of delivery attempts, including the first.
 pub const DEFAULT_MAX_ATTEMPTS: u32 = 17;
-/// Most pauses in a group's own list.
+/// Maximum length of a group's backoff list.
 pub const MAX_BACKOFF_STEPS: usize = 128;
-/// Longest pause between two deliveries, ms: a day.
+/// Maximum backoff between delivery attempts: one day.
 pub const MAX_BACKOFF_MS: u64 = 24 * 3_600_000;
 
-/// What family `groups` keeps of a subscription group.
+/// Value in family `groups`. Its field names appear in dump output.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct GroupRecord {
     #[prost(string, tag = "1")]
@@ -90,14 +90,12 @@ impl Entry {
     }
 }
 
-/// What a command did to a group.
+/// Effect of a subscription group command.
 #[derive(Debug)]
 pub(crate) enum Changed {
-    /// It is there, new or with other settings.
+    /// Created or updated.
     Put(Arc<SubscriptionGroup>),
-    /// It is gone.
     Deleted(Arc<SubscriptionGroup>),
-    /// Everything was so already.
     Nothing,
 }
 
@@ -148,14 +146,14 @@ impl Groups {
         self.entries.get((id as usize).checked_sub(1)?)
     }
 
-    /// Whether this life of a group lives.
+    /// Returns whether this incarnation of a group exists.
     pub(crate) fn lives(&self, id: u32, incarnation: u32) -> bool {
         self.entry(id).is_some_and(|entry| entry.living && entry.group.incarnation == incarnation)
     }
 
-    /// This life of a group, if it lives.
-    pub(crate) fn living(&self, life: GroupRef) -> Option<&SubscriptionGroup> {
-        let entry = self.entry(life.id).filter(|_| self.lives(life.id, life.incarnation))?;
+    /// Returns this incarnation of a group unless it was deleted.
+    pub(crate) fn living(&self, group: GroupRef) -> Option<&SubscriptionGroup> {
+        let entry = self.entry(group.id).filter(|_| self.lives(group.id, group.incarnation))?;
         Some(&entry.group)
     }
 
@@ -163,7 +161,7 @@ impl Groups {
         self.entries.iter().filter(|entry| entry.living).map(|entry| &entry.group)
     }
 
-    /// Carries out a command of the frame at `offset`.
+    /// Applies a group command from the frame at `offset`.
     pub(crate) fn command(
         &mut self,
         command: &SubscriptionGroupCommand,
@@ -182,7 +180,7 @@ impl Groups {
                     let detail = "where a group begins is fixed when it is made; delete it first".to_owned();
                     return Err((Code::Invalid, detail));
                 }
-                let group = settings((*old).clone(), command)?;
+                let group = merge_settings((*old).clone(), command)?;
                 if group == *old {
                     let result = TopicResult { id: group.id, incarnation: group.incarnation, changed: false };
                     return Ok((result, Changed::Nothing));
@@ -192,7 +190,7 @@ impl Groups {
             (Action::Create | Action::Upsert, old) => {
                 let id = id.unwrap_or(self.entries.len() as u32 + 1);
                 let incarnation = old.map_or(0, |(old, _)| old.incarnation) + 1;
-                let mut group = settings(new_group(command, id, incarnation), command)?;
+                let mut group = merge_settings(new_group(command, id, incarnation), command)?;
                 (group.from_latest, group.created_at) = (command.from_latest.unwrap_or_default(), offset);
                 (group, true)
             }
@@ -239,8 +237,8 @@ fn exponential(pauses: ExponentialPauses) -> Exponential {
     Exponential { initial_ms, max_ms, multiplier_percent }
 }
 
-/// Lays what the command names over a group's settings.
-fn settings(
+/// Validates the settings in `command` and applies them to `group`.
+fn merge_settings(
     mut group: SubscriptionGroup,
     command: &SubscriptionGroupCommand,
 ) -> Result<SubscriptionGroup, (Code, String)> {
@@ -261,7 +259,7 @@ fn settings(
         .retry_pauses_ms
         .iter()
         .copied()
-        .chain(command.exponential.map(|growing| growing.max_ms))
+        .chain(command.exponential.map(|backoff| backoff.max_ms))
         .max();
     if let Some(longest) = longest.filter(|longest| *longest > MAX_BACKOFF_MS) {
         let detail = format!("a retry pause of {longest} ms, the limit is {MAX_BACKOFF_MS}");
@@ -277,8 +275,8 @@ fn settings(
         group.retry_pauses_ms.clone_from(&command.retry_pauses_ms);
         group.exponential = None;
     }
-    if let Some(growing) = command.exponential {
-        let ExponentialPauses { initial_ms, max_ms, multiplier_percent } = growing;
+    if let Some(backoff) = command.exponential {
+        let ExponentialPauses { initial_ms, max_ms, multiplier_percent } = backoff;
         if initial_ms == 0 || max_ms < initial_ms || !(100..=100_000).contains(&multiplier_percent) {
             let detail = format!(
                 "pauses from {initial_ms} to {max_ms} ms, growing to {multiplier_percent} %; the first is at least 1 ms and \
@@ -286,7 +284,7 @@ fn settings(
             );
             return Err((Code::Invalid, detail));
         }
-        group.exponential = Some(exponential(growing));
+        group.exponential = Some(exponential(backoff));
         group.retry_pauses_ms.clear();
     }
     Ok(group)

@@ -1,57 +1,51 @@
 //! Keys and values of the broker group's key-value state.
 //!
-//! All numbers are big-endian, so that keys sort by their numbers. Names and settings of topics and groups are
-//! protobuf; what is written per message has a fixed layout:
+//! Integers are big-endian so that keys sort numerically. Per-message rows have fixed layouts:
 //!
 //! ```text
-//! family            key                                                        value
-//! ----------------- ---------------------------------------------------------- ------------------------------------
-//! topics            topic id u32                                               TopicRecord (protobuf)
-//! groups            group id u32                                               GroupRecord (protobuf)
-//! queues            topic u32, incarnation u32, queue u32                      next queue offset u64, digest u32, and both
-//!                                                                              as the present segment began; first
-//!                                                                              queue offset u64
-//! cursors           group u32, incarnation u32, topic u32, inc. u32, queue u32 next position to hand out u64
-//! in_flight         the same 20 bytes, position u64                            see `delivery::InFlight`
-//! producers         producer id u64                                            see `producers::Producer`
-//! producer_results  producer id u64, log index u64                             {sequence u64, place 48 bytes}*
-//! repeats           log index u64                                              see `repeats`
-//! meta              "segment"                                                  where the present segment begins u64
-//! rolls             queue (12 bytes), segment u64                              see `rolls`
-//! unplaced          item offset u64                                            nothing
-//! meta              "due_time", "store_time"                                   u64, u64
-//! meta              "floor"                                                    log offset u64, log index u64
-//! segments          log offset of its first byte u64                           last index u64, last store time u64
-//! skipped           group u32, incarnation u32, topic u32, incarnation u32     messages u64
-//! delayed, timers   see `schedule`; delayed messages by id and by due time     see `places`
-//! outcomes,
-//! outcome_times     see `schedule`; what became of messages that waited, by the lease time of its frame; see `places`
-//! halves, checks    see `schedule`; half messages by the lease time of the next check; see `transactions`
-//! given_up,
-//! given_up_times    the same for transactions that were given up
-//! needed            place of a record u64, what needs it u64                   see `pins`
-//! moved             first place of a record that was written again u64         its place now u64
-//! meta              "delayed", "outcomes", "halves", "given_up"                entries u64 each
+//! family            key                                       value
+//! topics, groups    id u32                                    TopicRecord, GroupRecord (protobuf)
+//! queues            topic u32, incarnation u32, queue u32     see `topics::QueueTail`
+//! cursors           group u32, incarnation u32, queue key     next queue offset to deliver u64
+//! in_flight         cursor key, queue offset u64              see `delivery::InFlight`
+//! producers         producer id u64                           see `producers`
+//! producer_results  producer id u64, log index u64            {sequence u64, location}*
+//! repeats           log index u64                             see `dedup`
+//! rolls, unplaced   see `queue_ranges`
+//! segments          base offset u64                           last index u64, last store time u64
+//! skipped           group, incarnation, topic, incarnation    message count u64
+//! needed, moved     see `pins`
+//! meta              "segment"                                 base offset of the active segment u64
+//!                   "due_time", "store_time"                  u64
+//!                   "floor"                                   physical offset u64, log index u64
+//!                   "delayed", "outcomes", "halves", "given_up"   entry count u64
 //!
-//! place             topic u32, incarnation u32, queue u32, queue offset u64, item offset u64, store time u64,
-//!                   log index u64, item number u32; the queue offset of a message that has none yet is all ones
+//! schedules (see `schedule`), by id and by time:
+//! delayed, timers            delayed messages, by due time; see `pointers`
+//! outcomes, outcome_times    outcomes of pending messages, by lease time; see `pointers`
+//! halves, checks             half messages, by lease time of the next check; see `transactions`
+//! given_up, given_up_times   expired transactions, likewise
+//!
+//! location: queue key, queue offset u64 (all ones if not yet assigned), item offset u64,
+//!           store time u64, log index u64, item number u32
 //! ```
 //!
-//! What always holds:
-//! * Keys and values are a function of the log up to the applied entry, whatever the grouping into apply calls.
-//! * Ids of topics and groups count up from 1 without holes and are never taken away from a name.
-//! * `queues` has an entry for each queue of each living topic and for no other.
-//! * `rolls` has an entry for each queue and each segment that the log has left, if the queue got messages in it;
-//!   `unplaced` one for each message that got no queue offset although it is one. Both end at the retention floor.
-//! * `cursors`, `in_flight` and `skipped` name living topics and groups only; a position in flight lies below its cursor
-//!   and not below its queue's first position.
-//! * `delayed` and `timers` have an entry for each delayed message that was neither placed nor taken back; it may name a
-//!   topic that has ended since, until the leader takes it back.
-//! * `segments` has an entry for each sealed segment of the log at or above the floor.
+//! Invariants:
+//! - Keys and values are a function of the log up to the applied entry, however frames are batched.
+//! - Topic and group ids are dense, start at 1 and stay bound to their names.
+//! - `queues` has exactly one row per queue of each existing topic.
+//! - `rolls` has a row per queue and sealed segment in which the queue received messages; `unplaced` has one
+//!   per message that got no queue offset. Both are purged at the retention floor.
+//! - `cursors`, `in_flight` and `skipped` refer only to existing topics and groups. An in-flight offset is
+//!   below its cursor and not below the queue's minimum offset.
+//! - `delayed` and `timers` have a row per delayed message that is neither visible nor recalled. It may refer
+//!   to a deleted topic until the leader recalls it.
+//! - `segments` has a row per sealed segment at or above the floor.
 
+use bytes::Buf;
 use mq_store::QueueId;
 
-/// Families of the state, in the order of their numbers.
+/// Column family names, indexed by family number. The names are persisted.
 pub const FAMILIES: &[&str] = &[
     "topics",
     "groups",
@@ -117,21 +111,15 @@ pub(crate) struct KeyReader<'a>(pub &'a [u8]);
 
 impl<'a> KeyReader<'a> {
     pub(crate) fn u32(&mut self) -> Option<u32> {
-        let (head, rest) = self.0.split_first_chunk::<4>()?;
-        self.0 = rest;
-        Some(u32::from_be_bytes(*head))
+    self.0.try_get_u32().ok()
     }
 
     pub(crate) fn u64(&mut self) -> Option<u64> {
-        let (head, rest) = self.0.split_first_chunk::<8>()?;
-        self.0 = rest;
-        Some(u64::from_be_bytes(*head))
+    self.0.try_get_u64().ok()
     }
 
     pub(crate) fn u8(&mut self) -> Option<u8> {
-        let (head, rest) = self.0.split_first()?;
-        self.0 = rest;
-        Some(*head)
+    self.0.try_get_u8().ok()
     }
 
     pub(crate) fn queue(&mut self) -> Option<QueueId> {
@@ -153,14 +141,14 @@ pub(crate) fn queue_key(queue: QueueId) -> [u8; QUEUE_KEY_LEN] {
     key
 }
 
-/// One life of a subscription group.
+/// One incarnation of a subscription group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct GroupRef {
     pub id: u32,
     pub incarnation: u32,
 }
 
-/// Progress of one group in one queue.
+/// Identifies the progress of one group in one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ProgressKey {
     pub group: GroupRef,
@@ -171,7 +159,7 @@ pub(crate) const CURSOR_KEY_LEN: usize = 8 + QUEUE_KEY_LEN;
 pub(crate) const IN_FLIGHT_KEY_LEN: usize = CURSOR_KEY_LEN + 8;
 
 impl ProgressKey {
-    /// Before all others.
+    /// The smallest key.
     pub(crate) const LEAST: Self = Self {
         group: GroupRef { id: 0, incarnation: 0 },
         queue: QueueId { topic_id: 0, incarnation: 0, queue: 0 },
@@ -185,10 +173,10 @@ impl ProgressKey {
         key
     }
 
-    pub(crate) fn with_offset(&self, position: u64) -> [u8; IN_FLIGHT_KEY_LEN] {
+    pub(crate) fn with_offset(&self, offset: u64) -> [u8; IN_FLIGHT_KEY_LEN] {
         let mut key = [0; IN_FLIGHT_KEY_LEN];
         key[..CURSOR_KEY_LEN].copy_from_slice(&self.encode());
-        key[CURSOR_KEY_LEN..].copy_from_slice(&position.to_be_bytes());
+        key[CURSOR_KEY_LEN..].copy_from_slice(&offset.to_be_bytes());
         key
     }
 
@@ -198,11 +186,11 @@ impl ProgressKey {
     }
 }
 
-/// A value or key of the state that this version did not write.
+/// A stored key or value that this version cannot decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("state family {family:?} holds a key or value of another shape")]
+#[error("malformed key or value in state family {family:?}")]
 pub struct CorruptState {
-    /// The family.
+    /// Name of the column family.
     pub family: &'static str,
 }
 
@@ -217,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_sort_by_group_topic_queue_position() {
+    fn keys_sort_by_group_topic_queue_offset() {
         let key = |group, queue| ProgressKey {
             group: GroupRef { id: group, incarnation: 1 },
             queue: QueueId { topic_id: 2, incarnation: 3, queue },

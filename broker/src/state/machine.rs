@@ -1,10 +1,10 @@
-//! The broker group's state machine: one frame in, changes and answers out. Does no I/O itself.
+//! The broker group's state machine: turns a frame into state changes and results. Writes nothing itself.
 //!
-//! What always holds:
-//! * The outcome is a function of the frames applied so far: no clock, no randomness, no settings, no hash-map order,
-//!   and no dependence on how frames are grouped into calls.
-//! * Every item gets one answer. A command that makes no sense is answered, never an error: the log holds it for ever.
-//!   The exception, from feature level 2, is an unknown or undecodable command: another member may understand it.
+//! Invariants:
+//! - The outcome depends only on the frames applied so far: not on clocks, randomness, settings, hash-map
+//!   order or how frames are batched.
+//! - Every item gets one result. An invalid command is rejected, not an error, because it stays in the log.
+//!   From feature level 2 an unknown or undecodable command is an error: another member may understand it.
 
 mod consume;
 mod effects;
@@ -41,8 +41,8 @@ use super::topics::Topics;
 use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
 
-/// Bounds of the windows, constants of the feature level, and the log's segment size, a constant of the group. Smaller
-/// in tests only.
+/// Window limits (fixed by the feature level) and the segment size (fixed per group). Only tests use smaller
+/// limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Windows {
     pub producers: usize,
@@ -52,7 +52,6 @@ pub(crate) struct Windows {
 }
 
 impl Windows {
-    /// Those of a group whose log has segments of that size.
     pub(crate) fn new(segment_size: u64) -> Self {
         Self { producers: MAX_PRODUCERS, repeats: MAX_DEDUP_ENTRIES, outcomes: MAX_OUTCOMES, segment_size }
     }
@@ -72,16 +71,14 @@ pub(crate) struct Machine {
     repeats: DedupWindow,
     rolls: SegmentQueueRanges,
     pub(super) max_outcomes: u64,
-    /// Shared with readers; written here only.
+    /// This and the following fields are shared with readers, which never write them.
     pub retained: Arc<RwLock<Retained>>,
-    /// Shared with readers; written here only.
     pub catalog: Arc<RwLock<Catalog>>,
-    /// Shared with readers; written here only.
     pub deliveries: Arc<Mutex<Deliveries>>,
 }
 
 impl Machine {
-    /// The state machine as the state left it.
+    /// Loads the state machine from the store.
     pub(crate) fn load(shared: &Arc<dyn State>, windows: Windows) -> Result<Self, MachineError> {
         let state = &**shared;
         let topics = Topics::load(state)??;
@@ -111,12 +108,12 @@ impl Machine {
         &self.topics
     }
 
-    /// Takes notice of a frame of any kind, before its items are applied.
+    /// Must be called for a frame of any kind before its items are applied.
     pub(crate) fn begin_frame(&mut self, head: FrameHead, batch: &mut WriteBatch) {
         self.retained.write().begin_frame(head, batch);
     }
 
-    /// Applies the items of one frame and answers each.
+    /// Applies the items of one frame and returns an encoded result for each.
     pub(crate) fn apply_frame(
         &mut self,
         head: FrameHead,
@@ -124,12 +121,12 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<Vec<Bytes>, MachineError> {
-        if let Some(left) = self.rolls.begin_frame(head.offset, batch) {
-            self.rolls.put(&self.topics.roll(left), batch);
+        if let Some(sealed) = self.rolls.begin_frame(head.offset, batch) {
+            self.rolls.put(&self.topics.roll(sealed), batch);
         }
         self.producers.begin_frame(head.lease_time, batch);
         self.repeats.begin_frame(head, batch);
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
             let mut result = match self.apply_item((head, number), &item?, batch, effects) {
@@ -151,14 +148,14 @@ impl Machine {
             }
             // A BytesMut grows, so that encoding cannot fail.
             let _ = result.encode(&mut buffer);
-            answers.push(buffer.split().freeze());
+            results.push(buffer.split().freeze());
         }
         self.producers.end_frame(head.index, head.lease_time, batch);
         self.repeats.end_frame(head.index, head.lease_time, batch);
-        Ok(answers)
+        Ok(results)
     }
 
-    /// Puts into the batch what is gathered over several frames.
+    /// Adds the changes accumulated over several frames to the batch.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         self.topics.flush(batch);
         self.timers.flush(batch);
@@ -170,22 +167,23 @@ impl Machine {
         self.retained.write().flush(batch);
     }
 
-    /// Drops what the state knows of the queues of lives that ended; before [`Machine::flush`] of the same batch.
+    /// Drops the queue ranges of deleted topic incarnations. Must precede [`Machine::flush`] for the same
+    /// batch.
     pub(crate) fn forget_queues(
         &self,
         state: &dyn State,
-        ended: &[(u32, u32)],
+        deleted: &[(u32, u32)],
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        ended.iter().try_for_each(|life| self.rolls.forget(state, *life, batch))
+        deleted.iter().try_for_each(|life| self.rolls.forget(state, *life, batch))
     }
 
-    /// The newest run of each living queue.
+    /// Returns the newest run of each existing queue.
     pub(crate) fn tails(&self) -> Vec<QueueRun> {
         self.topics.tails(self.rolls.segment())
     }
 
-    /// The first positions of queues are these now: cursors move up, deliveries below them end.
+    /// Raises the minimum offsets of queues, advancing cursors and ending deliveries below them.
     pub(crate) fn raise_minimums(
         &mut self,
         minimums: &BTreeMap<QueueId, QueueOffset>,
@@ -196,12 +194,12 @@ impl Machine {
         for (queue, min) in minimums {
             if let Some(before) = self.topics.raise(*queue, min.0, batch) {
                 raised.insert(*queue, (before, min.0));
-                // An ordered group may have waited for a message that is gone.
+                // An ordered group may have been blocked by a purged message.
                 effects.wake.insert(queue.topic_id);
             }
         }
-        let begins_later = |group| self.groups.living(group).is_some_and(|group| group.from_latest);
-        let lost = self.deliveries.lock().raise(&raised, begins_later, batch);
+        let starts_at_latest = |group| self.groups.living(group).is_some_and(|group| group.from_latest);
+        let lost = self.deliveries.lock().raise(&raised, starts_at_latest, batch);
         let mut retained = self.retained.write();
         let mut skipped = Vec::with_capacity(lost.len());
         for (key @ (group, topic_id, _), count) in lost {
@@ -276,11 +274,11 @@ impl Machine {
     ) -> ItemResult {
         let unit = meta.unit(head.offset, item);
         let at_once = meta.release == Release::AtOnce;
-        if let Some(answer) = self.repeated(&meta, batch) {
+        if let Some(result) = self.deduplicate(&meta, batch) {
             if at_once {
                 queue_ranges::unplaced(unit.offset, batch);
             }
-            return answer;
+            return result;
         }
         let assigned = if at_once {
             self.topics.assign(meta.queue, &unit)
@@ -319,8 +317,8 @@ impl Machine {
         stored(place, false)
     }
 
-    /// The answer to a message that was stored before, or that its producer's numbers forbid.
-    fn repeated(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
+    /// Returns the result for a duplicate send, or for one that its producer sequence rules out.
+    fn deduplicate(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
         match meta.origin {
             Origin::Anonymous => None,
             Origin::Native(numbered) => match self.producers.check(numbered, batch) {
@@ -328,7 +326,7 @@ impl Machine {
                 Verdict::Repeat(place) => Some(stored(place, true)),
                 Verdict::Refused(code) => Some(code_only(code)),
             },
-            // The key covers the topic's life, so that what it finds lies in this one.
+            // The key covers the topic incarnation, so a match is in the current one.
             Origin::SendKey(key) => self.repeats.find(&key).map(|place| stored(place, true)),
         }
     }

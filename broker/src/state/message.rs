@@ -1,21 +1,21 @@
-//! What apply needs to know of a message, read from its item.
+//! Extracts the metadata that apply needs from a message item.
 
 use mq_protocol::command;
 use mq_protocol::message::properties::{self, name};
 use mq_protocol::message::tag::tag_hash;
-use mq_protocol::message::{MessageItem, NativeSend, Origin, Place, Record, Release};
+use mq_protocol::message::{MessageItem, Origin, Place, Record, Release};
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, QueueId, Unit};
 
 use super::pointers::unit_of;
 
-/// A message as far as apply looks at it.
+/// The parts of a message that apply uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MessageMeta {
     pub queue: QueueId,
     pub size: u32,
     pub tag_hash: i64,
-    /// How its repeat is recognised.
+    /// How duplicates are detected.
     pub origin: Origin,
     /// When it becomes visible.
     pub release: Release,
@@ -28,10 +28,7 @@ impl MessageMeta {
     }
 }
 
-/// The numbers of a native producer that a repeat is judged by.
-pub(crate) type Numbered = NativeSend;
-
-/// Reads the facts; an item that is no message is refused with the reason.
+/// Parses the metadata of a message item.
 pub(crate) fn read(item: &ItemView) -> Result<MessageMeta, String> {
     let message = MessageItem::parse(&item.body, item.flags).map_err(|error| error.to_string())?;
     let record = Record::parse(&message.record).map_err(|error| error.to_string())?;
@@ -44,8 +41,8 @@ pub(crate) fn read(item: &ItemView) -> Result<MessageMeta, String> {
     })
 }
 
-/// The queue of a message or pointer, and its unit there if it gets an offset. `frame` is where its frame lies. A message
-/// that is to be shown later gets its offset by a pointer.
+/// Returns the queue and unit of a message or pointer in the frame at `frame`. A pending message has none:
+/// its pointer gets the queue offset.
 pub(crate) fn unit(frame: LogOffset, item: &ItemView) -> Option<(QueueId, Unit)> {
     if item.version != command::VERSION {
         return None;

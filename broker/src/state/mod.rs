@@ -1,7 +1,8 @@
-//! State of a broker group: topics, subscription groups, deliveries, producers, and the windows of repeated sends.
+//! Replicated state of a broker group: topics, subscription groups, deliveries, producers and send
+//! deduplication.
 //!
-//! Everything here follows from the group's log. `machine` decides (no I/O, no clock), `apply` carries out and is the
-//! only writer, [`StateView`] is what the rest of the broker sees.
+//! The state is a function of the group's log. `machine` computes changes without a clock, `apply` is the
+//! only writer, and the rest of the broker reads through [`StateView`].
 
 mod apply;
 mod catalog;

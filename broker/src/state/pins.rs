@@ -1,22 +1,21 @@
-//! What keeps the log: records that something above them still needs (D13). A message that waits needs its record; so does a
-//! pointer in a queue as long as the pointer itself is kept. A record whose segment is to go although it is needed is
-//! written again by a `rescue` item; from then on its name stands for that place.
+//! Tracks records that retention must not purge. A pending message pins its record, as does a pointer for as
+//! long as the pointer is retained. Before its segment is purged, a pinned record is relocated by a `RESCUE`
+//! item.
 //!
 //! ```text
-//! family `needed`   key   place u64, needer u64           value name u64, log index u64, item u32, record size u32
-//! family `moved`    key   name u64                        value place u64
-//! big-endian; name = offset of the body of the item that stored the record first, which is what units, pointers and
-//! entries of the state call it; place = offset of the body of the item that holds it now.
-//! needer: the body of the pointer that shows it; all ones = a message that waits; the place itself = a transaction that
-//! was given up, which keeps nothing, but is forgotten with its record. Log index and item are those of the message, zero
-//! for a pointer.
+//! `needed`  key offset u64, holder u64   value original offset u64, log index u64, item u32, size u32
+//! `moved`   key original offset u64      value offset u64
 //! ```
+//! Integers are big-endian and offsets refer to item bodies. Units, pointers and state entries always use the
+//! original offset. The holder is the offset of the pointer, all ones for a pending message, or the record's
+//! own offset for an expired transaction, which pins nothing but is dropped with its record. Log index and
+//! item identify the message and are zero for a pointer.
 //!
-//! What always holds:
-//! * `needed` has an entry for each message that waits, for each given-up transaction, and for each pointer in a queue
-//!   whose record lies in another segment or was moved, until the log is given up above the record.
-//! * `moved` has an entry for each record of `needed` whose place is not its name, and for no other.
-//! * The log's lower bound never passes a record that something at or above the bound needs.
+//! Invariants:
+//! - `needed` has a row per pending message, per expired transaction, and per queued pointer whose record is
+//!   in another segment or was relocated, until the record is purged.
+//! - `moved` has a row for exactly the relocated records in `needed`.
+//! - The retention floor never passes a record pinned by a holder at or above the floor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,27 +31,27 @@ use super::types::{FrameHead, ItemId, MachineError};
 
 const KEY_LEN: usize = 16;
 const VALUE_LEN: usize = 24;
-/// Needer of a message that waits.
-const WAITING: u64 = u64::MAX;
+/// Holder value of a pending message.
+const PENDING: u64 = u64::MAX;
 
 type Key = [u8; KEY_LEN];
 
-fn key(place: LogOffset, needer: u64) -> Key {
+fn key(offset: LogOffset, holder: u64) -> Key {
     let mut key = [0; KEY_LEN];
-    key[..8].copy_from_slice(&place.0.to_be_bytes());
-    key[8..].copy_from_slice(&needer.to_be_bytes());
+    key[..8].copy_from_slice(&offset.0.to_be_bytes());
+    key[8..].copy_from_slice(&holder.to_be_bytes());
     key
 }
 
-/// A record and what needs it.
+/// A reference that keeps a record from being purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordPin {
-    /// Where the record lies.
+    /// Current physical offset of the record.
     pub offset: LogOffset,
-    needer: u64,
-    /// What it is called.
+    holder: u64,
+    /// Physical offset at which the record was first stored.
     pub original_offset: LogOffset,
-    /// The message that waits or was given up.
+    /// The pending or expired message.
     at: ItemId,
     /// Size of the record.
     pub size: u32,
@@ -60,7 +59,7 @@ pub(crate) struct RecordPin {
 
 impl RecordPin {
     fn key(&self) -> Key {
-        key(self.offset, self.needer)
+        key(self.offset, self.holder)
     }
 
     fn value(&self) -> [u8; VALUE_LEN] {
@@ -75,28 +74,28 @@ impl RecordPin {
         let (mut key, mut value) = (KeyReader(key), KeyReader(value));
         Some(Self {
             offset: LogOffset(key.u64()?),
-            needer: key.u64()?,
+            holder: key.u64()?,
             original_offset: LogOffset(value.u64()?),
             at: ItemId::decode(&mut value)?,
             size: value.u32()?,
         })
     }
 
-    /// Whether this keeps the record, once the log is given up below `floor`.
+    /// Returns whether the holder survives purging below `floor`.
     fn outlives(&self, floor: LogOffset) -> bool {
-        self.needer >= floor.0
+        self.holder >= floor.0
     }
 }
 
-/// The records that are needed, as apply sees and changes them.
+/// The writer's view of the pinned records.
 #[derive(Debug)]
 pub(crate) struct PinnedRecords {
     segment_size: u64,
     state: Arc<dyn State>,
-    /// What is in the batch and not yet in the state; `None` = deleted.
+    /// Changes in the batch but not yet in the store; `None` is a deletion.
     fresh: BTreeMap<Key, Option<RecordPin>>,
     fresh_moved: BTreeMap<u64, Option<LogOffset>>,
-    /// False: no record was ever moved; then nobody needs to look.
+    /// False if no record was ever relocated, which saves the lookup.
     any_moved: bool,
 }
 
@@ -111,24 +110,24 @@ impl PinnedRecords {
         Ok(Self { segment_size, state: Arc::clone(state), fresh, fresh_moved, any_moved })
     }
 
-    /// Where the record of that name lies.
-    pub(crate) fn place(&self, name: LogOffset) -> Result<LogOffset, StoreError> {
+    /// Returns the current offset of the record first stored at `original`.
+    pub(crate) fn offset(&self, original: LogOffset) -> Result<LogOffset, StoreError> {
         if !self.any_moved {
-            return Ok(name);
+            return Ok(original);
         }
-        let moved = match self.fresh_moved.get(&name.0) {
+        let moved = match self.fresh_moved.get(&original.0) {
             Some(fresh) => *fresh,
-            None => moved(&*self.state, name)?,
+            None => moved_to(&*self.state, original)?,
         };
-        Ok(moved.unwrap_or(name))
+        Ok(moved.unwrap_or(original))
     }
 
-    fn set(&mut self, need: RecordPin, batch: &mut WriteBatch) {
-        batch.put(NEEDED, &need.key(), &need.value());
-        self.fresh.insert(need.key(), Some(need));
-        if need.offset != need.original_offset {
-            batch.put(MOVED, &need.original_offset.0.to_be_bytes(), &need.offset.0.to_be_bytes());
-            self.fresh_moved.insert(need.original_offset.0, Some(need.offset));
+    fn set(&mut self, pin: RecordPin, batch: &mut WriteBatch) {
+        batch.put(NEEDED, &pin.key(), &pin.value());
+        self.fresh.insert(pin.key(), Some(pin));
+        if pin.offset != pin.original_offset {
+            batch.put(MOVED, &pin.original_offset.0.to_be_bytes(), &pin.offset.0.to_be_bytes());
+            self.fresh_moved.insert(pin.original_offset.0, Some(pin.offset));
             self.any_moved = true;
         }
     }
@@ -138,52 +137,52 @@ impl PinnedRecords {
         self.fresh.insert(key, None);
     }
 
-    /// A message waits, at the place of its name.
-    pub(crate) fn wait(&mut self, name: LogOffset, (at, size): (ItemId, u32), batch: &mut WriteBatch) {
-        self.set(RecordPin { offset: name, needer: WAITING, original_offset: name, at, size }, batch);
+    /// Pins the record of a new pending message.
+    pub(crate) fn wait(&mut self, original: LogOffset, (at, size): (ItemId, u32), batch: &mut WriteBatch) {
+        self.set(RecordPin { offset: original, holder: PENDING, original_offset: original, at, size }, batch);
     }
 
-    /// It does not wait any more; gives the place of its record.
+    /// Unpins a pending message and returns the current offset of its record.
     pub(crate) fn end_wait(
         &mut self,
-        name: LogOffset,
+        original: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<LogOffset, StoreError> {
-        let place = self.place(name)?;
-        self.unset(key(place, WAITING), batch);
-        if place != name {
-            batch.delete(MOVED, &name.0.to_be_bytes());
-            self.fresh_moved.insert(name.0, None);
+        let offset = self.offset(original)?;
+        self.unset(key(offset, PENDING), batch);
+        if offset != original {
+            batch.delete(MOVED, &original.0.to_be_bytes());
+            self.fresh_moved.insert(original.0, None);
         }
-        Ok(place)
+        Ok(offset)
     }
 
-    /// A transaction waits no more and is to be known as long as its record is there.
+    /// Unpins an expired transaction but keeps track of it until its record is purged.
     pub(crate) fn give_up(
         &mut self,
-        name: LogOffset,
+        original: LogOffset,
         (at, size): (ItemId, u32),
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        let place = self.end_wait(name, batch)?;
-        self.set(RecordPin { offset: place, needer: place.0, original_offset: name, at, size }, batch);
+        let offset = self.end_wait(original, batch)?;
+        self.set(RecordPin { offset: offset, holder: offset.0, original_offset: original, at, size }, batch);
         Ok(())
     }
 
-    /// A pointer at `pointer` shows the record.
+    /// Pins a record for the pointer at `pointer`, unless both will be purged together.
     pub(crate) fn show(
         &mut self,
-        (name, place): (LogOffset, LogOffset),
+        (original, offset): (LogOffset, LogOffset),
         (pointer, size): (LogOffset, u32),
         batch: &mut WriteBatch,
     ) {
-        let apart = name.0 / self.segment_size != pointer.0 / self.segment_size;
-        if apart || place != name {
+        let apart = original.0 / self.segment_size != pointer.0 / self.segment_size;
+        if apart || offset != original {
             self.set(
                 RecordPin {
-                    offset: place,
-                    needer: pointer.0,
-                    original_offset: name,
+                    offset: offset,
+                    holder: pointer.0,
+                    original_offset: original,
                     at: ItemId::default(),
                     size,
                 },
@@ -192,14 +191,14 @@ impl PinnedRecords {
         }
     }
 
-    /// Needs of records that lie in `from..to`, in their order, at most `max`.
+    /// Returns the pins of records in `from..to`, in offset order.
     fn between(&self, from: LogOffset, to: LogOffset) -> Result<Vec<RecordPin>, MachineError> {
         let (from, to) = (key(from, 0), key(to, 0));
         let mut found: BTreeMap<Key, RecordPin> = BTreeMap::new();
         let mut bad = false;
         self.state.scan(NEEDED, &from, Some(&to), &mut |stored, value| {
             match RecordPin::decode(stored, value) {
-                Some(need) if !self.fresh.contains_key(&need.key()) => drop(found.insert(need.key(), need)),
+                Some(pin) if !self.fresh.contains_key(&pin.key()) => drop(found.insert(pin.key(), pin)),
                 Some(_) => {}
                 None => bad = true,
             }
@@ -208,69 +207,65 @@ impl PinnedRecords {
         if bad {
             return Err(CorruptState::new(NEEDED).into());
         }
-        found.extend(self.fresh.range(from..to).filter_map(|(key, need)| Some((*key, (*need)?))));
+        found.extend(self.fresh.range(from..to).filter_map(|(key, pin)| Some((*key, (*pin)?))));
         Ok(found.into_values().collect())
     }
 
-    /// Whether something that stays needs a record between the bound and `floor`.
+    /// Returns whether a record in `bound..floor` has a holder that survives the purge.
     fn any_below(&self, bound: LogOffset, floor: LogOffset) -> Result<bool, MachineError> {
-        let fresh = self.fresh.range(..key(floor, 0)).filter_map(|(_, need)| *need);
-        if fresh.into_iter().any(|need| need.outlives(floor)) {
+        let fresh = self.fresh.range(..key(floor, 0)).filter_map(|(_, pin)| *pin);
+        if fresh.into_iter().any(|pin| pin.outlives(floor)) {
             return Ok(true);
         }
-        let left = |need: &RecordPin| !self.fresh.contains_key(&need.key());
-        Ok(first_needed(&*self.state, (bound, floor), left)?.is_some())
+        let unchanged = |pin: &RecordPin| !self.fresh.contains_key(&pin.key());
+        Ok(first_pinned(&*self.state, (bound, floor), unchanged)?.is_some())
     }
 
-    /// The record `name` is written again at `to`; false when it does not lie at `from` or nobody needs it.
-    fn moves(
+    /// Moves the pins of a record to `to`. Returns false if it is not at `from` or not pinned.
+    fn relocate(
         &mut self,
-        (name, from, to): (LogOffset, LogOffset, LogOffset),
+        (original, from, to): (LogOffset, LogOffset, LogOffset),
         bound: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<bool, MachineError> {
-        let needs = self.between(from, LogOffset(from.0 + 1))?;
-        let kept = |need: &RecordPin| {
-            need.original_offset == name && need.needer != need.offset.0 && need.outlives(bound)
+        let pins = self.between(from, LogOffset(from.0 + 1))?;
+        let kept = |pin: &RecordPin| {
+            pin.original_offset == original && pin.holder != pin.offset.0 && pin.outlives(bound)
         };
-        if from < bound || !needs.iter().any(kept) {
+        if from < bound || !pins.iter().any(kept) {
             return Ok(false);
         }
-        for need in needs {
-            self.unset(need.key(), batch);
-            self.set(RecordPin { offset: to, ..need }, batch);
+        for pin in pins {
+            self.unset(pin.key(), batch);
+            self.set(RecordPin { offset: to, ..pin }, batch);
         }
         Ok(true)
     }
 
-    /// The batch goes into the state.
+    /// Clears the overlay when the batch is written.
     pub(crate) fn flushed(&mut self) {
         self.fresh.clear();
         self.fresh_moved.clear();
     }
 }
 
-fn moved(state: &dyn State, name: LogOffset) -> Result<Option<LogOffset>, StoreError> {
-    let value = state.get(MOVED, &name.0.to_be_bytes())?;
+/// Returns the current offset of a relocated record, according to the applied state. Blocks on disk I/O.
+pub(crate) fn moved_to(state: &dyn State, original: LogOffset) -> Result<Option<LogOffset>, StoreError> {
+    let value = state.get(MOVED, &original.0.to_be_bytes())?;
     Ok(value.and_then(|value| KeyReader(&value).u64()).map(LogOffset))
 }
 
-/// Where a record lies that was written again, as far as this is applied. Waits for the disk.
-pub(crate) fn moved_to(state: &dyn State, name: LogOffset) -> Result<Option<LogOffset>, StoreError> {
-    moved(state, name)
-}
-
-/// The first of the records between `bound` and `floor` that something at or above `floor` needs. What cannot be read is
-/// rather kept.
-fn first_needed(
+/// Returns the first record in `bound..floor` with a holder at or above `floor`. An undecodable row counts as
+/// a pin.
+fn first_pinned(
     state: &dyn State,
     (bound, floor): (LogOffset, LogOffset),
-    left: impl Fn(&RecordPin) -> bool,
+    unchanged: impl Fn(&RecordPin) -> bool,
 ) -> Result<Option<LogOffset>, StoreError> {
     let mut first = None;
     state.scan(NEEDED, &key(bound, 0), Some(&key(floor, 0)), &mut |stored, value| {
         first = match RecordPin::decode(stored, value) {
-            Some(need) => Some(need.offset).filter(|_| need.outlives(floor) && left(&need)),
+            Some(pin) => Some(pin.offset).filter(|_| pin.outlives(floor) && unchanged(&pin)),
             None => Some(bound),
         };
         first.is_none()
@@ -278,17 +273,17 @@ fn first_needed(
     Ok(first)
 }
 
-/// Whether something that stays needs a record between the bound and `floor`, by what is applied. Waits for the disk.
+/// Returns whether a record in `bound..floor` has a holder at or above `floor`. Blocks on disk I/O.
 pub(crate) fn is_pinned_below(
     state: &dyn State,
     bound: LogOffset,
     floor: LogOffset,
 ) -> Result<bool, StoreError> {
-    Ok(first_needed(state, (bound, floor), |_| true)?.is_some())
+    Ok(first_pinned(state, (bound, floor), |_| true)?.is_some())
 }
 
-/// Records between `from` and `to` that something at or above `to` needs, in the order of their places, each once, at most
-/// `max`; with `max` of them there may be more. Waits for the disk.
+/// Returns up to `max` distinct records in `from..to` with a holder at or above `to`, in offset order. Blocks
+/// on disk I/O.
 pub(crate) fn pins_between(
     state: &dyn State,
     (from, to): (LogOffset, LogOffset),
@@ -296,11 +291,11 @@ pub(crate) fn pins_between(
 ) -> Result<Vec<RecordPin>, StoreError> {
     let mut found: Vec<RecordPin> = Vec::new();
     state.scan(NEEDED, &key(from, 0), Some(&key(to, 0)), &mut |stored, value| {
-        let need = RecordPin::decode(stored, value);
-        if let Some(need) = need.filter(|need| need.outlives(to))
-            && found.last().is_none_or(|last| last.offset != need.offset)
+        let pin = RecordPin::decode(stored, value);
+        if let Some(pin) = pin.filter(|pin| pin.outlives(to))
+            && found.last().is_none_or(|last| last.offset != pin.offset)
         {
-            found.push(need);
+            found.push(pin);
         }
         found.len() < max
     })?;
@@ -308,49 +303,50 @@ pub(crate) fn pins_between(
 }
 
 impl Machine {
-    /// Whether something that stays needs a record below `floor`.
+    /// Returns whether a pin prevents raising the retention floor to `floor`.
     pub(super) fn needs_below(&mut self, floor: LogOffset) -> Result<bool, MachineError> {
         let bound = self.retained.read().floor().offset;
         self.needs.any_below(bound, floor)
     }
 
-    /// A record is written again; from now on its name stands for this place.
+    /// Applies a relocation: the record's original offset now resolves to this item.
     pub(super) fn rescue(
         &mut self,
         head: FrameHead,
         item: &ItemView,
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
-        let Rescue { name, from, .. } =
+        let Rescue { original, from, .. } =
             Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
         let bound = self.retained.read().floor().offset;
-        if !self.needs.moves((LogOffset(name), LogOffset(from), to), bound, batch)? {
+        if !self.needs.relocate((LogOffset(original), LogOffset(from), to), bound, batch)? {
             return Ok(code_only(Code::SourceGone));
         }
-        // Its segment is kept as one of messages that are new: a record is written again once in a retention time.
+        // Count the record as new, so that it is relocated at most once per retention period.
         self.retained.write().stored(head.store_time);
         Ok(ItemResult::default())
     }
 
-    /// The log was given up below `floor`, by a command that everything needed let pass. The state has everything up to it.
+    /// Drops the pins below a new retention floor. All changes up to the retention command must be in the
+    /// store.
     pub(crate) fn drop_below(
         &mut self,
         floor: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<(), MachineError> {
-        let mut gone = Vec::new();
+        let mut purged = Vec::new();
         self.needs.state.scan(NEEDED, &[], Some(&key(floor, 0)), &mut |stored, value| {
             batch.delete(NEEDED, stored);
-            if let Some(need) = RecordPin::decode(stored, value) {
-                if need.offset != need.original_offset {
-                    batch.delete(MOVED, &need.original_offset.0.to_be_bytes());
+            if let Some(pin) = RecordPin::decode(stored, value) {
+                if pin.offset != pin.original_offset {
+                    batch.delete(MOVED, &pin.original_offset.0.to_be_bytes());
                 }
-                gone.extend((need.needer == need.offset.0).then_some(need.at));
+                purged.extend((pin.holder == pin.offset.0).then_some(pin.at));
             }
             true
         })?;
-        for at in gone {
+        for at in purged {
             if let Some(entry) = self.expired.get(at)? {
                 self.expired.remove(&entry, batch);
             }

@@ -1,4 +1,4 @@
-//! Pointers and what they come from: messages that wait in the log, and how they reach their queue.
+//! Pointers, which make a pending (delayed or half) message visible in its queue.
 //!
 //! ```text
 //! value of `timers`          target 32 bytes
@@ -6,12 +6,12 @@
 //! target                     queue 12, item offset u64, record size u32, tag hash i64   big-endian
 //! ```
 //!
-//! What always holds:
-//! * A message that waits has one entry in the state; the pointer that shows it ends this entry in the same step, so it is
-//!   shown once, or never if it was taken back.
-//! * What became of a message that waited is remembered for 24 hours of lease time at least, unless 1,000,000 others
-//!   ended after it; the oldest are forgotten when one more ends.
-//! * A pointer whose source is gone, or whose topic is, uses no queue offset.
+//! Invariants:
+//! - A pending message has one state entry, which its pointer removes in the same step. It therefore becomes
+//!   visible once, or never if recalled.
+//! - An outcome is kept for at least 24 hours of lease time, unless 1,000,000 newer ones follow. The oldest
+//!   are evicted when another is added.
+//! - A pointer whose source or topic no longer exists gets no queue offset.
 
 use mq_protocol::cluster::{ItemRef, ItemResult, RecallCommand, RecallResult, item_result::Code};
 use mq_protocol::message::Place as Pointer;
@@ -33,12 +33,12 @@ use super::types::{FrameHead, ItemId, LogTime, MachineError, StoredLocation};
 pub(crate) const TIMER_FAMILIES: Families =
     Families { by_id: DELAYED, by_time: TIMERS, count: DELAYED_COUNT };
 
-/// What became of messages that waited, by lease time.
+/// Outcomes of pending messages, by lease time.
 pub(crate) const OUTCOME_FAMILIES: Families =
     Families { by_id: OUTCOMES, by_time: OUTCOME_TIMES, count: OUTCOMES_COUNT };
-/// Outcomes that are remembered.
+/// Maximum number of outcomes kept.
 pub(crate) const MAX_OUTCOMES: u64 = 1_000_000;
-/// Lease time, in milliseconds, for which an outcome is remembered.
+/// How long an outcome is kept, in milliseconds of lease time.
 const OUTCOME_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Queue offset of a message that has none yet.
@@ -46,17 +46,17 @@ pub(crate) const NO_OFFSET: u64 = u64::MAX;
 
 pub(crate) const TARGET_LEN: usize = 32;
 
-/// What became of a message that waited. The numbers are persisted.
+/// Final state of a pending message. The discriminants are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Outcome {
-    /// Taken back by its producer.
+    /// Recalled by its producer.
     Recalled = 1,
     /// Its transaction was committed.
     Committed = 2,
     /// Its transaction was rolled back, or its topic deleted.
     RolledBack = 3,
-    /// Its transaction was given up after the last check.
+    /// Its transaction expired after the last check.
     Expired = 4,
 }
 
@@ -74,7 +74,7 @@ impl TryFrom<u8> for Outcome {
     }
 }
 
-/// A message that waits in the log, and the queue it is for.
+/// A pending message and its destination queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PointerTarget {
     pub queue: QueueId,
@@ -91,7 +91,7 @@ impl PointerTarget {
         bytes
     }
 
-    /// From the beginning of an entry's value.
+    /// Decodes the prefix of a schedule entry's value.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         let mut numbers = KeyReader(value);
         let queue = numbers.queue()?;
@@ -100,14 +100,14 @@ impl PointerTarget {
         Some(Self { queue, unit: Unit { offset, size, tag_hash } })
     }
 
-    /// Whether a pointer says of its target what the state says.
+    /// Returns whether `pointer` refers to this target.
     pub(crate) fn matches(&self, pointer: &Pointer<'_>) -> bool {
         let Pointer { topic_id, incarnation, queue, target_size, target_offset, tag_hash, .. } = *pointer;
         let unit = Unit { offset: LogOffset(target_offset), size: target_size, tag_hash };
         *self == Self { queue: QueueId::new(topic_id, incarnation, queue), unit }
     }
 
-    /// The pointer that shows the message.
+    /// Builds the pointer that makes the message visible.
     pub(crate) fn pointer<'a>(&self, source: Source, source_key: &'a [u8]) -> Pointer<'a> {
         Pointer {
             topic_id: self.queue.topic_id,
@@ -124,20 +124,20 @@ impl PointerTarget {
     }
 }
 
-/// The queue of a pointer, and its unit there.
+/// Returns the destination queue and the unit of a pointer.
 pub(crate) fn unit_of(frame: LogOffset, item: &ItemView, pointer: &Pointer<'_>) -> (QueueId, Unit) {
     let offset = LogOffset(frame.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
     let unit = Unit { offset, size: pointer.target_size, tag_hash: pointer.tag_hash };
     (QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue), unit)
 }
 
-/// A message's place in the log, if the command names one.
+/// Converts a command's item reference.
 pub(crate) fn item_at(message: Option<ItemRef>) -> Option<ItemId> {
     message.map(|ItemRef { index, item }| ItemId { index, item })
 }
 
 impl Machine {
-    /// Stores a message that is to be shown at `due`.
+    /// Schedules a message to become visible at `due`.
     pub(super) fn delay(
         &mut self,
         meta: &MessageMeta,
@@ -152,7 +152,7 @@ impl Machine {
         effects.timer = Some(effects.timer.map_or(due, |earliest| earliest.min(due)));
     }
 
-    /// A pointer puts its target into a queue, if what it comes from is still there.
+    /// Applies a pointer: appends its target to a queue if its source entry still exists.
     pub(super) fn place(
         &mut self,
         (head, number): (FrameHead, u32),
@@ -162,11 +162,11 @@ impl Machine {
     ) -> Result<ItemResult, MachineError> {
         let pointer = Pointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let (queue, unit) = unit_of(head.offset, item, &pointer);
-        let there = self.topics.range(queue).is_some();
-        let name = LogOffset(pointer.target_offset);
-        // Before the message stops waiting, which may be all that knows of the place.
-        let record = self.needs.place(name)?;
-        let ended = self.end_source(&pointer, (head.at(), there), batch, effects)?;
+        let queue_exists = self.topics.range(queue).is_some();
+        let original = LogOffset(pointer.target_offset);
+        // Resolve first: removing the source entry may drop the relocation mapping.
+        let record = self.needs.place(original)?;
+        let ended = self.end_source(&pointer, (head.at(), queue_exists), batch, effects)?;
         let offset = match ended.and_then(|()| self.topics.assign_to(queue, &unit)) {
             Ok(offset) => offset,
             Err(code) => {
@@ -175,7 +175,7 @@ impl Machine {
             }
         };
         effects.units.push((queue, offset, unit));
-        self.needs.show((name, record), (unit.offset, unit.size), batch);
+        self.needs.show((original, record), (unit.offset, unit.size), batch);
         self.retained.write().stored(head.store_time);
         effects.wake.insert(queue.topic_id);
         let at = ItemId { index: head.index, item: number };
@@ -189,19 +189,19 @@ impl Machine {
         Ok(stored(place, false))
     }
 
-    /// Ends the state entry that a pointer comes from; `there`: its queue exists. An error leaves the pointer without
-    /// effect. A delayed message whose topic is gone has nothing left to wait for.
+    /// Removes the source entry of a pointer. An inner error voids the pointer. A delayed message is removed
+    /// even if its topic was deleted.
     fn end_source(
         &mut self,
         pointer: &Pointer<'_>,
-        (at, there): (LogTime, bool),
+        (at, queue_exists): (LogTime, bool),
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<Result<(), Code>, MachineError> {
         match pointer.source {
             Source::Delay => self.end_delay(pointer, batch),
-            Source::Transaction => self.end_half(pointer, there, at, batch),
-            Source::DeadLetter if !there => Ok(Err(Code::UnknownTopic)),
+            Source::Transaction => self.end_half(pointer, queue_exists, at, batch),
+            Source::DeadLetter if !queue_exists => Ok(Err(Code::UnknownTopic)),
             Source::DeadLetter => Ok(self.end_delivery(pointer, at, batch, effects)),
             Source::SendBack => Ok(Err(Code::SourceGone)),
         }
@@ -228,7 +228,7 @@ impl Machine {
         Ok(Ok(()))
     }
 
-    /// Takes a delayed message back: for its producer, or because its topic is gone.
+    /// Recalls a delayed message, for its producer or because its topic was deleted.
     pub(super) fn recall(
         &mut self,
         command: &RecallCommand,
@@ -236,8 +236,8 @@ impl Machine {
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
-        let waiting = self.timers.get(at)?;
-        let target = match &waiting {
+        let pending = self.timers.get(at)?;
+        let target = match &pending {
             Some(entry) => {
                 Some(PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?)
             }
@@ -246,19 +246,19 @@ impl Machine {
                 _ => None,
             },
         };
-        let life = (command.topic_id, command.incarnation);
-        let living = self.topics.living(life.0, life.1).is_some();
-        // Whoever proposed it saw the topics as they were.
+        let incarnation = (command.topic_id, command.incarnation);
+        let living = self.topics.living(incarnation.0, incarnation.1).is_some();
+        // The proposer may have had a stale view of the topics.
         if command.abandoned && living {
             return Ok(code_only(Code::Invalid));
         }
-        let target = target.filter(|PointerTarget { queue, .. }| (queue.topic_id, queue.incarnation) == life);
+        let target = target.filter(|PointerTarget { queue, .. }| (queue.topic_id, queue.incarnation) == incarnation);
         let Some(mut target) = target else { return Ok(code_only(Code::SourceGone)) };
-        if let Some(entry) = waiting {
+        if let Some(entry) = pending {
             self.timers.remove(&entry, batch);
-            // Nothing knows the record by its name any more.
+            // The relocation mapping is dropped, so keep the current offset.
             target.unit.offset = self.needs.end_wait(target.unit.offset, batch)?;
-            // Nobody asks again for a message of a topic that is gone.
+            // Recalls for a deleted topic are never retried.
             if living {
                 self.remember(at, (Outcome::Recalled, target), now, batch)?;
             }
@@ -267,7 +267,7 @@ impl Machine {
         Ok(ItemResult { recall, ..ItemResult::default() })
     }
 
-    /// What became of a message that waited, if that is remembered.
+    /// Returns the recorded outcome of a pending message.
     pub(super) fn outcome(&self, at: ItemId) -> Result<Option<(Outcome, PointerTarget)>, MachineError> {
         let Some(entry) = self.outcomes.get(at)? else { return Ok(None) };
         let known = entry.value.split_first().and_then(|(outcome, target)| {
@@ -276,7 +276,7 @@ impl Machine {
         Ok(Some(known.ok_or_else(|| CorruptState::new(OUTCOME_TIMES))?))
     }
 
-    /// Remembers what became of a message, and forgets what is too old or too much.
+    /// Records an outcome and evicts those beyond the age and count limits.
     pub(super) fn remember(
         &mut self,
         at: ItemId,

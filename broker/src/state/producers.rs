@@ -1,15 +1,15 @@
-//! Native producers (P14): which sequences of a producer are stored, and where.
+//! Idempotent sends: tracks which sequence numbers of each native producer are stored, and where.
 //!
 //! ```text
 //! value of `producers`:        epoch u32, floor u64, last used: log index u64, lease time u64
-//! value of `producer_results`: what one frame stored for one producer: {sequence u64, place 48 bytes}*
+//! value of `producer_results`: one producer's sends in one frame: {sequence u64, location 48 bytes}*
 //! ```
 //!
-//! What always holds:
-//! * Results belong to the stored epoch; all kept sequences lie in [floor, floor + 1,024).
-//! * A frame's value is there as long as one of its sequences is at or above the floor.
-//! * The least recently used producers go first, by log index and then by id; judged between frames only, so the
-//!   outcome does not depend on how frames are grouped.
+//! Invariants:
+//! - Results belong to the stored epoch, and all kept sequences are in [floor, floor + 1,024).
+//! - A frame's row is kept while one of its sequences is at or above the floor.
+//! - Producers are evicted least recently used first, by log index and then id. Eviction happens only between
+//!   frames, so it does not depend on batching.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,24 +17,21 @@ use mq_protocol::cluster::item_result::Code;
 use mq_store::{State, StoreError, WriteBatch};
 
 use super::keys::{CorruptState, KeyReader, PRODUCER_RESULTS, PRODUCERS};
-use super::message::Numbered;
+use mq_protocol::message::NativeSend;
 use super::types::{LOCATION_LEN, StoredLocation};
 
 /// Sequences that a producer may have outstanding: results are kept for this many above the floor.
 pub const PRODUCER_WINDOW: u64 = 1_024;
-/// Producers that are remembered.
+/// Maximum number of producers tracked.
 pub const MAX_PRODUCERS: usize = 100_000;
-/// Lease time, in milliseconds, for which an unused producer is remembered.
+/// How long an idle producer is tracked, in milliseconds of lease time.
 pub const PRODUCER_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// What is to be done with a numbered message.
+/// Result of checking a send's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It was not stored yet.
     New,
-    /// It lies here.
     Repeat(StoredLocation),
-    /// It is not stored.
     Refused(Code),
 }
 
@@ -47,8 +44,8 @@ struct Producer {
     results: BTreeMap<u64, StoredLocation>,
     /// (highest sequence, log index) of the frames with results.
     frames: BTreeSet<(u64, u64)>,
-    /// What the frame being applied stored.
-    open: Vec<u64>,
+    /// Sequences stored by the current frame.
+    current: Vec<u64>,
     touched: bool,
 }
 
@@ -118,18 +115,18 @@ impl Producers {
         Some(())
     }
 
-    /// Forgets what was not used for 24 hours of lease time. Called before a frame's items.
+    /// Evicts producers idle for 24 hours of lease time. Must be called before a frame's items.
     pub(crate) fn begin_frame(&mut self, lease_time: u64, batch: &mut WriteBatch) {
         while let Some(&(_, id)) = self.by_age.first() {
             let last = self.by_id.get(&id).map_or(0, |producer| producer.last_lease);
             if last.saturating_add(PRODUCER_AGE_MS) >= lease_time {
                 break;
             }
-            self.forget_oldest(batch);
+            self.evict_oldest(batch);
         }
     }
 
-    fn forget_oldest(&mut self, batch: &mut WriteBatch) {
+    fn evict_oldest(&mut self, batch: &mut WriteBatch) {
         let Some((_, id)) = self.by_age.pop_first() else { return };
         if let Some(producer) = self.by_id.remove(&id) {
             for (_, index) in producer.frames {
@@ -139,7 +136,7 @@ impl Producers {
         }
     }
 
-    /// Opens an epoch: a higher one clears the results, the present one is confirmed.
+    /// Opens an epoch. A higher one clears the results; a lower one is rejected.
     pub(crate) fn open_epoch(&mut self, id: u64, epoch: u32, batch: &mut WriteBatch) -> Result<(), Code> {
         if id == 0 {
             return Err(Code::Invalid);
@@ -153,7 +150,7 @@ impl Producers {
                 batch.delete(PRODUCER_RESULTS, &result_key(id, index));
             }
             producer.results.clear();
-            producer.open.clear();
+            producer.current.clear();
             producer.epoch = epoch;
             producer.floor = 0;
         }
@@ -164,8 +161,8 @@ impl Producers {
         Ok(())
     }
 
-    /// Moves the producer's epoch and floor to those of the message and looks its sequence up.
-    pub(crate) fn check(&mut self, numbered: Numbered, batch: &mut WriteBatch) -> Verdict {
+    /// Advances the producer's epoch and floor to those of the send and looks up its sequence.
+    pub(crate) fn check(&mut self, numbered: NativeSend, batch: &mut WriteBatch) -> Verdict {
         if let Err(code) = self.open_epoch(numbered.producer_id, numbered.epoch, batch) {
             return Verdict::Refused(code);
         }
@@ -185,15 +182,15 @@ impl Producers {
         producer.results.get(&numbered.sequence).map_or(Verdict::New, |place| Verdict::Repeat(*place))
     }
 
-    /// Notes where a message that [`Producers::check`] called new was stored.
-    pub(crate) fn stored(&mut self, numbered: Numbered, place: StoredLocation) {
+    /// Records the location of a send that [`Producers::check`] found to be new.
+    pub(crate) fn stored(&mut self, numbered: NativeSend, place: StoredLocation) {
         if let Some(producer) = self.by_id.get_mut(&numbered.producer_id) {
             producer.results.insert(numbered.sequence, place);
-            producer.open.push(numbered.sequence);
+            producer.current.push(numbered.sequence);
         }
     }
 
-    /// Writes what the frame changed. Called after a frame's items.
+    /// Writes the current frame's changes. Must be called after its items.
     pub(crate) fn end_frame(&mut self, index: u64, lease_time: u64, batch: &mut WriteBatch) {
         for id in std::mem::take(&mut self.touched) {
             let Some(producer) = self.by_id.get_mut(&id) else { continue };
@@ -203,7 +200,7 @@ impl Producers {
             producer.write(id, index, batch);
         }
         while self.by_id.len() > self.max {
-            self.forget_oldest(batch);
+            self.evict_oldest(batch);
         }
     }
 }
@@ -223,10 +220,10 @@ impl Producer {
     }
 
     fn write(&mut self, id: u64, index: u64, batch: &mut WriteBatch) {
-        let mut results = Vec::with_capacity(self.open.len() * (8 + LOCATION_LEN));
+        let mut results = Vec::with_capacity(self.current.len() * (8 + LOCATION_LEN));
         let mut highest = 0;
-        for sequence in self.open.drain(..) {
-            // What a later message of the frame put below the floor is not written.
+        for sequence in self.current.drain(..) {
+            // A later send in the frame may have raised the floor past this sequence.
             if let Some(place) = self.results.get(&sequence) {
                 results.extend_from_slice(&sequence.to_be_bytes());
                 results.extend_from_slice(&place.encode());

@@ -1,5 +1,5 @@
-//! What the state knows of the queues beside their files: which positions each segment of the log gave them, with
-//! running digests, and which messages got none. From this and the log every queue can be made again (D8).
+//! Records, per log segment, each queue's offset range and running digest, and the messages that got no
+//! offset. With the log, this is enough to rebuild any ConsumeQueue.
 //!
 //! ```text
 //! family `rolls`     key   topic u32, incarnation u32, queue u32, segment u64        big-endian
@@ -7,8 +7,8 @@
 //! family `unplaced`  key   offset of the item's body u64; value empty
 //! ```
 //!
-//! What always holds: a run is written when the first frame of items behind its segment is applied, and never changes. Of
-//! the present segment, family `queues` knows where it began.
+//! Invariant: a run is written when the first item frame after its segment is applied, and never changes.
+//! Family `queues` holds the start of the run in the active segment.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -25,13 +25,13 @@ use super::keys::{
 use super::message;
 use super::topics::tail_of;
 
-/// Units handed over at once when a run is made again.
-const STEP: usize = 4_096;
+/// Number of units emitted at once during a rebuild.
+const REBUILD_BATCH: usize = 4_096;
 
-const ROLL_KEY_LEN: usize = QUEUE_KEY_LEN + 8;
+const RUN_KEY_LEN: usize = QUEUE_KEY_LEN + 8;
 
-fn roll_key(queue: QueueId, segment: LogOffset) -> [u8; ROLL_KEY_LEN] {
-    let mut key = [0; ROLL_KEY_LEN];
+fn run_key(queue: QueueId, segment: LogOffset) -> [u8; RUN_KEY_LEN] {
+    let mut key = [0; RUN_KEY_LEN];
     key[..QUEUE_KEY_LEN].copy_from_slice(&queue_key(queue));
     key[QUEUE_KEY_LEN..].copy_from_slice(&segment.0.to_be_bytes());
     key
@@ -49,18 +49,18 @@ fn decode_run(key: &[u8], value: &[u8]) -> Option<QueueRun> {
     })
 }
 
-/// A message got no queue offset: who numbers the messages of its segment again must leave it out.
+/// Marks a message that got no queue offset, so that a rebuild skips it.
 pub(crate) fn unplaced(item: LogOffset, batch: &mut WriteBatch) {
     batch.put(UNPLACED, &item.0.to_be_bytes(), &[]);
 }
 
-/// Notices when the log enters another segment.
+/// Writes the queue ranges of a segment when the log rolls over.
 #[derive(Debug)]
 pub(crate) struct SegmentQueueRanges {
     segment_size: u64,
     segment: Option<LogOffset>,
     /// Keys that are in the batch and not yet in the state.
-    fresh: BTreeSet<[u8; ROLL_KEY_LEN]>,
+    fresh: BTreeSet<[u8; RUN_KEY_LEN]>,
 }
 
 impl SegmentQueueRanges {
@@ -78,12 +78,12 @@ impl SegmentQueueRanges {
         Ok(Ok(Self { segment_size, segment, fresh: BTreeSet::new() }))
     }
 
-    /// The segment of the newest frame of items.
+    /// Returns the segment of the newest item frame.
     pub(crate) fn segment(&self) -> LogOffset {
         self.segment.unwrap_or_default()
     }
 
-    /// A frame at `offset` comes: gives the segment that the log has left with it.
+    /// Returns the previous segment if the frame at `offset` is the first in a new one.
     pub(crate) fn begin_frame(&mut self, offset: LogOffset, batch: &mut WriteBatch) -> Option<LogOffset> {
         let segment = LogOffset(offset.0 - offset.0 % self.segment_size);
         if self.segment == Some(segment) {
@@ -95,7 +95,7 @@ impl SegmentQueueRanges {
 
     pub(crate) fn put(&mut self, runs: &[QueueRun], batch: &mut WriteBatch) {
         for QueueRun { id, segment, first, next, digest_before, digest } in runs {
-            let key = roll_key(*id, *segment);
+            let key = run_key(*id, *segment);
             let mut value = Vec::with_capacity(24);
             value.extend(first.0.to_be_bytes());
             value.extend(next.0.to_be_bytes());
@@ -106,35 +106,35 @@ impl SegmentQueueRanges {
         }
     }
 
-    /// The batch goes into the state.
+    /// Clears the overlay when the batch is written.
     pub(crate) fn flushed(&mut self) {
         self.fresh.clear();
     }
 
-    /// Drops the runs of a topic's life that ended.
+    /// Drops the runs of a deleted topic incarnation.
     pub(crate) fn forget(
         &self,
         state: &dyn State,
         (topic_id, incarnation): (u32, u32),
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        let first = roll_key(QueueId::new(topic_id, incarnation, 0), LogOffset(0));
+        let first = run_key(QueueId::new(topic_id, incarnation, 0), LogOffset(0));
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        let of_life = |key: &[u8]| key[..8] == first[..8];
+        let same_incarnation = |key: &[u8]| key[..8] == first[..8];
         state.scan(ROLLS, &first, None, &mut |key, _| {
-            let more = of_life(key);
+            let more = same_incarnation(key);
             if more {
                 keys.push(key.to_vec());
             }
             more
         })?;
-        keys.extend(self.fresh.iter().filter(|key| of_life(*key)).map(|key| key.to_vec()));
+        keys.extend(self.fresh.iter().filter(|key| same_incarnation(*key)).map(|key| key.to_vec()));
         keys.iter().for_each(|key| batch.delete(ROLLS, key));
         Ok(())
     }
 }
 
-/// Drops what was known of segments below `floor`. The state has everything up to the retention command.
+/// Drops the rows of segments below `floor`. All changes up to the retention command must be in the store.
 pub(crate) fn drop_below(
     state: &dyn State,
     queues: impl Iterator<Item = QueueId>,
@@ -142,7 +142,7 @@ pub(crate) fn drop_below(
     batch: &mut WriteBatch,
 ) -> Result<(), StoreError> {
     for queue in queues {
-        let (from, to) = (roll_key(queue, LogOffset(0)), roll_key(queue, floor));
+        let (from, to) = (run_key(queue, LogOffset(0)), run_key(queue, floor));
         state.scan(ROLLS, &from, Some(&to), &mut |key, _| {
             batch.delete(ROLLS, key);
             true
@@ -154,9 +154,9 @@ pub(crate) fn drop_below(
     })
 }
 
-/// Queues as state and log know them: what their files are compared with and made from.
+/// Source of truth for verifying and rebuilding ConsumeQueue files.
 pub(crate) struct StateQueues {
-    /// Not held: whoever opens the group again must not meet an open RocksDB because of an old reader.
+    /// Weak, so that a stale reader cannot keep RocksDB open when the group is reopened.
     pub state: Weak<dyn State>,
     pub log: CommitLog,
     pub segment_size: u64,
@@ -173,17 +173,17 @@ impl StateQueues {
         self.state.upgrade().ok_or(StoreError::Stopped)
     }
 
-    /// The first run of the queue in the segment `from` or a later one that `wanted` takes.
+    /// Returns the queue's first run at or after segment `from` that matches `filter`.
     fn first_run(
         &self,
         id: QueueId,
         from: LogOffset,
-        wanted: impl Fn(&QueueRun) -> bool,
+        filter: impl Fn(&QueueRun) -> bool,
     ) -> Result<Option<QueueRun>, StoreError> {
         let mut found = None;
-        self.state()?.scan(ROLLS, &roll_key(id, from), None, &mut |key, value| {
+        self.state()?.scan(ROLLS, &run_key(id, from), None, &mut |key, value| {
             let run = decode_run(key, value).filter(|run| run.id == id);
-            let more = run.is_some_and(|run| !wanted(&run));
+            let more = run.is_some_and(|run| !filter(&run));
             found = run.filter(|_| !more);
             more
         })?;
@@ -199,8 +199,8 @@ impl StateQueues {
 }
 
 impl QueueSource for StateQueues {
-    fn run(&self, id: QueueId, position: QueueOffset) -> Result<Option<QueueRun>, StoreError> {
-        self.first_run(id, LogOffset(0), |run| run.next > position)
+    fn run(&self, id: QueueId, offset: QueueOffset) -> Result<Option<QueueRun>, StoreError> {
+        self.first_run(id, LogOffset(0), |run| run.next > offset)
     }
 
     fn first_at(&self, id: QueueId, floor: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
@@ -219,35 +219,35 @@ impl QueueSource for StateQueues {
     ) -> Result<(), StoreError> {
         let Some(segment) = runs.first().map(|run| run.segment) else { return Ok(()) };
         let end = LogOffset(segment.0 + self.segment_size);
-        let mut left_out = Vec::new();
+        let mut skipped = Vec::new();
         let (from, to) = (segment.0.to_be_bytes(), end.0.to_be_bytes());
         self.state()?.scan(UNPLACED, &from, Some(&to), &mut |key, _| {
-            left_out.extend(KeyReader(key).u64().map(LogOffset));
+            skipped.extend(KeyReader(key).u64().map(LogOffset));
             true
         })?;
-        let places: HashMap<QueueId, usize> = runs.iter().map(|run| run.id).zip(0..).collect();
-        let mut wanted: Vec<u64> = runs.iter().map(|run| run.next.0.saturating_sub(run.first.0)).collect();
-        let mut made: Vec<Vec<Unit>> = vec![Vec::new(); runs.len()];
+        let run_index: HashMap<QueueId, usize> = runs.iter().map(|run| run.id).zip(0..).collect();
+        let mut remaining: Vec<u64> = runs.iter().map(|run| run.next.0.saturating_sub(run.first.0)).collect();
+        let mut buffers: Vec<Vec<Unit>> = vec![Vec::new(); runs.len()];
         self.log.visit_frames(segment, end, &mut |frame| {
             if frame.entry.kind != mq_store::FrameKind::Items {
                 return Ok(());
             }
             for item in items(&frame.entry.body) {
                 let Some((queue, unit)) = message::unit(frame.offset, &item?) else { continue };
-                let Some(&which) = places.get(&queue) else { continue };
-                if wanted[which] == 0 || left_out.binary_search(&unit.offset).is_ok() {
+                let Some(&run_no) = run_index.get(&queue) else { continue };
+                if remaining[run_no] == 0 || skipped.binary_search(&unit.offset).is_ok() {
                     continue;
                 }
-                wanted[which] -= 1;
-                made[which].push(unit);
-                if made[which].len() == STEP {
-                    put(which, &made[which])?;
-                    made[which].clear();
+                remaining[run_no] -= 1;
+                buffers[run_no].push(unit);
+                if buffers[run_no].len() == REBUILD_BATCH {
+                    put(run_no, &buffers[run_no])?;
+                    buffers[run_no].clear();
                 }
             }
             Ok(())
         })?;
-        made.iter()
+        buffers.iter()
             .enumerate()
             .filter(|(_, units)| !units.is_empty())
             .try_for_each(|(n, units)| put(n, units))

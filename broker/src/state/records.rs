@@ -1,5 +1,4 @@
-//! Items of the log by the names that units, pointers and the state have for them. A record that was rescued is found
-//! where it lies now, and looks like the item that stored it first.
+//! Reads log items by their original physical offset, following relocations.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -10,11 +9,11 @@ use mq_store::{CommitLog, ItemRead, LogOffset, State, StoreError};
 
 use super::pins::moved_to;
 
-/// Reads them. Cheap to clone.
+/// Reads log items; a relocated record appears as the original item. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RecordReader {
     log: CommitLog,
-    /// Not held: whoever opens the group again must not meet an open RocksDB because of an old reader.
+    /// Weak, so that a stale reader cannot keep RocksDB open when the group is reopened.
     state: Weak<dyn State>,
 }
 
@@ -29,47 +28,47 @@ impl RecordReader {
         Self { log, state: Arc::downgrade(state) }
     }
 
-    /// The item, if memory has it and it still lies where its name says.
-    pub(crate) fn read_cached(&self, name: LogOffset) -> Option<ItemRead> {
-        self.log.read_item_hot(name).map(first_stored)
+    /// Returns the item if it is cached in memory at its original offset.
+    pub(crate) fn read_cached(&self, original: LogOffset) -> Option<ItemRead> {
+        self.log.read_item_hot(original).map(unwrap_relocated)
     }
 
-    /// The item; `None` = the log was given up there. Waits for the disk.
-    pub(crate) fn read(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
-        // As long as the first place is there, it is as good as the new one.
-        let mut place = name;
+    /// Returns the item, or `None` if it was purged. Blocks on disk I/O.
+    pub(crate) fn read(&self, original: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+        // The original copy is valid until it is purged.
+        let mut offset = original;
         loop {
-            let error = match self.log.read_item(place) {
-                Ok(item) => return Ok(Some(first_stored(item))),
+            let error = match self.log.read_item(offset) {
+                Ok(item) => return Ok(Some(unwrap_relocated(item))),
                 Err(error) => error,
             };
-            if place >= self.log.physical_start() {
+            if offset >= self.log.physical_start() {
                 return Err(error);
             }
             let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
-            // Places only rise, so that this ends.
-            match moved_to(&*state, name)? {
-                Some(moved) if moved > place => place = moved,
+            // Relocation only increases the offset, so the loop terminates.
+            match moved_to(&*state, original)? {
+                Some(moved) if moved > offset => offset = moved,
                 _ => return Ok(None),
             }
         }
     }
 
-    /// As [`Self::read`], for places of which nobody says that an item begins there: what is no item is nobody's damage.
-    pub(crate) fn probe(&self, name: LogOffset) -> Result<Option<ItemRead>, StoreError> {
-        let mut found = self.log.item_at(name)?;
-        if found.is_none() && name < self.log.physical_start() {
+    /// Like [`Self::read`], for an untrusted offset: finding no item there is not corruption.
+    pub(crate) fn probe(&self, original: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+        let mut found = self.log.item_at(original)?;
+        if found.is_none() && original < self.log.physical_start() {
             let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
-            if let Some(place) = moved_to(&*state, name)? {
-                found = self.log.item_at(place)?;
+            if let Some(offset) = moved_to(&*state, original)? {
+                found = self.log.item_at(offset)?;
             }
         }
-        Ok(found.map(first_stored))
+        Ok(found.map(unwrap_relocated))
     }
 }
 
-/// A rescued record as it was stored; any other item as it is.
-fn first_stored(item: ItemRead) -> ItemRead {
+/// Converts a relocated record back to the original item; returns other items unchanged.
+fn unwrap_relocated(item: ItemRead) -> ItemRead {
     if item.kind != command::RESCUE {
         return item;
     }
@@ -77,7 +76,7 @@ fn first_stored(item: ItemRead) -> ItemRead {
         Ok(Rescue { store_time, flags, body, .. }) => {
             ItemRead { kind: command::MESSAGE, flags, body, store_time, ..item }
         }
-        // Then whoever reads it says what it is not.
+        // The caller reports the unexpected item kind.
         Err(_) => item,
     }
 }

@@ -1,10 +1,10 @@
-//! What the log has to hold: where its segments end, the bound below which it was given up, the due time by which
-//! segments grow old, and how many messages consumer groups lost by it.
+//! Retention state: segment boundaries, the retention floor, the due time by which segments age, and counts
+//! of messages purged before they were consumed.
 //!
-//! What always holds:
-//! * The bound is the first byte of a segment; it only rises, by a `retention` command, equally on all members.
-//! * Every sealed segment at or above the bound is known with its last entry and the store time of its last message.
-//! * The due time never falls.
+//! Invariants:
+//! - The floor is a segment base. Only a `retention` command raises it, identically on all members.
+//! - Every sealed segment at or above the floor is recorded with its last index and last store time.
+//! - The floor and the due time never decrease.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use mq_store::{LogIndex, LogOffset, State, StoreError, WriteBatch};
 use super::keys::{CorruptState, DUE_TIME, FLOOR, GroupRef, KeyReader, META, SEGMENTS, SKIPPED, STORE_TIME};
 use super::types::FrameHead;
 
-/// Where the log begins for everybody.
+/// The replicated start of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogFloor {
-    /// First byte that is not given up.
+    /// First byte that is not purged.
     pub offset: LogOffset,
     /// Last entry below it.
     pub index: LogIndex,
@@ -36,7 +36,7 @@ pub struct SealedSegment {
     pub store_time: u64,
 }
 
-/// Messages that a group lost in a topic, by their lives.
+/// Group, topic id and topic incarnation.
 type SkippedKey = (GroupRef, u32, u32);
 
 /// The state behind `retention` and `time` commands.
@@ -44,10 +44,10 @@ type SkippedKey = (GroupRef, u32, u32);
 pub(crate) struct Retained {
     segment_size: u64,
     floor: LogFloor,
-    /// By first byte: last index and store time.
+    /// Last index and store time, by segment base.
     segments: BTreeMap<u64, (u64, u64)>,
     due_time: u64,
-    /// Store time of the newest message, and the one that the store has.
+    /// Store time of the newest message; `written` is the value last flushed.
     store_time: u64,
     written: u64,
     skipped: BTreeMap<SkippedKey, u64>,
@@ -101,7 +101,7 @@ impl Retained {
         Some(())
     }
 
-    /// A frame of any kind is applied: the first one of a segment seals the segment before.
+    /// Seals the previous segment if this frame, of any kind, is the first in a new one.
     pub(crate) fn begin_frame(&mut self, head: FrameHead, batch: &mut WriteBatch) {
         let base = head.offset.0;
         if base.is_multiple_of(self.segment_size) && base > self.floor.offset.0 {
@@ -112,12 +112,12 @@ impl Retained {
         }
     }
 
-    /// A message of that store time was stored.
+    /// Records the store time of a new message.
     pub(crate) fn stored(&mut self, store_time: u64) {
         self.store_time = self.store_time.max(store_time);
     }
 
-    /// Writes what changed with every message since the last call.
+    /// Writes the newest store time if it changed.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         if self.written != self.store_time {
             self.written = self.store_time;
@@ -125,7 +125,7 @@ impl Retained {
         }
     }
 
-    /// The due time rises.
+    /// Advances the due time.
     pub(crate) fn time(&mut self, due_time: u64, batch: &mut WriteBatch) {
         if due_time > self.due_time {
             self.due_time = due_time;
@@ -133,7 +133,7 @@ impl Retained {
         }
     }
 
-    /// Raises the bound; `None` when it is reached already.
+    /// Raises the floor and returns it, or `None` if it is already that high.
     pub(crate) fn command(
         &mut self,
         command: &RetentionCommand,
@@ -164,10 +164,10 @@ impl Retained {
         batch.put(SKIPPED, &skipped_key(key), &total.to_be_bytes());
     }
 
-    /// Forgets what was lost by groups and in topics that ended.
-    pub(crate) fn forget(&mut self, gone: impl Fn(GroupRef, u32) -> bool, batch: &mut WriteBatch) {
+    /// Drops the skip counts of deleted groups or topics.
+    pub(crate) fn forget(&mut self, is_deleted: impl Fn(GroupRef, u32) -> bool, batch: &mut WriteBatch) {
         self.skipped.retain(|key, _| {
-            let keep = !gone(key.0, key.1);
+            let keep = !is_deleted(key.0, key.1);
             if !keep {
                 batch.delete(SKIPPED, &skipped_key(*key));
             }
@@ -183,7 +183,7 @@ impl Retained {
         self.due_time
     }
 
-    /// Sealed segments above the bound, oldest first.
+    /// Returns the sealed segments above the floor, oldest first.
     pub(crate) fn segments(&self) -> Vec<SealedSegment> {
         let segment = |(base, (last, store_time)): (&u64, &(u64, u64))| SealedSegment {
             base: LogOffset(*base),
@@ -194,7 +194,7 @@ impl Retained {
         self.segments.iter().map(segment).collect()
     }
 
-    /// (group, topic id, messages lost).
+    /// Returns (group, topic id, skipped messages).
     pub(crate) fn skipped(&self) -> impl Iterator<Item = (GroupRef, u32, u64)> {
         self.skipped.iter().map(|((group, topic, _), count)| (*group, *topic, *count))
     }
@@ -209,8 +209,8 @@ fn pair(first: u64, second: u64) -> [u8; 16] {
 
 fn skipped_key((group, topic_id, incarnation): SkippedKey) -> [u8; 16] {
     let mut key = [0; 16];
-    for (place, number) in [group.id, group.incarnation, topic_id, incarnation].into_iter().enumerate() {
-        key[place * 4..][..4].copy_from_slice(&number.to_be_bytes());
+    for (i, number) in [group.id, group.incarnation, topic_id, incarnation].into_iter().enumerate() {
+        key[i * 4..][..4].copy_from_slice(&number.to_be_bytes());
     }
     key
 }

@@ -1,5 +1,5 @@
-//! Things that wait for a time, each named by the place of its message in the log: delayed messages, half messages,
-//! remembered outcomes. The store alone holds them, so that millions may wait; apply sees beside it what is in its batch.
+//! Time-ordered sets of log items: delayed messages, half messages and outcomes. Entries live only in the
+//! store, so there can be millions; apply overlays its unwritten batch.
 //!
 //! ```text
 //! by id     key   log index u64, item u32                   value time u64
@@ -8,7 +8,7 @@
 //! big-endian
 //! ```
 //!
-//! What always holds: both families name the same entries; an entry has one time.
+//! Invariant: both families contain the same entries, and each entry has one time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use super::types::{ITEM_ID_LEN, ItemId, MachineError};
 
 pub(crate) const TIME_KEY_LEN: usize = 8 + ITEM_ID_LEN;
 
-/// Key by time; also what a pointer names as its source.
+/// Encodes a by-time key, which is also the source key of a delay pointer.
 pub(crate) fn time_key(time: u64, at: ItemId) -> [u8; TIME_KEY_LEN] {
     let mut key = [0; TIME_KEY_LEN];
     key[..8].copy_from_slice(&time.to_be_bytes());
@@ -31,14 +31,14 @@ pub(crate) fn time_key(time: u64, at: ItemId) -> [u8; TIME_KEY_LEN] {
     key
 }
 
-/// The parts of a key by time.
+/// Decodes a by-time key.
 pub(crate) fn decode_time_key(key: &[u8]) -> Option<(u64, ItemId)> {
     let mut numbers = KeyReader(key);
     let found = (numbers.u64()?, ItemId::decode(&mut numbers)?);
     numbers.rest().is_empty().then_some(found)
 }
 
-/// Where a schedule lies in the state.
+/// The column families of a schedule.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Families {
     pub by_id: usize,
@@ -47,7 +47,7 @@ pub(crate) struct Families {
     pub count: &'static [u8],
 }
 
-/// One entry.
+/// A scheduled log item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub time: u64,
@@ -55,16 +55,16 @@ pub(crate) struct Entry {
     pub value: Vec<u8>,
 }
 
-/// The entries as apply sees and changes them.
+/// The writer's view of a schedule.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     families: Families,
     state: Arc<dyn State>,
-    /// What is in the batch and not yet in the state; `None` = deleted. By time: what a key by id says follows from it.
+    /// Changes in the batch but not yet in the store, by id and by time; `None` is a deletion.
     fresh_ids: BTreeMap<[u8; ITEM_ID_LEN], Option<u64>>,
     fresh: BTreeMap<[u8; TIME_KEY_LEN], Option<Vec<u8>>>,
     count: u64,
-    /// The batch has changes; then it gets the count too, whatever it was, so that the grouping of frames shows nowhere.
+    /// If set, the count is written even when it is unchanged, so that the state does not depend on batching.
     changed: bool,
     /// No entry lies below this key.
     first_from: [u8; TIME_KEY_LEN],
@@ -87,7 +87,6 @@ impl Schedule {
         })
     }
 
-    /// Number of entries.
     pub(crate) fn len(&self) -> u64 {
         self.count
     }
@@ -102,7 +101,7 @@ impl Schedule {
         value.map(|value| KeyReader(&value).u64().ok_or_else(bad)).transpose()
     }
 
-    /// The entry of a message.
+    /// Returns the entry of a message.
     pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, MachineError> {
         let Some(time) = self.time_of(at)? else { return Ok(None) };
         let key = time_key(time, at);
@@ -114,7 +113,7 @@ impl Schedule {
         Ok(Some(Entry { time, id: at, value }))
     }
 
-    /// Adds an entry; one message has one at most.
+    /// Adds an entry. The message must not have one yet.
     pub(crate) fn insert(&mut self, entry: Entry, batch: &mut WriteBatch) {
         let Entry { time, id: at, value } = entry;
         let (id, key) = (at.encode(), time_key(time, at));
@@ -127,7 +126,7 @@ impl Schedule {
         self.changed = true;
     }
 
-    /// Takes an entry away that is there.
+    /// Removes an existing entry.
     pub(crate) fn remove(&mut self, entry: &Entry, batch: &mut WriteBatch) {
         let (id, key) = (entry.id.encode(), time_key(entry.time, entry.id));
         batch.delete(self.families.by_id, &id);
@@ -138,7 +137,7 @@ impl Schedule {
         self.changed = true;
     }
 
-    /// The entry of the lowest time.
+    /// Returns the earliest entry.
     pub(crate) fn first(&mut self) -> Result<Option<Entry>, MachineError> {
         let from = self.first_from;
         let mut stored = None;
@@ -149,11 +148,11 @@ impl Schedule {
                 bad = true;
                 return false;
             };
-            let gone = fresh.contains_key(&key);
-            if !gone {
+            let overlaid = fresh.contains_key(&key);
+            if !overlaid {
                 stored = Some((key, value.to_vec()));
             }
-            gone
+            overlaid
         })?;
         if bad {
             return Err(CorruptState::new(self.families.by_time).into());
@@ -166,7 +165,7 @@ impl Schedule {
         Ok(Some(Entry { time, id: at, value }))
     }
 
-    /// The batch goes into the state.
+    /// Adds the count to the batch and clears the overlay.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         if std::mem::take(&mut self.changed) {
             batch.put(META, self.families.count, &self.count.to_be_bytes());
@@ -176,30 +175,30 @@ impl Schedule {
     }
 }
 
-/// From where a look begins.
+/// Start of the next scan.
 #[derive(Debug)]
-struct From {
-    /// No entry of the state has a lower time, but those that looks passed over.
+struct ScanStart {
+    /// Lower bound on the times of all entries that scans have not skipped.
     low: u64,
-    /// Lowest time that was added since the last look began.
+    /// Earliest time added since the last scan began.
     added: u64,
 }
 
-/// The entries as the leader looks at them. Shows what is applied.
+/// The leader's read-only view of the applied schedule.
 #[derive(Debug)]
 pub(crate) struct ScheduleView {
     families: Families,
-    /// Not held: whoever opens the group again must not meet an open RocksDB because of an old reader.
+    /// Weak, so that a stale reader cannot keep RocksDB open when the group is reopened.
     state: Weak<dyn State>,
-    from: Mutex<From>,
+    from: Mutex<ScanStart>,
     len: AtomicU64,
     #[cfg(feature = "seeded-bugs")]
     forgotten: AtomicU64,
-    /// Rings when an entry was added.
+    /// Notified when an entry is added.
     pub notifier: Arc<Notify>,
 }
 
-/// What a look found.
+/// Result of a scan for due entries.
 #[derive(Debug, Default)]
 pub(crate) struct Due {
     pub entries: Vec<Entry>,
@@ -209,7 +208,7 @@ pub(crate) struct Due {
 
 impl ScheduleView {
     pub(crate) fn new(state: &Arc<dyn State>, families: Families, notifier: Arc<Notify>) -> Self {
-        let from = Mutex::new(From { low: 0, added: u64::MAX });
+        let from = Mutex::new(ScanStart { low: 0, added: u64::MAX });
         Self {
             families,
             state: Arc::downgrade(state),
@@ -221,7 +220,7 @@ impl ScheduleView {
         }
     }
 
-    /// Number of entries, as apply left it.
+    /// Returns the number of applied entries.
     pub(crate) fn len(&self) -> u64 {
         self.len.load(Ordering::Relaxed)
     }
@@ -230,7 +229,7 @@ impl ScheduleView {
         self.len.store(len, Ordering::Relaxed);
     }
 
-    /// Apply wrote entries, the earliest with this time.
+    /// Signals that apply wrote new entries, the first due at `earliest`.
     pub(crate) fn added(&self, earliest: u64) {
         let mut from = self.from.lock();
         from.low = from.low.min(earliest);
@@ -239,36 +238,37 @@ impl ScheduleView {
         self.notifier.notify_one();
     }
 
-    /// At most `max` entries whose time is `up_to` or earlier, in order. Waits for the disk.
+    /// Returns up to `max` entries due at or before `up_to`, in order. Blocks on disk I/O.
     pub(crate) fn due(&self, up_to: u64, max: usize) -> Result<Due, StoreError> {
         self.due_matching(up_to, max, |entry| !self.forgot(entry))
     }
 
     #[cfg(not(feature = "seeded-bugs"))]
-    #[expect(clippy::unused_self, reason = "of interest to a bug only")]
+    #[expect(clippy::unused_self, reason = "only the seeded bug uses it")]
     const fn forgot(&self, _: &Entry) -> bool {
         false
     }
 
-    /// With the bug of timers that live in memory only: the entry comes from before the start of this process.
+    /// Seeded bug: hides entries written before this process started.
     #[cfg(feature = "seeded-bugs")]
     fn forgot(&self, entry: &Entry) -> bool {
         use mq_store::seeded::{Bug, has};
         has(Bug::TimersInMemory) && entry.id.index <= self.forgotten.load(Ordering::Relaxed)
     }
 
-    /// What lies in the log up to here is forgotten, if this process has the bug.
+    /// Sets the last log index that the seeded bug hides.
     #[cfg(feature = "seeded-bugs")]
     pub(crate) fn forget_up_to(&self, index: u64) {
         self.forgotten.store(index, Ordering::Relaxed);
     }
 
-    /// The same of those that `wanted` wants. Later looks pass over the others without a question, until [`Self::rewind`].
+    /// Like [`Self::due`], for entries matching `filter`. Later scans may skip the others until
+    /// [`Self::rewind`].
     pub(crate) fn due_matching(
         &self,
         up_to: u64,
         max: usize,
-        mut wanted: impl FnMut(&Entry) -> bool,
+        mut filter: impl FnMut(&Entry) -> bool,
     ) -> Result<Due, StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
         let low = {
@@ -277,44 +277,44 @@ impl ScheduleView {
             from.low
         };
         let mut due = Due::default();
-        // Time of the first entry that is left for the next look.
-        let mut left = None;
+        // Time at which the next scan must resume.
+        let mut resume_at = None;
         state.scan(self.families.by_time, &low.to_be_bytes(), None, &mut |key, value| {
             let Some((time, at)) = decode_time_key(key) else {
-                left = left.or(Some(low));
+                resume_at = resume_at.or(Some(low));
                 return false;
             };
             if time > up_to {
                 due.next = Some(time);
-                left = left.or(due.next);
+                resume_at = resume_at.or(due.next);
                 return false;
             }
             let entry = Entry { time, id: at, value: value.to_vec() };
-            if wanted(&entry) {
-                left = left.or(Some(time));
+            if filter(&entry) {
+                resume_at = resume_at.or(Some(time));
                 due.entries.push(entry);
             }
             due.entries.len() < max
         })?;
         let mut from = self.from.lock();
-        // Nothing is wanted below, but what came meanwhile.
-        from.low = left.unwrap_or_else(|| low.max(up_to.saturating_add(1))).min(from.added);
+        // Only entries added during the scan can match below this time.
+        from.low = resume_at.unwrap_or_else(|| low.max(up_to.saturating_add(1))).min(from.added);
         Ok(due)
     }
 
-    /// The next look sees what has this time or a later one, also if looks passed over it.
+    /// Makes the next scan revisit skipped entries at or after `time`.
     pub(crate) fn rewind(&self, time: u64) {
         let mut from = self.from.lock();
         from.low = from.low.min(time);
     }
 
-    /// Entries in the order of their times, from a key on, of which `wanted` wants at most `max` and `seen_max` are looked
-    /// at; with the key to go on at. Waits for the disk.
+    /// Scans at most `seen_max` entries from key `from` in time order. Returns up to `max` matches and the
+    /// key to resume at. Blocks on disk I/O.
     pub(crate) fn scan_page(
         &self,
         from: &[u8],
         (max, seen_max): (usize, usize),
-        wanted: impl Fn(&Entry) -> bool,
+        filter: impl Fn(&Entry) -> bool,
     ) -> Result<(Vec<Entry>, Option<[u8; TIME_KEY_LEN]>), StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
         let (mut found, mut seen, mut next) = (Vec::new(), 0, None);
@@ -326,7 +326,7 @@ impl ScheduleView {
             }
             seen += 1;
             let entry = Entry { time, id: at, value: value.to_vec() };
-            if wanted(&entry) {
+            if filter(&entry) {
                 found.push(entry);
             }
             true
@@ -334,21 +334,21 @@ impl ScheduleView {
         Ok((found, next))
     }
 
-    /// Whether `look` finds something in the state. Waits for the disk.
+    /// Runs `read` on the store. Blocks on disk I/O.
     pub(crate) fn with_state<T>(
         &self,
-        look: impl FnOnce(&dyn State) -> Result<T, StoreError>,
+        read: impl FnOnce(&dyn State) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
-        look(&*state)
+        read(&*state)
     }
 
-    /// The entry of a message. Waits for the disk.
+    /// Returns the entry of a message. Blocks on disk I/O.
     pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
         let time = state.get(self.families.by_id, &at.encode())?;
         let Some(time) = time.and_then(|value| KeyReader(&value).u64()) else { return Ok(None) };
-        // Two reads: in between, apply may have taken it away or given it another time.
+        // Apply may remove or reschedule the entry between the two reads.
         let value = state.get(self.families.by_time, &time_key(time, at))?;
         Ok(value.map(|value| Entry { time, id: at, value }))
     }

@@ -1,24 +1,23 @@
-//! What subscription groups are done with, topic by topic; found in one pass over their progress.
 
 use std::collections::BTreeMap;
 
 use super::keys::{GroupRef, ProgressKey};
 
-/// Positions below which everything was settled, by life of a topic.
+/// Per topic incarnation, the queue offsets below which all messages are settled.
 #[derive(Debug, Default)]
-pub(crate) struct Settled(BTreeMap<(u32, u32), OfTopic>);
+pub(crate) struct Settled(BTreeMap<(u32, u32), SettledTopic>);
 
 #[derive(Debug, Default)]
-struct OfTopic {
-    /// Groups that consume it.
+struct SettledTopic {
+    /// Number of groups that consume the topic.
     groups: usize,
     last: Option<GroupRef>,
-    /// By queue: groups that came to it, and the lowest of their positions.
+    /// Per queue: the number of groups with progress in it, and their lowest offset.
     queues: BTreeMap<u32, (usize, u64)>,
 }
 
 impl Settled {
-    /// A group has settled everything of this queue below the position. All queues of a group come before the next group.
+    /// Records that a group has settled a queue up to `below`. Keys must arrive sorted by group.
     pub(super) fn add(&mut self, key: &ProgressKey, below: u64) {
         let topic = self.0.entry((key.queue.topic_id, key.queue.incarnation)).or_default();
         if topic.last.replace(key.group) != Some(key.group) {
@@ -28,8 +27,8 @@ impl Settled {
         (*groups, *lowest) = (*groups + 1, below.min(*lowest));
     }
 
-    /// Below which position of the queue every group that consumes the topic has settled everything: 0 when nobody
-    /// consumes it, or one of them never came to this queue.
+    /// Returns the offset below which all of the topic's groups have settled the queue; 0 if the topic has no
+    /// group or one of them has no progress in this queue.
     pub(crate) fn below(&self, (topic_id, incarnation): (u32, u32), queue: u32) -> u64 {
         let Some(topic) = self.0.get(&(topic_id, incarnation)) else { return 0 };
         let all = topic.queues.get(&queue).filter(|(groups, _)| *groups == topic.groups);

@@ -1,6 +1,6 @@
-//! Topics: commands that change them, and the next offset of each of their queues.
+//! Topic commands and queue offset assignment.
 //!
-//! A topic's record stays for ever, also when it is deleted: a name keeps its id, and its next life gets the next
+//! The record of a deleted topic is kept, so that a recreated topic gets the same id and the next
 //! incarnation.
 
 mod tail;
@@ -20,15 +20,15 @@ pub(crate) use self::tail::tail_of;
 use super::catalog::{READ, Topic, WRITE, full_name};
 use super::keys::{CorruptState, KeyReader, QUEUES, TOPICS, queue_key};
 
-/// Queues of a new topic when none are asked for.
+/// Default number of queues of a topic.
 pub const DEFAULT_QUEUES: u32 = 8;
-/// Most queues of a topic.
+/// Maximum number of queues of a topic.
 pub const MAX_QUEUES: u32 = 1_024;
-/// Longest namespace or name, in bytes, that apply stores; names are checked more closely before proposing.
+/// Maximum length of a namespace or name in bytes. Stricter validation happens before proposing.
 pub(crate) const MAX_NAME: usize = 255;
 const NORMAL: u32 = 1;
 
-/// What family `topics` keeps of a topic.
+/// Value in family `topics`. Its field names appear in dump output.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TopicRecord {
     #[prost(string, tag = "1")]
@@ -69,14 +69,12 @@ impl Entry {
     }
 }
 
-/// What a command did to a topic.
+/// Effect of a topic command.
 #[derive(Debug)]
 pub(crate) enum Changed {
-    /// It is there, new or with other settings.
+    /// Created or updated.
     Put(Arc<Topic>),
-    /// It is gone.
     Deleted(Arc<Topic>),
-    /// Everything was so already.
     Nothing,
 }
 
@@ -137,7 +135,7 @@ impl Topics {
         (entry.living && entry.topic.incarnation == incarnation).then_some(entry)
     }
 
-    /// The topic of this life, if it lives.
+    /// Returns this incarnation of a topic unless it was deleted.
     pub(crate) fn living(&self, id: u32, incarnation: u32) -> Option<&Topic> {
         let entry = self.entry(id)?;
         (entry.living && entry.topic.incarnation == incarnation).then_some(&*entry.topic)
@@ -147,14 +145,14 @@ impl Topics {
         self.entries.iter().filter(|entry| entry.living).map(|entry| &entry.topic)
     }
 
-    /// First and next offset of a living queue.
+    /// Returns the minimum and next offset of a queue.
     pub(crate) fn range(&self, queue: QueueId) -> Option<(u64, u64)> {
         let entry = self.entry(queue.topic_id)?;
         let lives = entry.living && entry.topic.incarnation == queue.incarnation;
         entry.next.get(queue.queue as usize).filter(|_| lives).map(|tail| (tail.min, tail.next))
     }
 
-    /// Raises the first offset of a living queue; gives the one before when that changed something.
+    /// Raises a queue's minimum offset, returning the old one if it changed.
     pub(crate) fn raise(&mut self, queue: QueueId, min: u64, batch: &mut WriteBatch) -> Option<u64> {
         let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
         let tail = entry.next.get_mut(queue.queue as usize)?;
@@ -167,7 +165,7 @@ impl Topics {
         Some(before)
     }
 
-    /// Next offsets of all living queues.
+    /// Returns the next offset of every queue.
     pub(crate) fn all_next(&self) -> BTreeMap<QueueId, QueueOffset> {
         let living = self.entries.iter().filter(|entry| entry.living);
         living
@@ -179,7 +177,7 @@ impl Topics {
             .collect()
     }
 
-    /// The newest run of each living queue; they lie in the segment that begins at `segment`.
+    /// Returns each queue's run in the active segment, which starts at `segment`.
     pub(crate) fn tails(&self, segment: LogOffset) -> Vec<QueueRun> {
         let living = self.entries.iter().filter(|entry| entry.living);
         let runs = living.flat_map(|entry| {
@@ -189,7 +187,7 @@ impl Topics {
         runs.collect()
     }
 
-    /// The log has left `segment`: gives the runs of all queues that got something in it, and begins new ones.
+    /// Closes and returns the non-empty runs of the sealed `segment`, and starts new ones.
     pub(crate) fn roll(&mut self, segment: LogOffset) -> Vec<QueueRun> {
         let mut runs = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.living) {
@@ -208,13 +206,13 @@ impl Topics {
         runs
     }
 
-    /// Gives the next offset of a queue to a message, if topic and queue are there and take messages.
+    /// Assigns the next offset of a writable queue to a message.
     pub(crate) fn assign(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
         self.takes(queue)?;
         self.assign_to(queue, unit)
     }
 
-    /// Whether topic and queue are there and take messages.
+    /// Checks that the queue exists and its topic is writable.
     pub(crate) fn takes(&self, queue: QueueId) -> Result<(), Code> {
         let topic = self.living(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         match topic.writable() {
@@ -224,7 +222,7 @@ impl Topics {
         }
     }
 
-    /// As [`Topics::assign`], for a message that was accepted before: the topic need not take new ones.
+    /// Like [`Topics::assign`], for a message accepted earlier: the topic need not be writable.
     pub(crate) fn assign_to(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
         let entry = self.living_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         let tail = entry.next.get_mut(queue.queue as usize).ok_or(Code::UnknownTopic)?;
@@ -237,11 +235,11 @@ impl Topics {
         Ok(offset)
     }
 
-    /// Writes the next offsets that changed since the last call.
+    /// Writes the queue tails changed since the last flush.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         for (id, queue) in std::mem::take(&mut self.dirty) {
             let Some(entry) = self.entries.get_mut((id as usize) - 1) else { continue };
-            // The topic may have been deleted, or made anew with fewer queues, since.
+            // The topic may since have been deleted, or recreated with fewer queues.
             if let Some(tail) = entry.next.get_mut(queue as usize)
                 && std::mem::replace(&mut tail.dirty, false)
             {
@@ -251,7 +249,7 @@ impl Topics {
         }
     }
 
-    /// Carries out a command.
+    /// Applies a topic command.
     pub(crate) fn command(
         &mut self,
         command: &TopicCommand,
@@ -285,7 +283,7 @@ impl Topics {
             permission: READ | WRITE,
             message_type: NORMAL,
         };
-        let topic = settings(base, command).map_err(|detail| (Code::Invalid, detail))?;
+        let topic = merge_settings(base, command).map_err(|detail| (Code::Invalid, detail))?;
         let queues = topic.queues;
         let entry =
             Entry { topic: Arc::new(topic), living: true, next: vec![QueueTail::default(); queues as usize] };
@@ -295,7 +293,7 @@ impl Topics {
             Some(old) => *old = entry,
             None => self.entries.push(entry),
         }
-        Ok(self.written(id, 0, batch))
+        Ok(self.write_topic(id, 0, batch))
     }
 
     fn change(
@@ -305,7 +303,7 @@ impl Topics {
         batch: &mut WriteBatch,
     ) -> Result<(TopicResult, Changed), (Code, String)> {
         let old = Arc::clone(&self.entries[id as usize - 1].topic);
-        let topic = settings((*old).clone(), command).map_err(|detail| (Code::Invalid, detail))?;
+        let topic = merge_settings((*old).clone(), command).map_err(|detail| (Code::Invalid, detail))?;
         if topic.queues < old.queues {
             let detail = format!("{} queues, the topic has {} and cannot shrink", topic.queues, old.queues);
             return Err((Code::Invalid, detail));
@@ -326,11 +324,11 @@ impl Topics {
         let entry = &mut self.entries[id as usize - 1];
         entry.next.resize(topic.queues as usize, QueueTail::default());
         entry.topic = Arc::new(topic);
-        Ok(self.written(id, old.queues, batch))
+        Ok(self.write_topic(id, old.queues, batch))
     }
 
-    /// Puts the record, and the queues from `first_new` on, into the batch.
-    fn written(&self, id: u32, first_new: u32, batch: &mut WriteBatch) -> (TopicResult, Changed) {
+    /// Writes the topic record and the queues starting at `first_new`.
+    fn write_topic(&self, id: u32, first_new: u32, batch: &mut WriteBatch) -> (TopicResult, Changed) {
         let entry = &self.entries[id as usize - 1];
         let incarnation = entry.topic.incarnation;
         batch.put(TOPICS, &id.to_be_bytes(), &entry.record().encode_to_vec());
@@ -354,8 +352,8 @@ impl Topics {
     }
 }
 
-/// Lays what the command names over a topic's settings.
-fn settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
+/// Validates the settings in `command` and applies them to `topic`.
+fn merge_settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
     if let Some(queues) = command.queues {
         if !(1..=MAX_QUEUES).contains(&queues) {
             return Err(format!("{queues} queues, allowed are 1 to {MAX_QUEUES}"));
@@ -377,7 +375,7 @@ fn settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
     Ok(topic)
 }
 
-/// What apply itself insists on, so that no command can break the keys.
+/// Rejects names that would break the key encoding.
 pub(crate) fn check_names(namespace: &str, name: &str) -> Result<(), String> {
     if name.is_empty() {
         return Err("the name is empty".to_owned());

@@ -1,14 +1,14 @@
-//! Half messages: what waits for the end of a transaction, when its producer is to be asked, and what became of it.
+//! Half messages, their transaction checks and their outcomes.
 //!
 //! ```text
 //! value of `checks`            target 32 bytes, checks u32, lease time of its frame u64
 //! value of `given_up_times`    the same
-//! big-endian; target: see `places`; times are lease times
+//! big-endian; target: see `pointers`; times are lease times
 //! ```
 //!
-//! What always holds:
-//! * A half message is in `halves` until it is committed, rolled back or given up: once, by the first of these in the log.
-//! * A check moves the time of the next one; it is counted only when it was sent to a producer.
+//! Invariants:
+//! - A half message stays in `halves` until the first commit, rollback or expiry in the log.
+//! - Every check command reschedules the check, but only one that was sent to a producer is counted.
 
 use mq_protocol::cluster::{
     CheckTransactionCommand, EndTransactionCommand, ItemResult, end_transaction_command::Resolution,
@@ -29,7 +29,7 @@ use super::types::{ItemId, LogTime, MachineError, StoredLocation};
 
 /// Half messages, by the lease time of the next check.
 pub(crate) const HALF_FAMILIES: Families = Families { by_id: HALVES, by_time: CHECKS, count: HALVES_COUNT };
-/// Given-up transactions, by lease time.
+/// Expired transactions, by lease time.
 pub(crate) const GIVEN_UP_FAMILIES: Families =
     Families { by_id: GIVEN_UP, by_time: GIVEN_UP_TIMES, count: GIVEN_UP_COUNT };
 
@@ -37,7 +37,7 @@ pub(crate) const GIVEN_UP_FAMILIES: Families =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HalfMessage {
     pub target: PointerTarget,
-    /// Checks that were sent.
+    /// Number of checks sent.
     pub checks: u32,
     /// Lease time at which it was stored.
     pub stored_at: u64,
@@ -56,12 +56,12 @@ impl HalfMessage {
     }
 }
 
-fn half_of(entry: &Entry) -> Result<HalfMessage, MachineError> {
+fn decode_half(entry: &Entry) -> Result<HalfMessage, MachineError> {
     HalfMessage::decode(&entry.value).ok_or_else(|| CorruptState::new(CHECKS).into())
 }
 
 impl Machine {
-    /// Stores a message that waits for the end of its transaction.
+    /// Stores a half message and schedules its first check.
     pub(super) fn prepare(
         &mut self,
         meta: &MessageMeta,
@@ -77,11 +77,11 @@ impl Machine {
         effects.check = Some(effects.check.map_or(first_check, |earliest| earliest.min(first_check)));
     }
 
-    /// A pointer commits a transaction.
+    /// Commits the transaction of a pointer.
     pub(super) fn end_half(
         &mut self,
         pointer: &Pointer<'_>,
-        there: bool,
+        queue_exists: bool,
         now: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<Result<(), Code>, MachineError> {
@@ -90,18 +90,18 @@ impl Machine {
             return Ok(Err(Code::Invalid));
         };
         let Some(entry) = self.halves.get(at)? else { return Ok(Err(Code::SourceGone)) };
-        let half = half_of(&entry)?;
+        let half = decode_half(&entry)?;
         if !half.target.matches(pointer) {
             return Ok(Err(Code::Invalid));
         }
         self.halves.remove(&entry, batch);
         self.needs.end_wait(half.target.unit.offset, batch)?;
-        let outcome = if there { Outcome::Committed } else { Outcome::RolledBack };
+        let outcome = if queue_exists { Outcome::Committed } else { Outcome::RolledBack };
         self.remember(at, (outcome, half.target), now, batch)?;
-        Ok(if there { Ok(()) } else { Err(Code::UnknownTopic) })
+        Ok(if queue_exists { Ok(()) } else { Err(Code::UnknownTopic) })
     }
 
-    /// Rolls back or gives up; of a transaction that has ended, says how.
+    /// Rolls back or expires a transaction. If it has already ended, returns its outcome.
     pub(super) fn end_transaction(
         &mut self,
         command: &EndTransactionCommand,
@@ -109,10 +109,10 @@ impl Machine {
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
-        let life = (command.topic_id, command.incarnation);
-        let of_topic = |target: &PointerTarget| (target.queue.topic_id, target.queue.incarnation) == life;
+        let incarnation = (command.topic_id, command.incarnation);
+        let in_topic = |target: &PointerTarget| (target.queue.topic_id, target.queue.incarnation) == incarnation;
         let Some(entry) = self.halves.get(at)? else {
-            let known = self.outcome(at)?.filter(|(_, target)| of_topic(target));
+            let known = self.outcome(at)?.filter(|(_, target)| in_topic(target));
             let Some((outcome, target)) = known else { return Ok(code_only(Code::SourceGone)) };
             if command.resolution() == Resolution::Rollback && seeded::has(Bug::LaterEndCounts) {
                 self.remember(at, (Outcome::RolledBack, target), now, batch)?;
@@ -120,14 +120,14 @@ impl Machine {
             }
             return Ok(ended(outcome));
         };
-        let half = half_of(&entry)?;
-        if !of_topic(&half.target) {
+        let half = decode_half(&entry)?;
+        if !in_topic(&half.target) {
             return Ok(code_only(Code::SourceGone));
         }
         let outcome = match command.resolution() {
             Resolution::Rollback => Outcome::RolledBack,
             Resolution::GiveUp => Outcome::Expired,
-            // A commit comes by a pointer.
+            // Only a pointer can commit.
             Resolution::Ask => return Ok(code_only(Code::Rejected)),
         };
         self.halves.remove(&entry, batch);
@@ -142,7 +142,7 @@ impl Machine {
         Ok(ended(outcome))
     }
 
-    /// The producer was asked, or there was none to ask: the next check is later.
+    /// Schedules the next check, whether or not a producer was available for this one.
     pub(super) fn check_transaction(
         &mut self,
         command: &CheckTransactionCommand,
@@ -152,7 +152,7 @@ impl Machine {
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
         let Some(entry) = self.halves.get(at)? else { return Ok(code_only(Code::SourceGone)) };
-        let half = half_of(&entry)?;
+        let half = decode_half(&entry)?;
         if half.checks != command.checks {
             return Ok(code_only(Code::Rejected));
         }

@@ -5,7 +5,7 @@ use mq_store::{LogOffset, QueueId, QueueOffset, StoreError};
 
 use super::keys::{CURSOR_KEY_LEN, CorruptState, IN_FLIGHT_KEY_LEN, KeyReader, QUEUE_KEY_LEN, queue_key};
 
-/// What a frame says of itself.
+/// Header of the frame being applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameHead {
     pub index: u64,
@@ -29,7 +29,7 @@ pub(crate) struct LogTime {
     pub lease_time: u64,
 }
 
-/// A message's place in the log: index of its frame, number of its item there.
+/// Identifies a log item by the index of its frame and its number in that frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ItemId {
     pub index: u64,
@@ -53,7 +53,7 @@ impl ItemId {
 
 pub(crate) const LOCATION_LEN: usize = QUEUE_KEY_LEN + 24 + ITEM_ID_LEN;
 
-/// Where a message was stored; all that the answer to its repeat needs.
+/// Where a message was stored: everything needed to respond to a duplicate send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredLocation {
     pub queue: QueueId,
@@ -87,7 +87,7 @@ impl StoredLocation {
 
 const _: () = assert!(CURSOR_KEY_LEN == 20 && IN_FLIGHT_KEY_LEN == 28 && LOCATION_LEN == 48);
 
-/// Why the state could not be loaded or a frame not be applied.
+/// Failure to load the state or to apply a frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MachineError {
     #[error(transparent)]
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn place_round_trips() {
+    fn stored_location_round_trips() {
         let place = StoredLocation {
             queue: QueueId { topic_id: 1, incarnation: 2, queue: 3 },
             queue_offset: QueueOffset(4),

@@ -1,4 +1,4 @@
-//! What the rest of the broker may know of a broker group's state.
+//! Read access to a broker group's state.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use super::records::RecordReader;
 use super::retention::{LogFloor, Retained, SealedSegment};
 use super::schedule::ScheduleView;
 
-/// Read side of the state. Cheap to clone. Shows what is applied here, which may be behind the leader. Goes on showing
-/// it when the state is opened again under it.
+/// Read handle to the locally applied state, which may lag behind the leader. Cheap to clone, and stays valid
+/// when the state is reopened.
 #[derive(Clone)]
 pub struct StateView(Arc<ArcSwap<Shared>>);
 
-/// What apply and its readers share; apply alone writes.
+/// State shared between apply, the only writer, and readers.
 pub(crate) struct Shared {
     pub log: CommitLog,
     pub records: RecordReader,
@@ -40,7 +40,7 @@ pub(crate) struct Shared {
     pub digests: Arc<Digests>,
     pub applied: Mutex<EntryId>,
     pub topics_changed: Arc<watch::Sender<u64>>,
-    /// Topics that were deleted since the state was opened, as far as it is written.
+    /// Number of topic deletions written since the state was opened.
     pub topics_removed: AtomicU64,
 }
 
@@ -55,7 +55,7 @@ impl StateView {
         Self(Arc::new(ArcSwap::new(shared)))
     }
 
-    /// Shows another opened state from now on, and tells everybody who waits to look again.
+    /// Switches to a reopened state and wakes all waiters.
     pub(crate) fn swap(&self, shared: Arc<Shared>) {
         let applied = shared.applied.lock().index.0;
         let (arrivals, topics_changed) = (Arc::clone(&shared.arrivals), Arc::clone(&shared.topics_changed));
@@ -66,119 +66,117 @@ impl StateView {
         arrivals.notify_all();
     }
 
-    /// The living topic of that name.
+    /// Returns the topic with this name.
     #[must_use]
     pub fn topic(&self, namespace: &str, name: &str) -> Option<Arc<Topic>> {
         self.shared().catalog.read().topic(namespace, name)
     }
 
-    /// The living topic of that id.
+    /// Returns the topic with this id.
     #[must_use]
     pub fn topic_by_id(&self, id: u32) -> Option<Arc<Topic>> {
         self.shared().catalog.read().topic_by_id(id)
     }
 
-    /// All living topics, by namespace and name.
+    /// Returns all topics, sorted by namespace and name.
     #[must_use]
     pub fn topics(&self) -> Vec<Arc<Topic>> {
         self.shared().catalog.read().topics()
     }
 
-    /// All living topics and the log index of their last change, from one moment; at first, the index of what was
-    /// applied when the state was opened.
+    /// Returns [`Self::topics_index`] and all topics as one consistent snapshot.
     #[must_use]
     pub fn topics_with_index(&self) -> (u64, Vec<Arc<Topic>>) {
         self.shared().catalog.read().topics_with_index()
     }
 
-    /// The living subscription group of that name.
+    /// Returns the subscription group with this name.
     #[must_use]
     pub fn group(&self, namespace: &str, name: &str) -> Option<Arc<SubscriptionGroup>> {
         self.shared().catalog.read().group(namespace, name)
     }
 
-    /// The living subscription group of that id.
+    /// Returns the subscription group with this id.
     #[must_use]
     pub fn group_by_id(&self, id: u32) -> Option<Arc<SubscriptionGroup>> {
         self.shared().catalog.read().group_by_id(id)
     }
 
-    /// All living subscription groups, by namespace and name.
+    /// Returns all subscription groups, sorted by namespace and name.
     #[must_use]
     pub fn groups(&self) -> Vec<Arc<SubscriptionGroup>> {
         self.shared().catalog.read().groups()
     }
 
-    /// First and next offset of a queue, as consumers see it.
+    /// Returns the minimum and next offset of a queue, as visible to consumers.
     #[must_use]
     pub fn queue_range(&self, queue: QueueId) -> (u64, u64) {
         let (min, next) = self.shared().queues.range(queue);
         (min.0, next.0)
     }
 
-    /// The newest entry whose effects are visible; 0-0 before the first.
+    /// Returns the newest entry whose effects are visible; 0-0 before the first.
     #[must_use]
     pub fn applied(&self) -> EntryId {
         *self.shared().applied.lock()
     }
 
-    /// Log index of the last change of a topic.
+    /// Returns the log index of the last topic change; initially the applied index at open.
     #[must_use]
     pub fn topics_index(&self) -> u64 {
         self.shared().catalog.read().topics_index()
     }
 
-    /// Topics that were deleted since the state was opened; what was sent to them before is in the state.
+    /// Returns the number of topics deleted since the state was opened. Earlier sends to them are applied.
     #[must_use]
     pub(crate) fn topics_removed(&self) -> u64 {
         self.shared().topics_removed.load(Ordering::Acquire)
     }
 
-    /// What changed behind that index; `None` when it is too long ago.
+    /// Returns the topics changed after `index`, or `None` if the history does not reach that far back.
     #[must_use]
     pub fn topics_changed_since(&self, index: u64) -> Option<ChangedTopics> {
         self.shared().catalog.read().topics_changed_since(index)
     }
 
-    /// Changes after topics did; what they are then says [`StateView::topics_with_index`].
+    /// Subscribes to topic changes. Read the topics with [`Self::topics_with_index`].
     #[must_use]
     pub fn topics_changed(&self) -> watch::Receiver<u64> {
         self.shared().topics_changed.subscribe()
     }
 
-    /// Messages in flight in all subscription groups.
+    /// Returns the number of in-flight messages of all subscription groups.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
         self.shared().deliveries.lock().total()
     }
 
-    /// Where the log begins for everybody.
+    /// Returns the replicated retention floor.
     #[must_use]
     pub fn floor(&self) -> LogFloor {
         self.shared().retained.read().floor()
     }
 
-    /// The due time (ms) that the newest applied `time` command told.
+    /// Returns the due time set by the last `time` command, in milliseconds.
     #[must_use]
     pub fn due_time(&self) -> u64 {
         self.shared().retained.read().due_time()
     }
 
-    /// Messages that wait for their due time, half messages that wait for the end of their transaction, and transactions
-    /// that were given up.
+    /// Returns the numbers of delayed messages, half messages and expired transactions.
     #[must_use]
     pub fn pending_counts(&self) -> [u64; 3] {
         let shared = self.shared();
         [&shared.timers, &shared.halves, &shared.expired].map(|schedule| schedule.len())
     }
 
-    /// Sealed segments above the floor, oldest first.
+    /// Returns the sealed segments above the floor, oldest first.
     #[must_use]
     pub fn sealed_segments(&self) -> Vec<SealedSegment> {
         self.shared().retained.read().segments()
     }
 
-    /// Messages that living groups lost in living topics because the log was given up.
+    /// Returns, per group and topic, the number of messages purged before they were consumed.
     #[must_use]
     pub fn skipped(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, u64)> {
         let shared = self.shared();
@@ -190,15 +188,16 @@ impl StateView {
         named.collect()
     }
 
-    /// Whether something that stays needs a record below `floor`: a message that waits, or a pointer. Waits for the disk.
+    /// Returns whether a pending message or a retained pointer pins a record below `floor`. Blocks on disk
+    /// I/O.
     pub(crate) fn is_pinned_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
         let shared = self.shared();
         let bound = shared.retained.read().floor().offset;
         shared.timers.with_state(|state| is_pinned_below(state, bound, floor))
     }
 
-    /// Records between `from` and `to` that something at or above `to` needs, in their order, at most `max`. Waits for the
-    /// disk.
+    /// Returns up to `max` records in `from..to` with a holder at or above `to`, in order. Blocks on disk
+    /// I/O.
     pub(crate) fn pins_between(
         &self,
         (from, to): (LogOffset, LogOffset),
@@ -207,17 +206,17 @@ impl StateView {
         self.shared().timers.with_state(|state| pins_between(state, (from, to), max))
     }
 
-    /// Whether every message below `floor` was settled by every group that consumes its topic, and somebody does. Waits
-    /// for the disk.
+    /// Returns whether every message below `floor` has at least one consumer group and is settled by all of
+    /// them. Blocks on disk I/O.
     pub(crate) fn settled_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
         let shared = self.shared();
         let settled = shared.deliveries.lock().settled();
         for topic in self.topics() {
-            let life = (topic.id, topic.incarnation);
+            let incarnation = (topic.id, topic.incarnation);
             for queue in 0..topic.queues {
-                let id = QueueId::new(life.0, life.1, queue);
+                let id = QueueId::new(incarnation.0, incarnation.1, queue);
                 let first = shared.queues.first_at(id, floor)?;
-                if first > shared.queues.range(id).0 && first.0 > settled.below(life, queue) {
+                if first > shared.queues.range(id).0 && first.0 > settled.below(incarnation, queue) {
                     return Ok(false);
                 }
             }
@@ -225,19 +224,19 @@ impl StateView {
         Ok(true)
     }
 
-    /// Bytes of log that are applied and that a look-up by key does not find yet.
+    /// Returns the number of applied log bytes that the key index does not cover yet.
     #[must_use]
     pub fn index_lag(&self) -> u64 {
         self.shared().index.lag()
     }
 
-    /// The digests of a mark, when this member has applied it and computed them. The last four are kept.
+    /// Returns the digests of a mark once this member has computed them. The last four are kept.
     #[must_use]
     pub fn digest(&self, mark: u64) -> Option<DigestReport> {
         self.shared().digests.report(mark)
     }
 
-    /// What is shown now. Kept for one use only: a clone of it would show an old state, and hold its log open.
+    /// Returns the current state. Do not keep it: after a reopen it is stale and holds the old log open.
     pub(crate) fn shared(&self) -> Arc<Shared> {
         self.0.load_full()
     }

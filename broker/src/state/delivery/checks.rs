@@ -1,4 +1,3 @@
-//! What apply demands of a `deliver` before it hands anything out.
 
 use std::sync::Arc;
 
@@ -7,7 +6,7 @@ use mq_protocol::cluster::{DeliverCommand, Redelivery, item_result::Code};
 use super::{InFlight, Progress, Rules};
 use crate::state::types::LogTime;
 
-/// A delivery that apply accepted, as a first one.
+/// Builds the entry for the first attempt of a delivery.
 pub(super) fn first_delivery(command: &DeliverCommand, rules: Rules, at: LogTime) -> InFlight {
     let client = &command.client_id[..command.client_id.floor_char_boundary(usize::from(u16::MAX))];
     InFlight {
@@ -24,8 +23,8 @@ pub(super) fn first_delivery(command: &DeliverCommand, rules: Rules, at: LogTime
     }
 }
 
-/// Whether a position may be handed out again: its invisible time is over and an attempt is left, or the same receive asks
-/// again.
+/// Returns whether an offset may be redelivered: it is visible again and has attempts left, or the same
+/// receive is being retried.
 pub(super) fn is_free(
     progress: Option<&Progress>,
     again: &Redelivery,
@@ -47,8 +46,8 @@ pub(super) fn is_free(
     })
 }
 
-/// Leaves of the retries of an ordered group what has nothing in flight before it; nothing while something of the queue
-/// is invisible. Repeats of a receive change no order.
+/// Keeps only the redeliveries of an ordered group that have nothing in flight before them, and none while a
+/// message of the queue is invisible. A retried receive does not affect order.
 pub(super) fn keep_order(progress: Option<&Progress>, again: &mut Vec<Redelivery>, lease_time: u64) {
     if again.iter().all(|again| again.repeat) {
         return;
@@ -62,7 +61,7 @@ pub(super) fn keep_order(progress: Option<&Progress>, again: &mut Vec<Redelivery
     });
 }
 
-/// The new positions rise, lie in the range that the cursor passes, and the range lies in the queue.
+/// Checks that the new offsets ascend within the cursor's move, and that the move stays in the queue.
 pub(super) fn check_new_positions(command: &DeliverCommand, queue_next: u64) -> Result<(), Code> {
     let rising = command.taken.windows(2).all(|pair| pair[0] < pair[1]);
     let inside = command.taken.first().is_none_or(|first| *first >= command.expected_cursor)

@@ -1,4 +1,4 @@
-//! One delivery, and its bytes.
+//! An in-flight delivery and its encoding.
 //!
 //! A value of family `in_flight`:
 //!
@@ -8,8 +8,8 @@
 //! | deliver index | invisible end | attempt | flags | delivered at | len client | client id | attempt id |
 //! +---------------+---------------+---------+-------+--------------+------------+-----------+------------+
 //! ```
-//! Big-endian; times are lease times. Flags: 1 = renewed by the server, 2 = the last attempt, 4 = its client has it,
-//! 8 = eight more bytes stand before `len client`: the key of the call that changed its invisible time.
+//! Big-endian; times are lease times. Flags: 1 = auto-renewed, 2 = last attempt, 4 = received by the client,
+//! 8 = an 8-byte request key (`changed_by`) precedes `len client`.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -19,31 +19,31 @@ use crate::state::keys::KeyReader;
 
 const RENEWED: u8 = 1;
 const LAST: u8 = 2;
-const HELD: u8 = 4;
+const RECEIVED: u8 = 4;
 const CHANGED: u8 = 8;
 
-/// One delivery that was neither settled nor handed out again.
+/// A delivery that is neither settled nor redelivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InFlight {
     /// Log index of its `deliver` or of the client's latest `change_invisible`.
     pub deliver_index: u64,
-    /// Lease time from which on it may be handed out again.
+    /// Lease time at which the message can be redelivered.
     pub invisible_end: u64,
-    /// Deliveries so far, with this one.
+    /// Attempt number, starting at 1.
     pub attempt: u32,
-    /// Whether the server is to renew it.
+    /// Whether the broker renews the invisible duration.
     pub auto_renew: bool,
-    /// No further delivery follows.
+    /// Whether no redelivery follows.
     pub last_attempt: bool,
-    /// The answer with it reached its client: a leader that did not hand it out itself may renew it.
+    /// Whether the response reached the client, which allows a later leader to renew the delivery.
     pub received: bool,
     /// Lease time of this delivery.
     pub delivered_at: u64,
-    /// Key of the call whose `change_invisible` made the present handle.
+    /// Key of the `change_invisible` request that issued the current handle.
     pub changed_by: Option<NonZeroU64>,
-    /// Who has it.
+    /// Id of the consuming client.
     pub client: Arc<str>,
-    /// Key of the receive of an ordered group that got it; else empty.
+    /// Attempt id of the receive request for an ordered group; otherwise empty.
     pub attempt_id: Arc<str>,
 }
 
@@ -57,21 +57,21 @@ impl InFlight {
         value.push(
             flag(self.auto_renew, RENEWED)
                 | flag(self.last_attempt, LAST)
-                | flag(self.received, HELD)
+                | flag(self.received, RECEIVED)
                 | flag(self.changed_by.is_some(), CHANGED),
         );
         value.extend_from_slice(&self.delivered_at.to_be_bytes());
         if let Some(key) = self.changed_by {
             value.extend_from_slice(&key.get().to_be_bytes());
         }
-        // Apply cuts longer client ids off.
+        // Apply truncates longer client ids.
         value.extend_from_slice(&(self.client.len() as u16).to_be_bytes());
         value.extend_from_slice(self.client.as_bytes());
         value.extend_from_slice(self.attempt_id.as_bytes());
         value
     }
 
-    pub(in crate::state) fn decode(value: &[u8], texts: &mut BTreeSet<Arc<str>>) -> Option<Self> {
+    pub(in crate::state) fn decode(value: &[u8], interned: &mut BTreeSet<Arc<str>>) -> Option<Self> {
         let mut numbers = KeyReader(value);
         let (deliver_index, invisible_end) = (numbers.u64()?, numbers.u64()?);
         let (attempt, flags, delivered_at) = (numbers.u32()?, numbers.u8()?, numbers.u64()?);
@@ -80,10 +80,10 @@ impl InFlight {
         let (client, attempt_id) = numbers.rest().split_at_checked(usize::from(len))?;
         let mut text = |bytes| {
             let name = std::str::from_utf8(bytes).ok()?;
-            let known = texts.get(name).cloned();
+            let known = interned.get(name).cloned();
             Some(known.unwrap_or_else(|| {
                 let text: Arc<str> = Arc::from(name);
-                texts.insert(Arc::clone(&text));
+                interned.insert(Arc::clone(&text));
                 text
             }))
         };
@@ -93,7 +93,7 @@ impl InFlight {
             attempt,
             auto_renew: flags & RENEWED != 0,
             last_attempt: flags & LAST != 0,
-            received: flags & HELD != 0,
+            received: flags & RECEIVED != 0,
             delivered_at,
             changed_by,
             client: text(client)?,
@@ -101,7 +101,7 @@ impl InFlight {
         })
     }
 
-    /// Whether a receive with these keys gets it again, as the same attempt.
+    /// Returns whether a receive is a retry of the one that got this delivery, and so gets the same attempt.
     pub(crate) fn matches_retry(&self, client: &str, attempt_id: &str, lease_time: u64) -> bool {
         !attempt_id.is_empty()
             && lease_time < self.invisible_end

@@ -1,4 +1,4 @@
-//! Wakes receives that wait for messages of a topic.
+//! Wakes long polls when a topic has new messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
-/// Topics whose entry is kept although nobody waits, at most; beyond, entries without waiters are dropped.
+/// Number of topics above which notifiers without waiters are dropped.
 const IDLE_TOPICS: usize = 1_024;
 
-/// One bell per topic that somebody waits for.
+/// One notifier per polled topic.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     notifiers: Mutex<FxHashMap<u32, Arc<Notify>>>,
 }
 
 impl Arrivals {
-    /// The bell of a topic. It rings after messages of the topic became visible or due, and after other changes
-    /// that a waiting receive has to look at.
+    /// Returns the topic's notifier, which fires when messages become visible or due, and on other changes
+    /// that affect a long poll.
     pub(crate) fn notifier(&self, topic_id: u32) -> Arc<Notify> {
         let mut notifiers = self.notifiers.lock();
         if notifiers.len() >= IDLE_TOPICS && !notifiers.contains_key(&topic_id) {
@@ -27,14 +27,14 @@ impl Arrivals {
         Arc::clone(notifiers.entry(topic_id).or_default())
     }
 
-    /// Tells the waiting receives of one topic to look again.
+    /// Wakes the long polls of one topic.
     pub(crate) fn notify(&self, topic_id: u32) {
         if let Some(notifier) = self.notifiers.lock().get(&topic_id) {
             notifier.notify_waiters();
         }
     }
 
-    /// Tells all waiting receives to look again.
+    /// Wakes all long polls.
     pub(crate) fn notify_all(&self) {
         self.notifiers.lock().values().for_each(|notifier| notifier.notify_waiters());
     }
@@ -55,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_bells_are_dropped_and_held_ones_kept() {
+    fn drops_only_idle_notifiers() {
         let arrivals = Arrivals::default();
         let held = arrivals.notifier(7);
         for topic in 0..3 * IDLE_TOPICS as u32 {
             drop(arrivals.notifier(topic));
         }
         assert!(arrivals.notifiers.lock().len() <= IDLE_TOPICS + 1);
-        assert!(Arc::ptr_eq(&held, &arrivals.notifier(7)), "a bell that somebody holds stays the same");
+        assert!(Arc::ptr_eq(&held, &arrivals.notifier(7)), "a notifier in use must be kept");
     }
 }

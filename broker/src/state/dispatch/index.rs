@@ -1,4 +1,4 @@
-//! The keys of messages, for the index of the log.
+//! Extracts message keys for the key index.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub(crate) fn index(
     Index::open(fs, &group.join("index"), log, sizes, IndexConfig::default(), Arc::new(keys))
 }
 
-/// Index keys and message ids, of every message in the log and, at the pointer's place, of every one that a pointer shows.
-/// Those that got no queue offset are told apart when they are looked up: no queue has a unit for them.
+/// Indexes the keys and id of every message, and again at each pointer to it. Messages without a queue offset
+/// are filtered out at lookup, because no queue has a unit for them.
 #[derive(Debug)]
 struct MessageKeys {
     records: RecordReader,
@@ -45,10 +45,10 @@ impl IndexKeys for MessageKeys {
             }
             let offset = LogOffset(frame.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
             let seconds = u32::try_from(frame.entry.store_time / 1_000).unwrap_or(u32::MAX);
-            // What is no message got no queue offset either.
+            // An undecodable message has no queue offset either.
             let _ = match item.kind {
-                command::MESSAGE => of_message(&item.body, item.flags, None, (offset, seconds), found),
-                command::PLACE => self.of_pointer(&item, (offset, seconds), found)?,
+                command::MESSAGE => index_message(&item.body, item.flags, None, (offset, seconds), found),
+                command::PLACE => self.index_pointer(&item, (offset, seconds), found)?,
                 _ => None,
             };
         }
@@ -57,23 +57,23 @@ impl IndexKeys for MessageKeys {
 }
 
 impl MessageKeys {
-    fn of_pointer(
+    fn index_pointer(
         &self,
         item: &ItemView,
         at: (LogOffset, u32),
         found: &mut Vec<IndexEntry>,
     ) -> Result<Option<()>, StoreError> {
         let Ok(pointer) = Place::parse(&item.body) else { return Ok(None) };
-        // `None`: its record was given up meanwhile.
+        // `None` if the record has been purged.
         let target = self.records.probe(LogOffset(pointer.target_offset))?;
         let target = target.filter(|target| target.kind == command::MESSAGE);
         Ok(target
-            .and_then(|target| of_message(&target.body, target.flags, Some(pointer.topic_id), at, found)))
+            .and_then(|target| index_message(&target.body, target.flags, Some(pointer.topic_id), at, found)))
     }
 }
 
-/// `topic`: the one in which a pointer shows it.
-fn of_message(
+/// Adds a message's index entries. For a pointer, `topic` is the destination topic.
+fn index_message(
     body: &Bytes,
     flags: u8,
     topic: Option<u32>,

@@ -1,4 +1,4 @@
-//! What becomes of applied messages: units in the ConsumeQueues, then a word to the receives that wait.
+//! Appends applied messages to the ConsumeQueues and wakes long polls.
 
 mod arrival;
 mod index;
@@ -13,7 +13,7 @@ pub(crate) use arrival::Arrivals;
 pub(crate) use index::index;
 pub(crate) use rebuild::Rebuild;
 
-/// Carries out what apply decided about queues. Only the apply thread has one.
+/// Executes the queue effects of apply. Owned by the apply thread.
 #[derive(Debug)]
 pub(crate) struct Dispatch {
     queues: QueueTable,
@@ -30,13 +30,13 @@ impl Dispatch {
         units.iter().try_for_each(|(queue, at, unit)| self.queues.append(*queue, *at, *unit))
     }
 
-    /// Shows what was appended and takes away the queues of topics that ended.
+    /// Makes appended units visible and removes the queues of deleted topics.
     pub(crate) fn publish(&self, removed: &[(u32, u32)]) -> Result<(), StoreError> {
         self.queues.publish()?;
         removed.iter().try_for_each(|(topic_id, incarnation)| self.queues.remove(*topic_id, *incarnation))
     }
 
-    /// Tells the waiting receives of these topics to look again.
+    /// Wakes the long polls of these topics.
     pub(crate) fn wake(&self, topics: &BTreeSet<u32>) {
         self.arrivals.wake(topics);
     }

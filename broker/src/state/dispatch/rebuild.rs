@@ -1,11 +1,11 @@
-//! Makes ConsumeQueues again that a restart found missing, beside the traffic.
+//! Rebuilds, in the background, the ConsumeQueues found missing at startup.
 
 use std::thread::JoinHandle;
 
 use mq_store::consume_queue::Missing;
 use mq_store::{QueueTable, StoreError};
 
-/// The thread that rebuilds; ends with this value.
+/// Handle of the rebuild thread, which stops on drop.
 #[derive(Debug)]
 pub(crate) struct Rebuild {
     queues: QueueTable,
@@ -13,7 +13,7 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    /// Starts it, if something is missing.
+    /// Starts the thread if anything is missing.
     pub(crate) fn start(queues: &QueueTable, missing: Missing) -> Result<Self, StoreError> {
         let mut started = Self { queues: queues.clone(), thread: None };
         if missing.is_empty() {
@@ -21,7 +21,7 @@ impl Rebuild {
         }
         let queues = queues.clone();
         let run = move || {
-            // Not the end of the node: whoever reads these queues is told, and tries again.
+            // Not fatal: readers of these queues get an error and retry.
             if let Err(error) = queues.rebuild(&missing) {
                 tracing::error!(%error, "ConsumeQueues could not be rebuilt; they are not readable here");
             }
@@ -35,7 +35,7 @@ impl Rebuild {
 }
 
 impl Drop for Rebuild {
-    /// Whoever opens the folder next must not meet a thread that still writes in it.
+    /// Joins the thread so that it cannot write after the directory is reopened.
     fn drop(&mut self) {
         self.queues.close();
         if let Some(thread) = self.thread.take() {

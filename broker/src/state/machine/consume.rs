@@ -1,4 +1,4 @@
-//! Commands about positions of a group in a queue: what is handed out, settled, held, and where it goes on.
+//! Applies consumer commands: deliver, ack, change invisible duration, client termination and commit offset.
 
 use mq_protocol::cluster::{
     AckCommand, AckResult, ChangeInvisibleCommand, ClientGoneCommand, CommitOffsetCommand, DeliverCommand,
@@ -12,18 +12,18 @@ use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::types::LogTime;
 
 impl Machine {
-    /// Which progress a command is about, if group, topic and queue are there.
+    /// Resolves the progress key of a command, failing if the group, topic or queue does not exist.
     fn progress_key(&self, id: u32, incarnation: u32, queue: Option<QueueRef>) -> Result<ProgressKey, Code> {
-        let QueueRef { topic_id, incarnation: life, queue } = queue.ok_or(Code::Invalid)?;
+        let QueueRef { topic_id, incarnation: topic_incarnation, queue } = queue.ok_or(Code::Invalid)?;
         if !self.groups.lives(id, incarnation) {
             return Err(Code::UnknownGroup);
         }
-        let topic = self.topics.living(topic_id, life).ok_or(Code::UnknownTopic)?;
+        let topic = self.topics.living(topic_id, topic_incarnation).ok_or(Code::UnknownTopic)?;
         if queue >= topic.queues {
             return Err(Code::UnknownTopic);
         }
         let group = GroupRef { id, incarnation };
-        Ok(ProgressKey { group, queue: QueueId::new(topic_id, life, queue) })
+        Ok(ProgressKey { group, queue: QueueId::new(topic_id, topic_incarnation, queue) })
     }
 
     pub(super) fn deliver(
@@ -38,7 +38,7 @@ impl Machine {
         let rules = Rules { ordered: group.ordered, max_attempts: group.max_attempts };
         let range = self.topics.range(key.queue).unwrap_or_default();
         let deliver = self.deliveries.lock().deliver(key, command, (range, rules), at, batch)?;
-        // Who waits has to know when this comes again.
+        // Long polls must learn the new redelivery time.
         if !deliver.taken.is_empty() || !deliver.again.is_empty() {
             effects.wake.insert(key.queue.topic_id);
         }
@@ -64,7 +64,7 @@ impl Machine {
         Ok(ItemResult { ack: Some(AckResult { codes }), ..ItemResult::default() })
     }
 
-    /// What an ordered group had of a queue has ended: receives that wait may have what comes next.
+    /// Wakes long polls of an ordered group, whose queue may now be unblocked.
     pub(in crate::state) fn wake_ordered(&self, key: ProgressKey, effects: &mut Effects) {
         if self.groups.living(key.group).is_some_and(|group| group.ordered) {
             effects.wake.insert(key.queue.topic_id);

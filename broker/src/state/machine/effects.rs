@@ -1,4 +1,3 @@
-//! What apply asks for outside of the state.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +7,28 @@ use mq_store::{QueueId, QueueOffset, Unit};
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 
-/// What is to be done outside of the state.
+/// Side effects of apply outside the key-value state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Effects {
     /// Units to append, in log order.
     pub units: Vec<(QueueId, QueueOffset, Unit)>,
-    /// Lives of topics that ended.
+    /// Deleted topics, as (id, incarnation).
     pub removed: Vec<(u32, u32)>,
-    /// Topics whose waiting receives have something new to look at.
+    /// Topics whose long polls must be woken.
     pub wake: BTreeSet<u32>,
-    /// A topic was made, changed or deleted.
+    /// Whether a topic was created, updated or deleted.
     pub topics_changed: bool,
-    /// Digests are wanted of the state after this frame.
+    /// Requests for a digest of the state after this frame.
     pub marks: Vec<DigestMarkCommand>,
-    /// Delayed messages came, the earliest due at this time.
+    /// Earliest due time of the new delayed messages.
     pub timer: Option<u64>,
-    /// Half messages are to be checked, the earliest at this lease time.
+    /// Earliest lease time of the newly scheduled transaction checks.
     pub check: Option<u64>,
-    /// The log was given up up to here: queues are to follow before the next frame.
+    /// New retention floor. Queues must be purged up to it before the next frame.
     pub floor: Option<LogFloor>,
 }
 
-/// Messages that nobody of a group will see any more, because the log was given up.
+/// Messages that were purged before a group consumed them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Skipped {
     pub group: GroupRef,

@@ -1,4 +1,4 @@
-//! Commands about what a broker group has: topics, groups, its log, producers.
+//! Applies topic, subscription group, retention and producer commands.
 
 use mq_protocol::cluster::{
     ItemResult, ProducerCommand, RetentionCommand, RetentionResult, SubscriptionGroupCommand, TopicCommand,
@@ -36,7 +36,7 @@ impl Machine {
             topics::Changed::Deleted(topic) => {
                 effects.topics_changed = true;
                 effects.wake.insert(topic.id);
-                // Units of this call that nobody has seen yet go with the topic.
+                // Drop the topic's units that are not yet published.
                 effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);
                 effects.removed.push((topic.id, topic.incarnation));
                 self.deliveries.lock().remove_topic(topic.id, batch);
@@ -61,14 +61,14 @@ impl Machine {
         match changed {
             groups::Changed::Nothing => {}
             groups::Changed::Put(group) => {
-                let life = GroupRef { id: group.id, incarnation: group.incarnation };
-                self.deliveries.lock().set_max_attempts(life, group.max_attempts, batch);
+                let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
+                self.deliveries.lock().set_max_attempts(group_ref, group.max_attempts, batch);
                 self.catalog.write().put_group(group);
             }
             groups::Changed::Deleted(group) => {
-                let life = GroupRef { id: group.id, incarnation: group.incarnation };
-                self.deliveries.lock().remove_group(life, batch);
-                self.retained.write().forget(|group, _| group == life, batch);
+                let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
+                self.deliveries.lock().remove_group(group_ref, batch);
+                self.retained.write().forget(|group, _| group == group_ref, batch);
                 self.catalog.write().remove_group(&group);
             }
         }
@@ -90,7 +90,7 @@ impl Machine {
             Ok(raised) => raised,
             Err(code) => {
                 let detail =
-                    format!("{} with entry {} is no end of a segment", command.offset, command.index);
+                    format!("offset {} with log index {} is not a segment boundary", command.offset, command.index);
                 return Ok(refused(code, detail));
             }
         };

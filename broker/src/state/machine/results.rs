@@ -1,4 +1,4 @@
-//! What apply answers to an item.
+//! Decodes commands and builds item results.
 
 use mq_protocol::cluster::{FeatureLevelCommand, ItemRef, ItemResult, MessageResult, item_result::Code};
 use mq_protocol::{command, feature_level};
@@ -17,7 +17,7 @@ pub(super) fn decoded<C: Message + Default>(
     try_decoded(item, |command| Ok(run(command)))
 }
 
-/// As [`decoded`], for a command that reads the store.
+/// Like [`decoded`], for a command that reads the store.
 pub(super) fn try_decoded<C: Message + Default>(
     item: &ItemView,
     run: impl FnOnce(C) -> Result<ItemResult, MachineError>,

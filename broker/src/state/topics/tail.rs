@@ -1,10 +1,9 @@
-//! The end of a queue, and its bytes.
 
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun};
 
 use crate::state::keys::KeyReader;
 
-/// Where a queue ends, and where it ended when the present segment of the log began.
+/// The end of a queue, now and (`rolled`) at the start of the active segment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueueTail {
     pub(super) next: u64,
@@ -12,14 +11,14 @@ pub(super) struct QueueTail {
     pub(super) digest: u32,
     pub(super) rolled: u64,
     pub(super) rolled_digest: u32,
-    /// First offset that is not given up.
+    /// First offset that is not purged.
     pub(super) min: u64,
     /// Not in the store yet.
     pub(super) dirty: bool,
 }
 
 impl QueueTail {
-    /// next u64, digest u32, rolled u64, rolled digest u32, min u64
+    /// Encodes next u64, digest u32, rolled u64, rolled digest u32, min u64.
     pub(super) fn encode(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&self.next.to_be_bytes());
@@ -49,7 +48,7 @@ impl QueueTail {
     }
 }
 
-/// The newest run of a queue, from its value in family `queues`.
+/// Decodes a queue's newest run from its value in family `queues`.
 pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<QueueRun> {
     QueueTail::decode(KeyReader(value)).map(|tail| tail.run(id, segment))
 }
