@@ -29,7 +29,7 @@ use super::queue_ranges::{self, StateQueues};
 use super::records::RecordReader;
 use super::retention::LogFloor;
 use super::schedule::{Schedule, ScheduleView};
-use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
+use super::transactions::{EXPIRED_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, MachineError};
 use super::view::{Shared, StateView};
 
@@ -122,8 +122,8 @@ fn open_parts(
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
     let records = RecordReader::new(log.clone(), &store.state());
-    let logs = (log.clone(), records.clone());
-    let index = super::dispatch::index(fs, &dir, logs, (meta.segment_size, applied_end))?;
+    let index =
+        super::dispatch::index(fs, &dir, log.clone(), records.clone(), (meta.segment_size, applied_end))?;
     let applied = store.applied()?.unwrap_or_default();
     machine.catalog.write().opened_at(applied.index.0);
     let floor = machine.retained.read().floor();
@@ -145,7 +145,7 @@ fn open_parts(
     };
     let timers = schedule(TIMER_FAMILIES, &machine.timers, previous.map(|previous| &previous.timers));
     let halves = schedule(HALF_FAMILIES, &machine.halves, previous.map(|previous| &previous.halves));
-    let expired = schedule(GIVEN_UP_FAMILIES, &machine.expired, None);
+    let expired = schedule(EXPIRED_FAMILIES, &machine.expired, None);
     #[cfg(feature = "seeded-bugs")]
     timers.forget_up_to(log.last().map_or(0, |last| last.index.0));
     let shared = Arc::new(Shared {
@@ -343,8 +343,8 @@ impl BrokerApply {
                 Ok(())
             };
             let thread = std::thread::Builder::new().name("checkpoint".to_owned()).spawn(finish);
-            let thread =
-                thread.map_err(|error| ApplyError::Other(format!("failed to spawn checkpoint thread: {error}")))?;
+            let thread = thread
+                .map_err(|error| ApplyError::Other(format!("failed to spawn checkpoint thread: {error}")))?;
             self.checkpoints.running = Some(thread);
         }
         Ok(())

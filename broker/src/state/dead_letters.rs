@@ -7,15 +7,10 @@
 //! Invariant: the delivery ends in the step that assigns the pointer's queue offset, so retries cannot
 //! dead-letter a message twice.
 
-use mq_protocol::cluster::item_result::Code;
-use mq_protocol::message::Place as Pointer;
 use mq_protocol::names::DEAD_LETTER_PREFIX;
-use mq_store::WriteBatch;
 
 use super::catalog::SubscriptionGroup;
 use super::keys::{IN_FLIGHT_KEY_LEN, KeyReader, ProgressKey};
-use super::machine::{Effects, Machine};
-use super::types::LogTime;
 
 /// Why a delivery is dead-lettered. The discriminants are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,36 +56,12 @@ impl DeadLetter {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut numbers = KeyReader(bytes);
-        let key = ProgressKey::decode(&mut numbers)?;
-        let (queue_offset, deliver_index) = (numbers.u64()?, numbers.u64()?);
-        let reason = DeadLetterReason::from_u8(numbers.u8()?)?;
-        numbers.rest().is_empty().then_some(Self { key, queue_offset, deliver_index, reason })
-    }
-}
-
-impl Machine {
-    /// Ends the delivery of a dead-letter pointer whose queue exists. Changes nothing on error.
-    pub(super) fn end_delivery(
-        &mut self,
-        pointer: &Pointer<'_>,
-        at: LogTime,
-        batch: &mut WriteBatch,
-        effects: &mut Effects,
-    ) -> Result<(), Code> {
-        let letter = DeadLetter::decode(pointer.source_key).ok_or(Code::Invalid)?;
-        let ProgressKey { group, queue } = letter.key;
-        let group = self.groups.living(group).ok_or(Code::SourceGone)?;
-        self.topics.living(queue.topic_id, queue.incarnation).ok_or(Code::SourceGone)?;
-        let to = self.topics.living(pointer.topic_id, pointer.incarnation).ok_or(Code::UnknownTopic)?;
-        if to.namespace != group.namespace || to.name != dead_letter_topic(group) {
-            return Err(Code::Invalid);
-        }
-        self.deliveries.lock().bury(&letter, at, batch)?;
-        // An ordered queue may have been blocked by it.
-        effects.wake.insert(queue.topic_id);
-        Ok(())
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = KeyReader(bytes);
+        let key = ProgressKey::decode(&mut reader)?;
+        let (queue_offset, deliver_index) = (reader.u64()?, reader.u64()?);
+        let reason = DeadLetterReason::from_u8(reader.u8()?)?;
+        reader.rest().is_empty().then_some(Self { key, queue_offset, deliver_index, reason })
     }
 }
 
@@ -107,8 +78,8 @@ mod tests {
         let letter =
             DeadLetter { key, queue_offset: 6, deliver_index: 7, reason: DeadLetterReason::ClientRequest };
         let bytes = letter.encode();
-        let numbers = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
-        assert_eq!(bytes[..20], numbers);
+        let reader = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
+        assert_eq!(bytes[..20], reader);
         assert_eq!(bytes[20..], [0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 7, 2]);
         assert_eq!(DeadLetter::decode(&bytes), Some(letter));
         for reason in [DeadLetterReason::AttemptsExhausted, DeadLetterReason::Filtered] {

@@ -155,27 +155,29 @@ impl DedupWindow {
                 let time = KeyReader(frame.value.get(8..16)?).u64()?;
                 (frame.entry(slot.item as usize)?, time, frame.index)
             }
-            None => (self.current.as_chunks::<ENTRY>().0.get(slot.item as usize)?, self.store_time, self.index),
+            None => {
+                (self.current.as_chunks::<ENTRY>().0.get(slot.item as usize)?, self.store_time, self.index)
+            }
         };
-        let mut numbers = KeyReader(&entry[16..]);
+        let mut reader = KeyReader(&entry[16..]);
         (entry[..16] == key[..]).then_some(StoredLocation {
-            queue: numbers.queue()?,
-            queue_offset: QueueOffset(numbers.u64()?),
-            item_offset: LogOffset(numbers.u64()?),
+            queue: reader.queue()?,
+            queue_offset: QueueOffset(reader.u64()?),
+            item_offset: LogOffset(reader.u64()?),
             store_time,
-            at: ItemId { index, item: numbers.u32()? },
+            at: ItemId { index, item: reader.u32()? },
         })
     }
 
     /// Records a send stored by the current frame.
-    pub(crate) fn stored(&mut self, key: &SendKey, place: &StoredLocation) {
+    pub(crate) fn stored(&mut self, key: &SendKey, location: &StoredLocation) {
         let slot =
             Slot { frame: self.first + self.frames.len() as u64, item: (self.current.len() / ENTRY) as u32 };
         self.current.extend_from_slice(key);
-        self.current.extend_from_slice(&queue_key(place.queue));
-        self.current.extend_from_slice(&place.queue_offset.0.to_be_bytes());
-        self.current.extend_from_slice(&place.item_offset.0.to_be_bytes());
-        self.current.extend_from_slice(&place.at.item.to_be_bytes());
+        self.current.extend_from_slice(&queue_key(location.queue));
+        self.current.extend_from_slice(&location.queue_offset.0.to_be_bytes());
+        self.current.extend_from_slice(&location.item_offset.0.to_be_bytes());
+        self.current.extend_from_slice(&location.at.item.to_be_bytes());
         self.slots.insert(prefix(key), slot);
     }
 
@@ -200,8 +202,9 @@ impl DedupWindow {
     /// Drops all entries of a deleted topic.
     pub(crate) fn remove_topic(&mut self, topic_id: u32, batch: &mut WriteBatch) {
         let is_deleted = |entry: &[u8; ENTRY]| topic_of(entry) == topic_id;
-        let touched =
-            |value: &[u8]| value.get(HEAD..).is_some_and(|rest| rest.as_chunks::<ENTRY>().0.iter().any(is_deleted));
+        let touched = |value: &[u8]| {
+            value.get(HEAD..).is_some_and(|rest| rest.as_chunks::<ENTRY>().0.iter().any(is_deleted))
+        };
         let mut changed = self.current.as_chunks::<ENTRY>().0.iter().any(is_deleted);
         for frame in self.frames.iter_mut().filter(|frame| touched(&frame.value)) {
             changed = true;

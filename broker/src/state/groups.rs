@@ -147,17 +147,17 @@ impl Groups {
     }
 
     /// Returns whether this incarnation of a group exists.
-    pub(crate) fn lives(&self, id: u32, incarnation: u32) -> bool {
+    pub(crate) fn exists(&self, id: u32, incarnation: u32) -> bool {
         self.entry(id).is_some_and(|entry| entry.living && entry.group.incarnation == incarnation)
     }
 
     /// Returns this incarnation of a group unless it was deleted.
-    pub(crate) fn living(&self, group: GroupRef) -> Option<&SubscriptionGroup> {
-        let entry = self.entry(group.id).filter(|_| self.lives(group.id, group.incarnation))?;
+    pub(crate) fn get(&self, group: GroupRef) -> Option<&SubscriptionGroup> {
+        let entry = self.entry(group.id).filter(|_| self.exists(group.id, group.incarnation))?;
         Some(&entry.group)
     }
 
-    pub(crate) fn all_living(&self) -> impl Iterator<Item = &Arc<SubscriptionGroup>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<SubscriptionGroup>> {
         self.entries.iter().filter(|entry| entry.living).map(|entry| &entry.group)
     }
 
@@ -173,7 +173,7 @@ impl Groups {
         let id = self.ids.get(&key).copied();
         let old = id.and_then(|id| self.entry(id)).map(|entry| (Arc::clone(&entry.group), entry.living));
         let living = old.as_ref().is_some_and(|(_, living)| *living);
-        let (group, lives) = match (command.action(), old) {
+        let (group, exists) = match (command.action(), old) {
             (Action::Create, _) if living => return Err((Code::Exists, String::new())),
             (Action::Upsert, Some((old, true))) => {
                 if command.from_latest.is_some_and(|latest| latest != old.from_latest) {
@@ -199,7 +199,7 @@ impl Groups {
             (Action::Unspecified, _) => return Err((Code::Invalid, "the action is not given".to_owned())),
         };
         self.ids.insert(key, group.id);
-        Ok(self.put(Entry { group: Arc::new(group), living: lives }, batch))
+        Ok(self.put(Entry { group: Arc::new(group), living: exists }, batch))
     }
 
     fn put(&mut self, entry: Entry, batch: &mut WriteBatch) -> (TopicResult, Changed) {

@@ -111,15 +111,15 @@ pub(crate) struct KeyReader<'a>(pub &'a [u8]);
 
 impl<'a> KeyReader<'a> {
     pub(crate) fn u32(&mut self) -> Option<u32> {
-    self.0.try_get_u32().ok()
+        self.0.try_get_u32().ok()
     }
 
     pub(crate) fn u64(&mut self) -> Option<u64> {
-    self.0.try_get_u64().ok()
+        self.0.try_get_u64().ok()
     }
 
     pub(crate) fn u8(&mut self) -> Option<u8> {
-    self.0.try_get_u8().ok()
+        self.0.try_get_u8().ok()
     }
 
     pub(crate) fn queue(&mut self) -> Option<QueueId> {
@@ -180,9 +180,9 @@ impl ProgressKey {
         key
     }
 
-    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
-        let group = GroupRef { id: numbers.u32()?, incarnation: numbers.u32()? };
-        Some(Self { group, queue: numbers.queue()? })
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
+        let group = GroupRef { id: reader.u32()?, incarnation: reader.u32()? };
+        Some(Self { group, queue: reader.queue()? })
     }
 }
 
@@ -217,9 +217,9 @@ mod tests {
             key(256, 0).with_offset(0),
         ];
         assert!(sorted.is_sorted(), "{sorted:?}");
-        let mut numbers = KeyReader(&sorted[1]);
-        assert_eq!(ProgressKey::decode(&mut numbers), Some(key(1, 1)));
-        assert_eq!(numbers.u64(), Some(256));
-        assert!(numbers.rest().is_empty());
+        let mut reader = KeyReader(&sorted[1]);
+        assert_eq!(ProgressKey::decode(&mut reader), Some(key(1, 1)));
+        assert_eq!(reader.u64(), Some(256));
+        assert!(reader.rest().is_empty());
     }
 }

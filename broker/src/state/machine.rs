@@ -7,11 +7,11 @@
 //!   From feature level 2 an unknown or undecodable command is an error: another member may understand it.
 
 mod consume;
-mod effects;
+mod pending;
 mod resources;
 mod results;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -19,26 +19,27 @@ use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TimeCommand};
 use mq_protocol::message::{Origin, Release};
 use mq_protocol::{command, feature_level};
 use mq_store::item::{ItemView, items};
-use mq_store::{QueueId, QueueOffset, QueueRun, State, StoreError, WriteBatch};
+use mq_store::{QueueId, QueueOffset, QueueRun, State, StoreError, Unit, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-pub(crate) use self::effects::{Effects, Skipped};
-pub(super) use self::results::{code_only, refused, stored, undecodable};
-use self::results::{decoded, legacy_feature_level, try_decoded, unknown};
+use self::results::{
+    code_only, decoded, legacy_feature_level, rejected, stored, try_decoded, undecodable, unknown,
+};
 use super::catalog::Catalog;
 use super::dedup::{DedupWindow, MAX_DEDUP_ENTRIES};
 use super::delivery::Deliveries;
 use super::groups::Groups;
+use super::keys::GroupRef;
 use super::message::{self, MessageMeta};
 use super::pins::PinnedRecords;
 use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
-use super::producers::{MAX_PRODUCERS, Producers, Verdict};
+use super::producers::{MAX_PRODUCERS, Producers, SequenceCheck};
 use super::queue_ranges::{self, SegmentQueueRanges};
-use super::retention::Retained;
+use super::retention::{LogFloor, Retained};
 use super::schedule::Schedule;
 use super::topics::Topics;
-use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
+use super::transactions::{EXPIRED_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
 
 /// Window limits (fixed by the feature level) and the segment size (fixed per group). Only tests use smaller
@@ -57,20 +58,49 @@ impl Windows {
     }
 }
 
+/// Side effects of apply outside the key-value state.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Effects {
+    /// Units to append, in log order.
+    pub units: Vec<(QueueId, QueueOffset, Unit)>,
+    /// Deleted topics, as (id, incarnation).
+    pub removed: Vec<(u32, u32)>,
+    /// Topics whose long polls must be woken.
+    pub wake: BTreeSet<u32>,
+    /// Whether a topic was created, updated or deleted.
+    pub topics_changed: bool,
+    /// Requests for a digest of the state after this frame.
+    pub marks: Vec<DigestMarkCommand>,
+    /// Earliest due time of the new delayed messages.
+    pub timer: Option<u64>,
+    /// Earliest lease time of the newly scheduled transaction checks.
+    pub check: Option<u64>,
+    /// New retention floor. Queues must be purged up to it before the next frame.
+    pub floor: Option<LogFloor>,
+}
+
+/// Messages that were purged before a group consumed them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub group: GroupRef,
+    pub topic_id: u32,
+    pub count: u64,
+}
+
 /// The state machine. Only [`Machine::apply_frame`] changes it.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    pub(super) topics: Topics,
+    topics: Topics,
     pub(super) timers: Schedule,
-    pub(super) outcomes: Schedule,
+    outcomes: Schedule,
     pub(super) halves: Schedule,
     pub(super) expired: Schedule,
-    pub(super) needs: PinnedRecords,
-    pub(super) groups: Groups,
+    pins: PinnedRecords,
+    groups: Groups,
     producers: Producers,
-    repeats: DedupWindow,
-    rolls: SegmentQueueRanges,
-    pub(super) max_outcomes: u64,
+    dedup: DedupWindow,
+    ranges: SegmentQueueRanges,
+    max_outcomes: u64,
     /// This and the following fields are shared with readers, which never write them.
     pub retained: Arc<RwLock<Retained>>,
     pub catalog: Arc<RwLock<Catalog>>,
@@ -84,19 +114,19 @@ impl Machine {
         let topics = Topics::load(state)??;
         let groups = Groups::load(state)??;
         let mut catalog = Catalog::default();
-        topics.all_living().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
-        groups.all_living().for_each(|group| catalog.put_group(Arc::clone(group)));
+        topics.iter().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
+        groups.iter().for_each(|group| catalog.put_group(Arc::clone(group)));
         Ok(Self {
             topics,
             groups,
             timers: Schedule::load(shared, TIMER_FAMILIES)?,
             outcomes: Schedule::load(shared, OUTCOME_FAMILIES)?,
             halves: Schedule::load(shared, HALF_FAMILIES)?,
-            expired: Schedule::load(shared, GIVEN_UP_FAMILIES)?,
-            needs: PinnedRecords::load(shared, windows.segment_size)?,
+            expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
+            pins: PinnedRecords::load(shared, windows.segment_size)?,
             producers: Producers::load(state, windows.producers)??,
-            repeats: DedupWindow::load(state, windows.repeats)??,
-            rolls: SegmentQueueRanges::load(state, windows.segment_size)??,
+            dedup: DedupWindow::load(state, windows.repeats)??,
+            ranges: SegmentQueueRanges::load(state, windows.segment_size)??,
             max_outcomes: windows.outcomes,
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
             catalog: Arc::new(RwLock::new(catalog)),
@@ -121,11 +151,11 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<Vec<Bytes>, MachineError> {
-        if let Some(sealed) = self.rolls.begin_frame(head.offset, batch) {
-            self.rolls.put(&self.topics.roll(sealed), batch);
+        if let Some(sealed) = self.ranges.begin_frame(head.offset, batch) {
+            self.ranges.put(&self.topics.roll(sealed), batch);
         }
         self.producers.begin_frame(head.lease_time, batch);
-        self.repeats.begin_frame(head, batch);
+        self.dedup.begin_frame(head, batch);
         let mut results = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
@@ -136,7 +166,7 @@ impl Machine {
                             format!("cannot apply item {number} of log entry {}: {detail}", head.index);
                         return Err(MachineError::BadCommand { code, detail });
                     }
-                    refused(code, detail)
+                    rejected(code, detail)
                 }
                 result => result?,
             };
@@ -151,7 +181,7 @@ impl Machine {
             results.push(buffer.split().freeze());
         }
         self.producers.end_frame(head.index, head.lease_time, batch);
-        self.repeats.end_frame(head.index, head.lease_time, batch);
+        self.dedup.end_frame(head.index, head.lease_time, batch);
         Ok(results)
     }
 
@@ -162,8 +192,8 @@ impl Machine {
         self.outcomes.flush(batch);
         self.halves.flush(batch);
         self.expired.flush(batch);
-        self.needs.flushed();
-        self.rolls.flushed();
+        self.pins.flushed();
+        self.ranges.flushed();
         self.retained.write().flush(batch);
     }
 
@@ -175,12 +205,12 @@ impl Machine {
         deleted: &[(u32, u32)],
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        deleted.iter().try_for_each(|life| self.rolls.forget(state, *life, batch))
+        deleted.iter().try_for_each(|life| self.ranges.forget(state, *life, batch))
     }
 
     /// Returns the newest run of each existing queue.
     pub(crate) fn tails(&self) -> Vec<QueueRun> {
-        self.topics.tails(self.rolls.segment())
+        self.topics.tails(self.ranges.segment())
     }
 
     /// Raises the minimum offsets of queues, advancing cursors and ending deliveries below them.
@@ -198,7 +228,7 @@ impl Machine {
                 effects.wake.insert(queue.topic_id);
             }
         }
-        let starts_at_latest = |group| self.groups.living(group).is_some_and(|group| group.from_latest);
+        let starts_at_latest = |group| self.groups.get(group).is_some_and(|group| group.from_latest);
         let lost = self.deliveries.lock().raise(&raised, starts_at_latest, batch);
         let mut retained = self.retained.write();
         let mut skipped = Vec::with_capacity(lost.len());
@@ -225,8 +255,8 @@ impl Machine {
                 let meta = message::read(item).map_err(|error| undecodable(item, error))?;
                 Ok(self.message((head, number), item, meta, batch, effects))
             }
-            command::PLACE => self.place((head, number), item, batch, effects),
-            command::RESCUE => self.rescue(head, item, batch),
+            command::PLACE => self.apply_pointer((head, number), item, batch, effects),
+            command::RESCUE => self.relocate(head, item, batch),
             command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch)),
             command::DELIVER => {
                 decoded(item, |command| self.deliver(&command, at, batch, effects).unwrap_or_else(code_only))
@@ -283,7 +313,7 @@ impl Machine {
         let assigned = if at_once {
             self.topics.assign(meta.queue, &unit)
         } else {
-            self.topics.takes(meta.queue).map(|()| QueueOffset(NO_OFFSET))
+            self.topics.check_writable(meta.queue).map(|()| QueueOffset(NO_OFFSET))
         };
         let queue_offset = match assigned {
             Ok(queue_offset) => queue_offset,
@@ -297,37 +327,37 @@ impl Machine {
         let queue = meta.queue;
         self.retained.write().stored(head.store_time);
         let at = ItemId { index: head.index, item: number };
-        let place =
+        let location =
             StoredLocation { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
         match meta.release {
             Release::AtOnce => {
                 effects.units.push((queue, queue_offset, unit));
                 effects.wake.insert(queue.topic_id);
             }
-            Release::Due(due) => self.delay(&meta, (place, due), unit, batch, effects),
+            Release::Due(due) => self.delay(location, due, unit, batch, effects),
             Release::Commit { check_after_ms } => {
-                self.prepare(&meta, (place, head.lease_time, check_after_ms), unit, batch, effects);
+                self.prepare(location, head.lease_time, check_after_ms, unit, batch, effects);
             }
         }
         match meta.origin {
             Origin::Anonymous => {}
-            Origin::Native(numbered) => self.producers.stored(numbered, place),
-            Origin::SendKey(key) => self.repeats.stored(&key, &place),
+            Origin::Native(send) => self.producers.stored(send, location),
+            Origin::SendKey(key) => self.dedup.stored(&key, &location),
         }
-        stored(place, false)
+        stored(location, false)
     }
 
     /// Returns the result for a duplicate send, or for one that its producer sequence rules out.
     fn deduplicate(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
         match meta.origin {
             Origin::Anonymous => None,
-            Origin::Native(numbered) => match self.producers.check(numbered, batch) {
-                Verdict::New => None,
-                Verdict::Repeat(place) => Some(stored(place, true)),
-                Verdict::Refused(code) => Some(code_only(code)),
+            Origin::Native(send) => match self.producers.check(send, batch) {
+                SequenceCheck::New => None,
+                SequenceCheck::Duplicate(location) => Some(stored(location, true)),
+                SequenceCheck::Rejected(code) => Some(code_only(code)),
             },
             // The key covers the topic incarnation, so a match is in the current one.
-            Origin::SendKey(key) => self.repeats.find(&key).map(|place| stored(place, true)),
+            Origin::SendKey(key) => self.dedup.find(&key).map(|location| stored(location, true)),
         }
     }
 }

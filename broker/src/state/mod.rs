@@ -23,7 +23,6 @@ mod queue_ranges;
 mod records;
 mod retention;
 pub(crate) mod schedule;
-mod settled;
 mod topics;
 pub(crate) mod transactions;
 pub(crate) mod types;

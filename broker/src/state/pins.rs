@@ -20,14 +20,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mq_protocol::cluster::{ItemResult, item_result::Code};
-use mq_protocol::message::Rescue;
-use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, State, StoreError, WriteBatch};
 
 use super::keys::{CorruptState, KeyReader, MOVED, NEEDED};
-use super::machine::{Machine, code_only, undecodable};
-use super::types::{FrameHead, ItemId, MachineError};
+use super::types::{ItemId, MachineError};
 
 const KEY_LEN: usize = 16;
 const VALUE_LEN: usize = 24;
@@ -93,8 +89,8 @@ pub(crate) struct PinnedRecords {
     segment_size: u64,
     state: Arc<dyn State>,
     /// Changes in the batch but not yet in the store; `None` is a deletion.
-    fresh: BTreeMap<Key, Option<RecordPin>>,
-    fresh_moved: BTreeMap<u64, Option<LogOffset>>,
+    overlay: BTreeMap<Key, Option<RecordPin>>,
+    overlay_moved: BTreeMap<u64, Option<LogOffset>>,
     /// False if no record was ever relocated, which saves the lookup.
     any_moved: bool,
 }
@@ -106,17 +102,17 @@ impl PinnedRecords {
             any_moved = true;
             false
         })?;
-        let (fresh, fresh_moved) = (BTreeMap::new(), BTreeMap::new());
-        Ok(Self { segment_size, state: Arc::clone(state), fresh, fresh_moved, any_moved })
+        let (overlay, overlay_moved) = (BTreeMap::new(), BTreeMap::new());
+        Ok(Self { segment_size, state: Arc::clone(state), overlay, overlay_moved, any_moved })
     }
 
     /// Returns the current offset of the record first stored at `original`.
-    pub(crate) fn offset(&self, original: LogOffset) -> Result<LogOffset, StoreError> {
+    pub(crate) fn resolve(&self, original: LogOffset) -> Result<LogOffset, StoreError> {
         if !self.any_moved {
             return Ok(original);
         }
-        let moved = match self.fresh_moved.get(&original.0) {
-            Some(fresh) => *fresh,
+        let moved = match self.overlay_moved.get(&original.0) {
+            Some(overlay) => *overlay,
             None => moved_to(&*self.state, original)?,
         };
         Ok(moved.unwrap_or(original))
@@ -124,63 +120,66 @@ impl PinnedRecords {
 
     fn set(&mut self, pin: RecordPin, batch: &mut WriteBatch) {
         batch.put(NEEDED, &pin.key(), &pin.value());
-        self.fresh.insert(pin.key(), Some(pin));
+        self.overlay.insert(pin.key(), Some(pin));
         if pin.offset != pin.original_offset {
             batch.put(MOVED, &pin.original_offset.0.to_be_bytes(), &pin.offset.0.to_be_bytes());
-            self.fresh_moved.insert(pin.original_offset.0, Some(pin.offset));
+            self.overlay_moved.insert(pin.original_offset.0, Some(pin.offset));
             self.any_moved = true;
         }
     }
 
     fn unset(&mut self, key: Key, batch: &mut WriteBatch) {
         batch.delete(NEEDED, &key);
-        self.fresh.insert(key, None);
+        self.overlay.insert(key, None);
     }
 
     /// Pins the record of a new pending message.
-    pub(crate) fn wait(&mut self, original: LogOffset, (at, size): (ItemId, u32), batch: &mut WriteBatch) {
+    pub(crate) fn pin_pending(&mut self, original: LogOffset, at: ItemId, size: u32, batch: &mut WriteBatch) {
         self.set(RecordPin { offset: original, holder: PENDING, original_offset: original, at, size }, batch);
     }
 
     /// Unpins a pending message and returns the current offset of its record.
-    pub(crate) fn end_wait(
+    pub(crate) fn unpin_pending(
         &mut self,
         original: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<LogOffset, StoreError> {
-        let offset = self.offset(original)?;
+        let offset = self.resolve(original)?;
         self.unset(key(offset, PENDING), batch);
         if offset != original {
             batch.delete(MOVED, &original.0.to_be_bytes());
-            self.fresh_moved.insert(original.0, None);
+            self.overlay_moved.insert(original.0, None);
         }
         Ok(offset)
     }
 
     /// Unpins an expired transaction but keeps track of it until its record is purged.
-    pub(crate) fn give_up(
+    pub(crate) fn expire(
         &mut self,
         original: LogOffset,
-        (at, size): (ItemId, u32),
+        at: ItemId,
+        size: u32,
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        let offset = self.end_wait(original, batch)?;
-        self.set(RecordPin { offset: offset, holder: offset.0, original_offset: original, at, size }, batch);
+        let offset = self.unpin_pending(original, batch)?;
+        self.set(RecordPin { offset, holder: offset.0, original_offset: original, at, size }, batch);
         Ok(())
     }
 
     /// Pins a record for the pointer at `pointer`, unless both will be purged together.
-    pub(crate) fn show(
+    pub(crate) fn pin_pointer(
         &mut self,
-        (original, offset): (LogOffset, LogOffset),
-        (pointer, size): (LogOffset, u32),
+        original: LogOffset,
+        offset: LogOffset,
+        pointer: LogOffset,
+        size: u32,
         batch: &mut WriteBatch,
     ) {
         let apart = original.0 / self.segment_size != pointer.0 / self.segment_size;
         if apart || offset != original {
             self.set(
                 RecordPin {
-                    offset: offset,
+                    offset,
                     holder: pointer.0,
                     original_offset: original,
                     at: ItemId::default(),
@@ -198,7 +197,7 @@ impl PinnedRecords {
         let mut bad = false;
         self.state.scan(NEEDED, &from, Some(&to), &mut |stored, value| {
             match RecordPin::decode(stored, value) {
-                Some(pin) if !self.fresh.contains_key(&pin.key()) => drop(found.insert(pin.key(), pin)),
+                Some(pin) if !self.overlay.contains_key(&pin.key()) => drop(found.insert(pin.key(), pin)),
                 Some(_) => {}
                 None => bad = true,
             }
@@ -207,24 +206,26 @@ impl PinnedRecords {
         if bad {
             return Err(CorruptState::new(NEEDED).into());
         }
-        found.extend(self.fresh.range(from..to).filter_map(|(key, pin)| Some((*key, (*pin)?))));
+        found.extend(self.overlay.range(from..to).filter_map(|(key, pin)| Some((*key, (*pin)?))));
         Ok(found.into_values().collect())
     }
 
     /// Returns whether a record in `bound..floor` has a holder that survives the purge.
-    fn any_below(&self, bound: LogOffset, floor: LogOffset) -> Result<bool, MachineError> {
-        let fresh = self.fresh.range(..key(floor, 0)).filter_map(|(_, pin)| *pin);
-        if fresh.into_iter().any(|pin| pin.outlives(floor)) {
+    pub(super) fn any_below(&self, bound: LogOffset, floor: LogOffset) -> Result<bool, MachineError> {
+        let overlay = self.overlay.range(..key(floor, 0)).filter_map(|(_, pin)| *pin);
+        if overlay.into_iter().any(|pin| pin.outlives(floor)) {
             return Ok(true);
         }
-        let unchanged = |pin: &RecordPin| !self.fresh.contains_key(&pin.key());
-        Ok(first_pinned(&*self.state, (bound, floor), unchanged)?.is_some())
+        let unchanged = |pin: &RecordPin| !self.overlay.contains_key(&pin.key());
+        Ok(first_pinned(&*self.state, bound, floor, unchanged)?.is_some())
     }
 
     /// Moves the pins of a record to `to`. Returns false if it is not at `from` or not pinned.
-    fn relocate(
+    pub(super) fn relocate(
         &mut self,
-        (original, from, to): (LogOffset, LogOffset, LogOffset),
+        original: LogOffset,
+        from: LogOffset,
+        to: LogOffset,
         bound: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<bool, MachineError> {
@@ -242,10 +243,30 @@ impl PinnedRecords {
         Ok(true)
     }
 
+    /// Drops the pins below `floor` and returns the expired transactions among them.
+    pub(super) fn drop_below(
+        &self,
+        floor: LogOffset,
+        batch: &mut WriteBatch,
+    ) -> Result<Vec<ItemId>, StoreError> {
+        let mut purged = Vec::new();
+        self.state.scan(NEEDED, &[], Some(&key(floor, 0)), &mut |stored, value| {
+            batch.delete(NEEDED, stored);
+            if let Some(pin) = RecordPin::decode(stored, value) {
+                if pin.offset != pin.original_offset {
+                    batch.delete(MOVED, &pin.original_offset.0.to_be_bytes());
+                }
+                purged.extend((pin.holder == pin.offset.0).then_some(pin.at));
+            }
+            true
+        })?;
+        Ok(purged)
+    }
+
     /// Clears the overlay when the batch is written.
     pub(crate) fn flushed(&mut self) {
-        self.fresh.clear();
-        self.fresh_moved.clear();
+        self.overlay.clear();
+        self.overlay_moved.clear();
     }
 }
 
@@ -259,7 +280,8 @@ pub(crate) fn moved_to(state: &dyn State, original: LogOffset) -> Result<Option<
 /// a pin.
 fn first_pinned(
     state: &dyn State,
-    (bound, floor): (LogOffset, LogOffset),
+    bound: LogOffset,
+    floor: LogOffset,
     unchanged: impl Fn(&RecordPin) -> bool,
 ) -> Result<Option<LogOffset>, StoreError> {
     let mut first = None;
@@ -279,7 +301,7 @@ pub(crate) fn is_pinned_below(
     bound: LogOffset,
     floor: LogOffset,
 ) -> Result<bool, StoreError> {
-    Ok(first_pinned(state, (bound, floor), |_| true)?.is_some())
+    Ok(first_pinned(state, bound, floor, |_| true)?.is_some())
 }
 
 /// Returns up to `max` distinct records in `from..to` with a holder at or above `to`, in offset order. Blocks
@@ -300,58 +322,4 @@ pub(crate) fn pins_between(
         found.len() < max
     })?;
     Ok(found)
-}
-
-impl Machine {
-    /// Returns whether a pin prevents raising the retention floor to `floor`.
-    pub(super) fn needs_below(&mut self, floor: LogOffset) -> Result<bool, MachineError> {
-        let bound = self.retained.read().floor().offset;
-        self.needs.any_below(bound, floor)
-    }
-
-    /// Applies a relocation: the record's original offset now resolves to this item.
-    pub(super) fn rescue(
-        &mut self,
-        head: FrameHead,
-        item: &ItemView,
-        batch: &mut WriteBatch,
-    ) -> Result<ItemResult, MachineError> {
-        let Rescue { original, from, .. } =
-            Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
-        let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
-        let bound = self.retained.read().floor().offset;
-        if !self.needs.relocate((LogOffset(original), LogOffset(from), to), bound, batch)? {
-            return Ok(code_only(Code::SourceGone));
-        }
-        // Count the record as new, so that it is relocated at most once per retention period.
-        self.retained.write().stored(head.store_time);
-        Ok(ItemResult::default())
-    }
-
-    /// Drops the pins below a new retention floor. All changes up to the retention command must be in the
-    /// store.
-    pub(crate) fn drop_below(
-        &mut self,
-        floor: LogOffset,
-        batch: &mut WriteBatch,
-    ) -> Result<(), MachineError> {
-        let mut purged = Vec::new();
-        self.needs.state.scan(NEEDED, &[], Some(&key(floor, 0)), &mut |stored, value| {
-            batch.delete(NEEDED, stored);
-            if let Some(pin) = RecordPin::decode(stored, value) {
-                if pin.offset != pin.original_offset {
-                    batch.delete(MOVED, &pin.original_offset.0.to_be_bytes());
-                }
-                purged.extend((pin.holder == pin.offset.0).then_some(pin.at));
-            }
-            true
-        })?;
-        for at in purged {
-            if let Some(entry) = self.expired.get(at)? {
-                self.expired.remove(&entry, batch);
-            }
-        }
-        self.expired.flush(batch);
-        Ok(())
-    }
 }

@@ -13,21 +13,18 @@
 //!   are evicted when another is added.
 //! - A pointer whose source or topic no longer exists gets no queue offset.
 
-use mq_protocol::cluster::{ItemRef, ItemResult, RecallCommand, RecallResult, item_result::Code};
+use mq_protocol::cluster::ItemRef;
 use mq_protocol::message::Place as Pointer;
 use mq_protocol::message::place::Source;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
-use mq_store::{LogOffset, QueueId, Unit, WriteBatch};
+use mq_store::{LogOffset, QueueId, Unit};
 
 use super::keys::{
     CorruptState, DELAYED, DELAYED_COUNT, KeyReader, OUTCOME_TIMES, OUTCOMES, OUTCOMES_COUNT, TIMERS,
     queue_key,
 };
-use super::machine::{Effects, Machine, code_only, stored, undecodable};
-use super::message::MessageMeta;
-use super::queue_ranges;
-use super::schedule::{Entry, Families, decode_time_key};
-use super::types::{FrameHead, ItemId, LogTime, MachineError, StoredLocation};
+use super::schedule::Families;
+use super::types::ItemId;
 
 /// Delayed messages, by due time.
 pub(crate) const TIMER_FAMILIES: Families =
@@ -39,7 +36,7 @@ pub(crate) const OUTCOME_FAMILIES: Families =
 /// Maximum number of outcomes kept.
 pub(crate) const MAX_OUTCOMES: u64 = 1_000_000;
 /// How long an outcome is kept, in milliseconds of lease time.
-const OUTCOME_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
+pub(super) const OUTCOME_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Queue offset of a message that has none yet.
 pub(crate) const NO_OFFSET: u64 = u64::MAX;
@@ -93,10 +90,10 @@ impl PointerTarget {
 
     /// Decodes the prefix of a schedule entry's value.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
-        let mut numbers = KeyReader(value);
-        let queue = numbers.queue()?;
-        let (offset, size) = (LogOffset(numbers.u64()?), numbers.u32()?);
-        let tag_hash = numbers.u64()?.cast_signed();
+        let mut reader = KeyReader(value);
+        let queue = reader.queue()?;
+        let (offset, size) = (LogOffset(reader.u64()?), reader.u32()?);
+        let tag_hash = reader.u64()?.cast_signed();
         Some(Self { queue, unit: Unit { offset, size, tag_hash } })
     }
 
@@ -134,165 +131,4 @@ pub(crate) fn unit_of(frame: LogOffset, item: &ItemView, pointer: &Pointer<'_>) 
 /// Converts a command's item reference.
 pub(crate) fn item_at(message: Option<ItemRef>) -> Option<ItemId> {
     message.map(|ItemRef { index, item }| ItemId { index, item })
-}
-
-impl Machine {
-    /// Schedules a message to become visible at `due`.
-    pub(super) fn delay(
-        &mut self,
-        meta: &MessageMeta,
-        (place, due): (StoredLocation, u64),
-        unit: Unit,
-        batch: &mut WriteBatch,
-        effects: &mut Effects,
-    ) {
-        let value = PointerTarget { queue: meta.queue, unit }.encode().to_vec();
-        self.timers.insert(Entry { time: due, id: place.at, value }, batch);
-        self.needs.wait(unit.offset, (place.at, unit.size), batch);
-        effects.timer = Some(effects.timer.map_or(due, |earliest| earliest.min(due)));
-    }
-
-    /// Applies a pointer: appends its target to a queue if its source entry still exists.
-    pub(super) fn place(
-        &mut self,
-        (head, number): (FrameHead, u32),
-        item: &ItemView,
-        batch: &mut WriteBatch,
-        effects: &mut Effects,
-    ) -> Result<ItemResult, MachineError> {
-        let pointer = Pointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
-        let (queue, unit) = unit_of(head.offset, item, &pointer);
-        let queue_exists = self.topics.range(queue).is_some();
-        let original = LogOffset(pointer.target_offset);
-        // Resolve first: removing the source entry may drop the relocation mapping.
-        let record = self.needs.place(original)?;
-        let ended = self.end_source(&pointer, (head.at(), queue_exists), batch, effects)?;
-        let offset = match ended.and_then(|()| self.topics.assign_to(queue, &unit)) {
-            Ok(offset) => offset,
-            Err(code) => {
-                queue_ranges::unplaced(unit.offset, batch);
-                return Ok(code_only(code));
-            }
-        };
-        effects.units.push((queue, offset, unit));
-        self.needs.show((original, record), (unit.offset, unit.size), batch);
-        self.retained.write().stored(head.store_time);
-        effects.wake.insert(queue.topic_id);
-        let at = ItemId { index: head.index, item: number };
-        let place = StoredLocation {
-            queue,
-            queue_offset: offset,
-            item_offset: unit.offset,
-            store_time: head.store_time,
-            at,
-        };
-        Ok(stored(place, false))
-    }
-
-    /// Removes the source entry of a pointer. An inner error voids the pointer. A delayed message is removed
-    /// even if its topic was deleted.
-    fn end_source(
-        &mut self,
-        pointer: &Pointer<'_>,
-        (at, queue_exists): (LogTime, bool),
-        batch: &mut WriteBatch,
-        effects: &mut Effects,
-    ) -> Result<Result<(), Code>, MachineError> {
-        match pointer.source {
-            Source::Delay => self.end_delay(pointer, batch),
-            Source::Transaction => self.end_half(pointer, queue_exists, at, batch),
-            Source::DeadLetter if !queue_exists => Ok(Err(Code::UnknownTopic)),
-            Source::DeadLetter => Ok(self.end_delivery(pointer, at, batch, effects)),
-            Source::SendBack => Ok(Err(Code::SourceGone)),
-        }
-    }
-
-    fn end_delay(
-        &mut self,
-        pointer: &Pointer<'_>,
-        batch: &mut WriteBatch,
-    ) -> Result<Result<(), Code>, MachineError> {
-        let Some((due, at)) = decode_time_key(pointer.source_key) else { return Ok(Err(Code::Invalid)) };
-        if due > self.retained.read().due_time() {
-            return Ok(Err(Code::NotDue));
-        }
-        let Some(entry) = self.timers.get(at)?.filter(|entry| entry.time == due) else {
-            return Ok(Err(Code::SourceGone));
-        };
-        let target = PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?;
-        if !target.matches(pointer) {
-            return Ok(Err(Code::Invalid));
-        }
-        self.timers.remove(&entry, batch);
-        self.needs.end_wait(target.unit.offset, batch)?;
-        Ok(Ok(()))
-    }
-
-    /// Recalls a delayed message, for its producer or because its topic was deleted.
-    pub(super) fn recall(
-        &mut self,
-        command: &RecallCommand,
-        now: LogTime,
-        batch: &mut WriteBatch,
-    ) -> Result<ItemResult, MachineError> {
-        let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
-        let pending = self.timers.get(at)?;
-        let target = match &pending {
-            Some(entry) => {
-                Some(PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?)
-            }
-            None => match self.outcome(at)? {
-                Some((Outcome::Recalled, target)) => Some(target),
-                _ => None,
-            },
-        };
-        let incarnation = (command.topic_id, command.incarnation);
-        let living = self.topics.living(incarnation.0, incarnation.1).is_some();
-        // The proposer may have had a stale view of the topics.
-        if command.abandoned && living {
-            return Ok(code_only(Code::Invalid));
-        }
-        let target = target.filter(|PointerTarget { queue, .. }| (queue.topic_id, queue.incarnation) == incarnation);
-        let Some(mut target) = target else { return Ok(code_only(Code::SourceGone)) };
-        if let Some(entry) = pending {
-            self.timers.remove(&entry, batch);
-            // The relocation mapping is dropped, so keep the current offset.
-            target.unit.offset = self.needs.end_wait(target.unit.offset, batch)?;
-            // Recalls for a deleted topic are never retried.
-            if living {
-                self.remember(at, (Outcome::Recalled, target), now, batch)?;
-            }
-        }
-        let recall = Some(RecallResult { item_offset: target.unit.offset.0 });
-        Ok(ItemResult { recall, ..ItemResult::default() })
-    }
-
-    /// Returns the recorded outcome of a pending message.
-    pub(super) fn outcome(&self, at: ItemId) -> Result<Option<(Outcome, PointerTarget)>, MachineError> {
-        let Some(entry) = self.outcomes.get(at)? else { return Ok(None) };
-        let known = entry.value.split_first().and_then(|(outcome, target)| {
-            Some((Outcome::try_from(*outcome).ok()?, PointerTarget::decode(target)?))
-        });
-        Ok(Some(known.ok_or_else(|| CorruptState::new(OUTCOME_TIMES))?))
-    }
-
-    /// Records an outcome and evicts those beyond the age and count limits.
-    pub(super) fn remember(
-        &mut self,
-        at: ItemId,
-        (outcome, target): (Outcome, PointerTarget),
-        now: LogTime,
-        batch: &mut WriteBatch,
-    ) -> Result<(), MachineError> {
-        let value = [&[outcome as u8][..], &target.encode()].concat();
-        self.outcomes.insert(Entry { time: now.lease_time, id: at, value }, batch);
-        while let Some(first) = self.outcomes.first()? {
-            let old = first.time.saturating_add(OUTCOME_AGE_MS) < now.lease_time;
-            if !old && self.outcomes.len() <= self.max_outcomes {
-                break;
-            }
-            self.outcomes.remove(&first, batch);
-        }
-        Ok(())
-    }
 }

@@ -17,8 +17,8 @@ use mq_protocol::cluster::item_result::Code;
 use mq_store::{State, StoreError, WriteBatch};
 
 use super::keys::{CorruptState, KeyReader, PRODUCER_RESULTS, PRODUCERS};
-use mq_protocol::message::NativeSend;
 use super::types::{LOCATION_LEN, StoredLocation};
+use mq_protocol::message::NativeSend;
 
 /// Sequences that a producer may have outstanding: results are kept for this many above the floor.
 pub const PRODUCER_WINDOW: u64 = 1_024;
@@ -29,10 +29,10 @@ pub const PRODUCER_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Result of checking a send's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SequenceCheck {
     New,
-    Repeat(StoredLocation),
-    Refused(Code),
+    Duplicate(StoredLocation),
+    Rejected(Code),
 }
 
 #[derive(Debug, Default)]
@@ -85,12 +85,12 @@ impl Producers {
 
     fn load_producer(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let id = KeyReader(key).u64()?;
-        let mut numbers = KeyReader(value);
+        let mut reader = KeyReader(value);
         let producer = Producer {
-            epoch: numbers.u32()?,
-            floor: numbers.u64()?,
-            last_index: numbers.u64()?,
-            last_lease: numbers.u64()?,
+            epoch: reader.u32()?,
+            floor: reader.u64()?,
+            last_index: reader.u64()?,
+            last_lease: reader.u64()?,
             ..Producer::default()
         };
         self.by_age.insert((producer.last_index, id));
@@ -99,16 +99,16 @@ impl Producers {
     }
 
     fn load_results(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = KeyReader(key);
-        let (id, index) = (numbers.u64()?, numbers.u64()?);
+        let mut reader = KeyReader(key);
+        let (id, index) = (reader.u64()?, reader.u64()?);
         let producer = self.by_id.get_mut(&id)?;
         let mut highest = 0;
         for result in value.chunks(8 + LOCATION_LEN) {
-            let mut numbers = KeyReader(result);
-            let (sequence, place) = (numbers.u64()?, StoredLocation::decode(&mut numbers)?);
+            let mut reader = KeyReader(result);
+            let (sequence, location) = (reader.u64()?, StoredLocation::decode(&mut reader)?);
             highest = highest.max(sequence);
             if sequence >= producer.floor {
-                producer.results.insert(sequence, place);
+                producer.results.insert(sequence, location);
             }
         }
         producer.frames.insert((highest, index));
@@ -162,31 +162,34 @@ impl Producers {
     }
 
     /// Advances the producer's epoch and floor to those of the send and looks up its sequence.
-    pub(crate) fn check(&mut self, numbered: NativeSend, batch: &mut WriteBatch) -> Verdict {
-        if let Err(code) = self.open_epoch(numbered.producer_id, numbered.epoch, batch) {
-            return Verdict::Refused(code);
+    pub(crate) fn check(&mut self, send: NativeSend, batch: &mut WriteBatch) -> SequenceCheck {
+        if let Err(code) = self.open_epoch(send.producer_id, send.epoch, batch) {
+            return SequenceCheck::Rejected(code);
         }
-        let Some(producer) = self.by_id.get_mut(&numbered.producer_id) else {
-            return Verdict::Refused(Code::Invalid);
+        let Some(producer) = self.by_id.get_mut(&send.producer_id) else {
+            return SequenceCheck::Rejected(Code::Invalid);
         };
-        if numbered.floor > producer.floor {
-            producer.floor = numbered.floor;
-            producer.drop_below_floor(numbered.producer_id, batch);
+        if send.floor > producer.floor {
+            producer.floor = send.floor;
+            producer.drop_below_floor(send.producer_id, batch);
         }
-        if numbered.sequence < producer.floor {
-            return Verdict::Refused(Code::BelowFloor);
+        if send.sequence < producer.floor {
+            return SequenceCheck::Rejected(Code::BelowFloor);
         }
-        if numbered.sequence - producer.floor >= PRODUCER_WINDOW {
-            return Verdict::Refused(Code::SequenceTooFar);
+        if send.sequence - producer.floor >= PRODUCER_WINDOW {
+            return SequenceCheck::Rejected(Code::SequenceTooFar);
         }
-        producer.results.get(&numbered.sequence).map_or(Verdict::New, |place| Verdict::Repeat(*place))
+        producer
+            .results
+            .get(&send.sequence)
+            .map_or(SequenceCheck::New, |location| SequenceCheck::Duplicate(*location))
     }
 
     /// Records the location of a send that [`Producers::check`] found to be new.
-    pub(crate) fn stored(&mut self, numbered: NativeSend, place: StoredLocation) {
-        if let Some(producer) = self.by_id.get_mut(&numbered.producer_id) {
-            producer.results.insert(numbered.sequence, place);
-            producer.current.push(numbered.sequence);
+    pub(crate) fn stored(&mut self, send: NativeSend, location: StoredLocation) {
+        if let Some(producer) = self.by_id.get_mut(&send.producer_id) {
+            producer.results.insert(send.sequence, location);
+            producer.current.push(send.sequence);
         }
     }
 
@@ -224,9 +227,9 @@ impl Producer {
         let mut highest = 0;
         for sequence in self.current.drain(..) {
             // A later send in the frame may have raised the floor past this sequence.
-            if let Some(place) = self.results.get(&sequence) {
+            if let Some(location) = self.results.get(&sequence) {
                 results.extend_from_slice(&sequence.to_be_bytes());
-                results.extend_from_slice(&place.encode());
+                results.extend_from_slice(&location.encode());
                 highest = highest.max(sequence);
             }
         }

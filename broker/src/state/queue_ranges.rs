@@ -60,7 +60,7 @@ pub(crate) struct SegmentQueueRanges {
     segment_size: u64,
     segment: Option<LogOffset>,
     /// Keys that are in the batch and not yet in the state.
-    fresh: BTreeSet<[u8; RUN_KEY_LEN]>,
+    overlay: BTreeSet<[u8; RUN_KEY_LEN]>,
 }
 
 impl SegmentQueueRanges {
@@ -75,7 +75,7 @@ impl SegmentQueueRanges {
                 None => return Ok(Err(CorruptState::new(META))),
             },
         };
-        Ok(Ok(Self { segment_size, segment, fresh: BTreeSet::new() }))
+        Ok(Ok(Self { segment_size, segment, overlay: BTreeSet::new() }))
     }
 
     /// Returns the segment of the newest item frame.
@@ -102,13 +102,13 @@ impl SegmentQueueRanges {
             value.extend(digest_before.to_be_bytes());
             value.extend(digest.to_be_bytes());
             batch.put(ROLLS, &key, &value);
-            self.fresh.insert(key);
+            self.overlay.insert(key);
         }
     }
 
     /// Clears the overlay when the batch is written.
     pub(crate) fn flushed(&mut self) {
-        self.fresh.clear();
+        self.overlay.clear();
     }
 
     /// Drops the runs of a deleted topic incarnation.
@@ -128,7 +128,7 @@ impl SegmentQueueRanges {
             }
             more
         })?;
-        keys.extend(self.fresh.iter().filter(|key| same_incarnation(*key)).map(|key| key.to_vec()));
+        keys.extend(self.overlay.iter().filter(|key| same_incarnation(*key)).map(|key| key.to_vec()));
         keys.iter().for_each(|key| batch.delete(ROLLS, key));
         Ok(())
     }
@@ -247,7 +247,8 @@ impl QueueSource for StateQueues {
             }
             Ok(())
         })?;
-        buffers.iter()
+        buffers
+            .iter()
             .enumerate()
             .filter(|(_, units)| !units.is_empty())
             .try_for_each(|(n, units)| put(n, units))

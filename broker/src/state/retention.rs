@@ -66,8 +66,8 @@ impl Retained {
         };
         (loaded.due_time, loaded.store_time, loaded.written) = (due_time, store_time, store_time);
         if let Some(value) = state.get(META, FLOOR)? {
-            let mut numbers = KeyReader(&value);
-            let (Some(offset), Some(index)) = (numbers.u64(), numbers.u64()) else {
+            let mut reader = KeyReader(&value);
+            let (Some(offset), Some(index)) = (reader.u64(), reader.u64()) else {
                 return Ok(Err(CorruptState::new(META)));
             };
             loaded.floor = LogFloor { offset: LogOffset(offset), index: LogIndex(index) };
@@ -88,16 +88,16 @@ impl Retained {
     }
 
     fn load_segment(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = KeyReader(value);
-        let ends = (numbers.u64()?, numbers.u64()?);
+        let mut reader = KeyReader(value);
+        let ends = (reader.u64()?, reader.u64()?);
         self.segments.insert(KeyReader(key).u64()?, ends);
         Some(())
     }
 
     fn load_skipped(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut numbers = KeyReader(key);
-        let group = GroupRef { id: numbers.u32()?, incarnation: numbers.u32()? };
-        self.skipped.insert((group, numbers.u32()?, numbers.u32()?), KeyReader(value).u64()?);
+        let mut reader = KeyReader(key);
+        let group = GroupRef { id: reader.u32()?, incarnation: reader.u32()? };
+        self.skipped.insert((group, reader.u32()?, reader.u32()?), KeyReader(value).u64()?);
         Some(())
     }
 

@@ -33,9 +33,9 @@ pub(crate) fn time_key(time: u64, at: ItemId) -> [u8; TIME_KEY_LEN] {
 
 /// Decodes a by-time key.
 pub(crate) fn decode_time_key(key: &[u8]) -> Option<(u64, ItemId)> {
-    let mut numbers = KeyReader(key);
-    let found = (numbers.u64()?, ItemId::decode(&mut numbers)?);
-    numbers.rest().is_empty().then_some(found)
+    let mut reader = KeyReader(key);
+    let found = (reader.u64()?, ItemId::decode(&mut reader)?);
+    reader.rest().is_empty().then_some(found)
 }
 
 /// The column families of a schedule.
@@ -61,8 +61,8 @@ pub(crate) struct Schedule {
     families: Families,
     state: Arc<dyn State>,
     /// Changes in the batch but not yet in the store, by id and by time; `None` is a deletion.
-    fresh_ids: BTreeMap<[u8; ITEM_ID_LEN], Option<u64>>,
-    fresh: BTreeMap<[u8; TIME_KEY_LEN], Option<Vec<u8>>>,
+    overlay_ids: BTreeMap<[u8; ITEM_ID_LEN], Option<u64>>,
+    overlay: BTreeMap<[u8; TIME_KEY_LEN], Option<Vec<u8>>>,
     count: u64,
     /// If set, the count is written even when it is unchanged, so that the state does not depend on batching.
     changed: bool,
@@ -79,8 +79,8 @@ impl Schedule {
         Ok(Self {
             families,
             state: Arc::clone(state),
-            fresh_ids: BTreeMap::new(),
-            fresh: BTreeMap::new(),
+            overlay_ids: BTreeMap::new(),
+            overlay: BTreeMap::new(),
             count,
             changed: false,
             first_from: [0; TIME_KEY_LEN],
@@ -93,8 +93,8 @@ impl Schedule {
 
     fn time_of(&self, at: ItemId) -> Result<Option<u64>, MachineError> {
         let id = at.encode();
-        if let Some(fresh) = self.fresh_ids.get(&id) {
-            return Ok(*fresh);
+        if let Some(overlay) = self.overlay_ids.get(&id) {
+            return Ok(*overlay);
         }
         let bad = || CorruptState::new(self.families.by_id).into();
         let value = self.state.get(self.families.by_id, &id)?;
@@ -105,8 +105,8 @@ impl Schedule {
     pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, MachineError> {
         let Some(time) = self.time_of(at)? else { return Ok(None) };
         let key = time_key(time, at);
-        let value = match self.fresh.get(&key) {
-            Some(fresh) => fresh.clone(),
+        let value = match self.overlay.get(&key) {
+            Some(overlay) => overlay.clone(),
             None => self.state.get(self.families.by_time, &key)?,
         };
         let value = value.ok_or_else(|| CorruptState::new(self.families.by_time))?;
@@ -119,8 +119,8 @@ impl Schedule {
         let (id, key) = (at.encode(), time_key(time, at));
         batch.put(self.families.by_id, &id, &time.to_be_bytes());
         batch.put(self.families.by_time, &key, &value);
-        self.fresh_ids.insert(id, Some(time));
-        self.fresh.insert(key, Some(value));
+        self.overlay_ids.insert(id, Some(time));
+        self.overlay.insert(key, Some(value));
         self.first_from = self.first_from.min(key);
         self.count += 1;
         self.changed = true;
@@ -131,8 +131,8 @@ impl Schedule {
         let (id, key) = (entry.id.encode(), time_key(entry.time, entry.id));
         batch.delete(self.families.by_id, &id);
         batch.delete(self.families.by_time, &key);
-        self.fresh_ids.insert(id, None);
-        self.fresh.insert(key, None);
+        self.overlay_ids.insert(id, None);
+        self.overlay.insert(key, None);
         self.count = self.count.saturating_sub(1);
         self.changed = true;
     }
@@ -142,13 +142,13 @@ impl Schedule {
         let from = self.first_from;
         let mut stored = None;
         let mut bad = false;
-        let fresh = &self.fresh;
+        let overlay = &self.overlay;
         self.state.scan(self.families.by_time, &from, None, &mut |key, value| {
             let Ok(key) = <[u8; TIME_KEY_LEN]>::try_from(key) else {
                 bad = true;
                 return false;
             };
-            let overlaid = fresh.contains_key(&key);
+            let overlaid = overlay.contains_key(&key);
             if !overlaid {
                 stored = Some((key, value.to_vec()));
             }
@@ -157,8 +157,8 @@ impl Schedule {
         if bad {
             return Err(CorruptState::new(self.families.by_time).into());
         }
-        let fresh = self.fresh.iter().find_map(|(key, value)| Some((*key, value.clone()?)));
-        let first = [stored, fresh].into_iter().flatten().min_by_key(|(key, _)| *key);
+        let overlay = self.overlay.iter().find_map(|(key, value)| Some((*key, value.clone()?)));
+        let first = [stored, overlay].into_iter().flatten().min_by_key(|(key, _)| *key);
         let Some((key, value)) = first else { return Ok(None) };
         self.first_from = key;
         let (time, at) = decode_time_key(&key).ok_or_else(|| CorruptState::new(self.families.by_time))?;
@@ -170,8 +170,8 @@ impl Schedule {
         if std::mem::take(&mut self.changed) {
             batch.put(META, self.families.count, &self.count.to_be_bytes());
         }
-        self.fresh_ids.clear();
-        self.fresh.clear();
+        self.overlay_ids.clear();
+        self.overlay.clear();
     }
 }
 

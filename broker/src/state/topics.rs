@@ -3,8 +3,6 @@
 //! The record of a deleted topic is kept, so that a recreated topic gets the same id and the next
 //! incarnation.
 
-mod tail;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,8 +13,6 @@ use mq_store::{
 };
 use prost::Message;
 
-use self::tail::QueueTail;
-pub(crate) use self::tail::tail_of;
 use super::catalog::{READ, Topic, WRITE, full_name};
 use super::keys::{CorruptState, KeyReader, QUEUES, TOPICS, queue_key};
 
@@ -121,7 +117,7 @@ impl Topics {
 
     fn load_queue(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let queue = KeyReader(key).queue()?;
-        let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation)?;
         *entry.next.get_mut(queue.queue as usize)? = QueueTail::decode(KeyReader(value))?;
         Some(())
     }
@@ -130,31 +126,31 @@ impl Topics {
         self.entries.get((id as usize).checked_sub(1)?)
     }
 
-    fn living_mut(&mut self, id: u32, incarnation: u32) -> Option<&mut Entry> {
+    fn get_mut(&mut self, id: u32, incarnation: u32) -> Option<&mut Entry> {
         let entry = self.entries.get_mut((id as usize).checked_sub(1)?)?;
         (entry.living && entry.topic.incarnation == incarnation).then_some(entry)
     }
 
     /// Returns this incarnation of a topic unless it was deleted.
-    pub(crate) fn living(&self, id: u32, incarnation: u32) -> Option<&Topic> {
+    pub(crate) fn get(&self, id: u32, incarnation: u32) -> Option<&Topic> {
         let entry = self.entry(id)?;
         (entry.living && entry.topic.incarnation == incarnation).then_some(&*entry.topic)
     }
 
-    pub(crate) fn all_living(&self) -> impl Iterator<Item = &Arc<Topic>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.entries.iter().filter(|entry| entry.living).map(|entry| &entry.topic)
     }
 
     /// Returns the minimum and next offset of a queue.
     pub(crate) fn range(&self, queue: QueueId) -> Option<(u64, u64)> {
         let entry = self.entry(queue.topic_id)?;
-        let lives = entry.living && entry.topic.incarnation == queue.incarnation;
-        entry.next.get(queue.queue as usize).filter(|_| lives).map(|tail| (tail.min, tail.next))
+        let exists = entry.living && entry.topic.incarnation == queue.incarnation;
+        entry.next.get(queue.queue as usize).filter(|_| exists).map(|tail| (tail.min, tail.next))
     }
 
     /// Raises a queue's minimum offset, returning the old one if it changed.
     pub(crate) fn raise(&mut self, queue: QueueId, min: u64, batch: &mut WriteBatch) -> Option<u64> {
-        let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation)?;
         let tail = entry.next.get_mut(queue.queue as usize)?;
         let (before, min) = (tail.min, min.min(tail.next));
         if min <= before {
@@ -208,13 +204,13 @@ impl Topics {
 
     /// Assigns the next offset of a writable queue to a message.
     pub(crate) fn assign(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
-        self.takes(queue)?;
+        self.check_writable(queue)?;
         self.assign_to(queue, unit)
     }
 
     /// Checks that the queue exists and its topic is writable.
-    pub(crate) fn takes(&self, queue: QueueId) -> Result<(), Code> {
-        let topic = self.living(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
+    pub(crate) fn check_writable(&self, queue: QueueId) -> Result<(), Code> {
+        let topic = self.get(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         match topic.writable() {
             _ if queue.queue >= topic.queues => Err(Code::UnknownTopic),
             true => Ok(()),
@@ -224,7 +220,7 @@ impl Topics {
 
     /// Like [`Topics::assign`], for a message accepted earlier: the topic need not be writable.
     pub(crate) fn assign_to(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
-        let entry = self.living_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         let tail = entry.next.get_mut(queue.queue as usize).ok_or(Code::UnknownTopic)?;
         let offset = QueueOffset(tail.next);
         tail.next += 1;
@@ -389,4 +385,54 @@ pub(crate) fn check_names(namespace: &str, name: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// The end of a queue, now and (`rolled`) at the start of the active segment.
+#[derive(Clone, Copy, Debug, Default)]
+struct QueueTail {
+    next: u64,
+    /// Running digest of all units.
+    digest: u32,
+    rolled: u64,
+    rolled_digest: u32,
+    /// First offset that is not purged.
+    min: u64,
+    /// Not in the store yet.
+    dirty: bool,
+}
+
+impl QueueTail {
+    /// Encodes next u64, digest u32, rolled u64, rolled digest u32, min u64.
+    fn encode(&self) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        bytes[..8].copy_from_slice(&self.next.to_be_bytes());
+        bytes[8..12].copy_from_slice(&self.digest.to_be_bytes());
+        bytes[12..20].copy_from_slice(&self.rolled.to_be_bytes());
+        bytes[20..24].copy_from_slice(&self.rolled_digest.to_be_bytes());
+        bytes[24..].copy_from_slice(&self.min.to_be_bytes());
+        bytes
+    }
+
+    fn decode(mut reader: KeyReader<'_>) -> Option<Self> {
+        let (next, digest) = (reader.u64()?, reader.u32()?);
+        let (rolled, rolled_digest, min) = (reader.u64()?, reader.u32()?, reader.u64()?);
+        let whole = reader.rest().is_empty() && rolled <= next && min <= next;
+        whole.then_some(Self { next, digest, rolled, rolled_digest, min, dirty: false })
+    }
+
+    fn run(&self, id: QueueId, segment: LogOffset) -> QueueRun {
+        QueueRun {
+            id,
+            segment,
+            first: QueueOffset(self.rolled),
+            next: QueueOffset(self.next),
+            digest_before: self.rolled_digest,
+            digest: self.digest,
+        }
+    }
+}
+
+/// Decodes a queue's newest run from its value in family `queues`.
+pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<QueueRun> {
+    QueueTail::decode(KeyReader(value)).map(|tail| tail.run(id, segment))
 }

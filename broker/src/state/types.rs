@@ -46,8 +46,8 @@ impl ItemId {
         key
     }
 
-    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
-        Some(Self { index: numbers.u64()?, item: numbers.u32()? })
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
+        Some(Self { index: reader.u64()?, item: reader.u32()? })
     }
 }
 
@@ -74,13 +74,13 @@ impl StoredLocation {
         bytes
     }
 
-    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
         Some(Self {
-            queue: numbers.queue()?,
-            queue_offset: QueueOffset(numbers.u64()?),
-            item_offset: LogOffset(numbers.u64()?),
-            store_time: numbers.u64()?,
-            at: ItemId::decode(numbers)?,
+            queue: reader.queue()?,
+            queue_offset: QueueOffset(reader.u64()?),
+            item_offset: LogOffset(reader.u64()?),
+            store_time: reader.u64()?,
+            at: ItemId::decode(reader)?,
         })
     }
 }
@@ -105,19 +105,19 @@ mod tests {
 
     #[test]
     fn stored_location_round_trips() {
-        let place = StoredLocation {
+        let location = StoredLocation {
             queue: QueueId { topic_id: 1, incarnation: 2, queue: 3 },
             queue_offset: QueueOffset(4),
             item_offset: LogOffset(5),
             store_time: 6,
             at: ItemId { index: 7, item: 8 },
         };
-        let bytes = place.encode();
-        assert_eq!(StoredLocation::decode(&mut KeyReader(&bytes)), Some(place));
+        let bytes = location.encode();
+        assert_eq!(StoredLocation::decode(&mut KeyReader(&bytes)), Some(location));
         assert_eq!(
             StoredLocation::decode(&mut KeyReader(&bytes[..47])),
             None,
-            "a short value is not a place"
+            "a short value is not a location"
         );
     }
 }

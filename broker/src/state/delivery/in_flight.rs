@@ -72,12 +72,12 @@ impl InFlight {
     }
 
     pub(in crate::state) fn decode(value: &[u8], interned: &mut BTreeSet<Arc<str>>) -> Option<Self> {
-        let mut numbers = KeyReader(value);
-        let (deliver_index, invisible_end) = (numbers.u64()?, numbers.u64()?);
-        let (attempt, flags, delivered_at) = (numbers.u32()?, numbers.u8()?, numbers.u64()?);
-        let changed_by = if flags & CHANGED == 0 { None } else { NonZeroU64::new(numbers.u64()?) };
-        let len = u16::from_be_bytes([numbers.u8()?, numbers.u8()?]);
-        let (client, attempt_id) = numbers.rest().split_at_checked(usize::from(len))?;
+        let mut reader = KeyReader(value);
+        let (deliver_index, invisible_end) = (reader.u64()?, reader.u64()?);
+        let (attempt, flags, delivered_at) = (reader.u32()?, reader.u8()?, reader.u64()?);
+        let changed_by = if flags & CHANGED == 0 { None } else { NonZeroU64::new(reader.u64()?) };
+        let len = u16::from_be_bytes([reader.u8()?, reader.u8()?]);
+        let (client, attempt_id) = reader.rest().split_at_checked(usize::from(len))?;
         let mut text = |bytes| {
             let name = std::str::from_utf8(bytes).ok()?;
             let known = interned.get(name).cloned();

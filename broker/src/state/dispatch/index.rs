@@ -13,13 +13,14 @@ use mq_store::{
     StoreError, key_hash,
 };
 
-use crate::state::RecordReader;
+use crate::state::records::RecordReader;
 
 /// Opens the index of a broker group; see [`Index::open`].
 pub(crate) fn index(
     fs: Arc<dyn FileSystem>,
     group: &Path,
-    (log, records): (CommitLog, RecordReader),
+    log: CommitLog,
+    records: RecordReader,
     sizes: (u64, LogOffset),
 ) -> Result<Index, StoreError> {
     let keys = MessageKeys { records };

@@ -15,10 +15,10 @@ impl Machine {
     /// Resolves the progress key of a command, failing if the group, topic or queue does not exist.
     fn progress_key(&self, id: u32, incarnation: u32, queue: Option<QueueRef>) -> Result<ProgressKey, Code> {
         let QueueRef { topic_id, incarnation: topic_incarnation, queue } = queue.ok_or(Code::Invalid)?;
-        if !self.groups.lives(id, incarnation) {
+        if !self.groups.exists(id, incarnation) {
             return Err(Code::UnknownGroup);
         }
-        let topic = self.topics.living(topic_id, topic_incarnation).ok_or(Code::UnknownTopic)?;
+        let topic = self.topics.get(topic_id, topic_incarnation).ok_or(Code::UnknownTopic)?;
         if queue >= topic.queues {
             return Err(Code::UnknownTopic);
         }
@@ -34,7 +34,7 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
         let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
-        let group = self.groups.living(key.group).ok_or(Code::UnknownGroup)?;
+        let group = self.groups.get(key.group).ok_or(Code::UnknownGroup)?;
         let rules = Rules { ordered: group.ordered, max_attempts: group.max_attempts };
         let range = self.topics.range(key.queue).unwrap_or_default();
         let deliver = self.deliveries.lock().deliver(key, command, (range, rules), at, batch)?;
@@ -65,8 +65,8 @@ impl Machine {
     }
 
     /// Wakes long polls of an ordered group, whose queue may now be unblocked.
-    pub(in crate::state) fn wake_ordered(&self, key: ProgressKey, effects: &mut Effects) {
-        if self.groups.living(key.group).is_some_and(|group| group.ordered) {
+    pub(super) fn wake_ordered(&self, key: ProgressKey, effects: &mut Effects) {
+        if self.groups.get(key.group).is_some_and(|group| group.ordered) {
             effects.wake.insert(key.queue.topic_id);
         }
     }

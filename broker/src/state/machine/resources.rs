@@ -1,18 +1,20 @@
-//! Applies topic, subscription group, retention and producer commands.
+//! Applies topic, subscription group, retention, relocation and producer commands.
 
 use mq_protocol::cluster::{
     ItemResult, ProducerCommand, RetentionCommand, RetentionResult, SubscriptionGroupCommand, TopicCommand,
     item_result::Code,
 };
+use mq_protocol::message::Rescue;
+use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, WriteBatch};
 
-use super::results::{code_only, refused};
+use super::results::{code_only, rejected, undecodable};
 use super::{Effects, Machine};
 use crate::state::groups;
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 use crate::state::topics;
-use crate::state::types::{LogTime, MachineError};
+use crate::state::types::{FrameHead, LogTime, MachineError};
 
 impl Machine {
     pub(super) fn topic(
@@ -24,7 +26,7 @@ impl Machine {
     ) -> ItemResult {
         let (result, changed) = match self.topics.command(command, batch) {
             Ok(done) => done,
-            Err((code, detail)) => return refused(code, detail),
+            Err((code, detail)) => return rejected(code, detail),
         };
         match changed {
             topics::Changed::Nothing => {}
@@ -40,7 +42,7 @@ impl Machine {
                 effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);
                 effects.removed.push((topic.id, topic.incarnation));
                 self.deliveries.lock().remove_topic(topic.id, batch);
-                self.repeats.remove_topic(topic.id, batch);
+                self.dedup.remove_topic(topic.id, batch);
                 self.retained.write().forget(|_, topic_id| topic_id == topic.id, batch);
                 self.catalog.write().remove_topic(&topic, at.index);
             }
@@ -56,7 +58,7 @@ impl Machine {
     ) -> ItemResult {
         let (result, changed) = match self.groups.command(command, offset, batch) {
             Ok(done) => done,
-            Err((code, detail)) => return refused(code, detail),
+            Err((code, detail)) => return rejected(code, detail),
         };
         match changed {
             groups::Changed::Nothing => {}
@@ -82,16 +84,18 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
         let rises = command.offset > self.retained.read().floor().offset.0;
-        if rises && self.needs_below(LogOffset(command.offset))? {
+        if rises && self.is_pinned_below(LogOffset(command.offset))? {
             return Ok(code_only(Code::StillNeeded));
         }
         let mut retained = self.retained.write();
         let raised = match retained.command(command, batch) {
             Ok(raised) => raised,
             Err(code) => {
-                let detail =
-                    format!("offset {} with log index {} is not a segment boundary", command.offset, command.index);
-                return Ok(refused(code, detail));
+                let detail = format!(
+                    "offset {} with log index {} is not a segment boundary",
+                    command.offset, command.index
+                );
+                return Ok(rejected(code, detail));
             }
         };
         effects.floor = raised.or(effects.floor);
@@ -105,5 +109,46 @@ impl Machine {
             Ok(()) => ItemResult::default(),
             Err(code) => code_only(code),
         }
+    }
+
+    /// Returns whether a pin prevents raising the retention floor to `floor`.
+    pub(super) fn is_pinned_below(&mut self, floor: LogOffset) -> Result<bool, MachineError> {
+        let bound = self.retained.read().floor().offset;
+        self.pins.any_below(bound, floor)
+    }
+
+    /// Applies a relocation: the record's original offset now resolves to this item.
+    pub(super) fn relocate(
+        &mut self,
+        head: FrameHead,
+        item: &ItemView,
+        batch: &mut WriteBatch,
+    ) -> Result<ItemResult, MachineError> {
+        let Rescue { name: original, from, .. } =
+            Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
+        let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
+        let bound = self.retained.read().floor().offset;
+        if !self.pins.relocate(LogOffset(original), LogOffset(from), to, bound, batch)? {
+            return Ok(code_only(Code::SourceGone));
+        }
+        // Count the record as new, so that it is relocated at most once per retention period.
+        self.retained.write().stored(head.store_time);
+        Ok(ItemResult::default())
+    }
+
+    /// Drops the pins below a new retention floor. All changes up to the retention command must be in the
+    /// store.
+    pub(crate) fn drop_below(
+        &mut self,
+        floor: LogOffset,
+        batch: &mut WriteBatch,
+    ) -> Result<(), MachineError> {
+        for at in self.pins.drop_below(floor, batch)? {
+            if let Some(entry) = self.expired.get(at)? {
+                self.expired.remove(&entry, batch);
+            }
+        }
+        self.expired.flush(batch);
+        Ok(())
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn try_decoded<C: Message + Default>(
     run(C::decode(item.body.clone()).map_err(|error| undecodable(item, error))?)
 }
 
-pub(in crate::state) fn undecodable(item: &ItemView, error: impl std::fmt::Display) -> MachineError {
+pub(super) fn undecodable(item: &ItemView, error: impl std::fmt::Display) -> MachineError {
     let detail = format!("undecodable {} command: {error}", command::kind_name(item.kind));
     MachineError::BadCommand { code: Code::Invalid, detail }
 }
@@ -40,25 +40,25 @@ pub(super) fn legacy_feature_level(command: FeatureLevelCommand) -> ItemResult {
     code_only(if command.level > feature_level::BASE { Code::UnsupportedKind } else { Code::Ok })
 }
 
-pub(in crate::state) fn code_only(code: Code) -> ItemResult {
+pub(super) fn code_only(code: Code) -> ItemResult {
     ItemResult { code: code as i32, ..ItemResult::default() }
 }
 
-pub(in crate::state) fn refused(code: Code, detail: String) -> ItemResult {
+pub(super) fn rejected(code: Code, detail: String) -> ItemResult {
     ItemResult { code: code as i32, detail, ..ItemResult::default() }
 }
 
-pub(in crate::state) fn stored(place: StoredLocation, repeat: bool) -> ItemResult {
+pub(super) fn stored(location: StoredLocation, repeat: bool) -> ItemResult {
     let message = MessageResult {
-        topic_id: place.queue.topic_id,
-        incarnation: place.queue.incarnation,
-        queue: place.queue.queue,
-        queue_offset: place.queue_offset.0,
-        item_offset: place.item_offset.0,
-        store_time: place.store_time,
+        topic_id: location.queue.topic_id,
+        incarnation: location.queue.incarnation,
+        queue: location.queue.queue,
+        queue_offset: location.queue_offset.0,
+        item_offset: location.item_offset.0,
+        store_time: location.store_time,
         repeat,
-        item: Some(ItemRef { index: place.at.index, item: place.at.item }),
-        held: place.queue_offset == QueueOffset(NO_OFFSET),
+        item: Some(ItemRef { index: location.at.index, item: location.at.item }),
+        held: location.queue_offset == QueueOffset(NO_OFFSET),
     };
     ItemResult { message: Some(message), ..ItemResult::default() }
 }

@@ -89,8 +89,12 @@ fn only_the_delivery_that_is_named_and_may_end_becomes_one() {
     assert_eq!(bench.one(place(0, index, false)).code(), Code::Rejected, "its invisible time runs");
     assert_eq!(bench.one(place(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
     assert_eq!(bench.one(place(1, index, true)).code(), Code::HandleExpired, "never handed out");
-    let letter =
-        DeadLetter { key: key(), queue_offset: 0, deliver_index: index, reason: DeadLetterReason::ClientRequest };
+    let letter = DeadLetter {
+        key: key(),
+        queue_offset: 0,
+        deliver_index: index,
+        reason: DeadLetterReason::ClientRequest,
+    };
     assert_eq!(bench.one(place_in(QueueId { topic_id: 3, ..LETTERS }, letter)).code(), Code::Invalid);
     let group = GroupRef { id: 1, incarnation: 2 };
     let other_life = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
