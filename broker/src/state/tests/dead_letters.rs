@@ -1,4 +1,4 @@
-//! Deliveries that become dead letters: in one step, once, and only what may.
+//! Dead-lettering is atomic, happens once, and applies only to eligible deliveries.
 
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::command;
@@ -56,9 +56,9 @@ fn next(bench: &Bench) -> u64 {
     bench.machine.topics.range(LETTERS).map_or(0, |(_, next)| next)
 }
 
-/// RB-80
+/// Retrying a dead-letter pointer must not create a second copy.
 #[test]
-fn a_delivery_ends_and_arrives_in_one_step_and_once() {
+fn dead_lettering_is_atomic_and_idempotent() {
     let mut bench = bench();
     let index = bench.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).index;
     assert_eq!(bench.one(place(0, index, true)).code(), Code::UnknownTopic, "no such topic yet");
@@ -81,7 +81,7 @@ fn a_delivery_ends_and_arrives_in_one_step_and_once() {
 }
 
 #[test]
-fn only_the_delivery_that_is_named_and_may_end_becomes_one() {
+fn only_a_matching_eligible_delivery_is_dead_lettered() {
     let mut bench = bench();
     assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
     assert_eq!(bench.one(put_topic("elsewhere", Some(1))).code(), Code::Ok);
@@ -106,9 +106,9 @@ fn only_the_delivery_that_is_named_and_may_end_becomes_one() {
     assert_eq!((in_flight(&bench), next(&bench)), (0, 1));
 }
 
-/// What nobody wants any more may be one before its last attempt, but never while somebody has it.
+/// A filtered-out delivery may be dead-lettered before its last attempt, but not while it is invisible.
 #[test]
-fn a_delivery_that_nobody_wants_ends_when_its_invisible_time_is_over() {
+fn filtered_delivery_is_dead_lettered_once_visible() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(1, 0);
     assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);

@@ -1,4 +1,4 @@
-//! Repeated sends: native producers (P14) and send keys (P15).
+//! Deduplication by producer sequence and by send key.
 
 use mq_protocol::cluster::{MessageResult, ProducerCommand, item_result::Code};
 use mq_protocol::command;
@@ -28,8 +28,8 @@ fn repeat_of(bench: &mut Bench, origin: Origin, first: MessageResult) {
 }
 
 #[test]
-fn retry_out_of_order_is_stored_and_its_own_retry_is_a_repeat() {
-    // RB-141: 4 and 5 outstanding, the first try of 4 was lost.
+fn out_of_order_retry_is_stored_once() {
+    // Sequences 4 and 5 are outstanding, and the first attempt of 4 was lost.
     let mut bench = Bench::with_topic_and_group();
     let five = stored(&mut bench, native(7, 1, 4, 5));
     let four = stored(&mut bench, native(7, 1, 4, 4));
@@ -54,7 +54,7 @@ fn producers_do_not_see_each_other() {
 }
 
 #[test]
-fn repeat_inside_one_frame_is_recognised() {
+fn duplicate_within_a_frame_is_detected() {
     let mut bench = Bench::with_topic_and_group();
     for origin in [native(7, 1, 0, 0), Origin::SendKey([3; 16])] {
         let item = message(1, 1, 0, "", origin);
@@ -108,7 +108,7 @@ fn results_below_the_floor_leave_the_store() {
 }
 
 #[test]
-fn unused_producers_are_forgotten_the_oldest_first() {
+fn idle_producers_are_evicted_oldest_first() {
     let mut bench = Bench::with_topic_and_group();
     let known = |bench: &Bench| -> Vec<u64> {
         let all = dump(&*bench.state).into_iter().filter(|(family, ..)| *family == 5);
@@ -133,8 +133,7 @@ fn repeat_of_any(bench: &mut Bench, id: u64) {
 }
 
 #[test]
-fn retry_of_an_unchanged_client_is_stored_once() {
-    // RB-139
+fn retry_with_the_same_send_key_is_stored_once() {
     let mut bench = Bench::with_topic_and_group();
     let key = Origin::SendKey([1; 16]);
     let first = stored(&mut bench, key);
@@ -145,8 +144,7 @@ fn retry_of_an_unchanged_client_is_stored_once() {
 }
 
 #[test]
-fn keys_that_only_begin_alike_are_both_stored() {
-    // RB-140
+fn keys_with_a_common_prefix_are_both_stored() {
     let mut bench = Bench::with_topic_and_group();
     let (one, mut other) = ([9; 16], [9; 16]);
     other[15] = 8;
@@ -170,7 +168,7 @@ fn send_is_remembered_for_two_minutes_of_lease_time() {
 }
 
 #[test]
-fn last_sends_are_remembered_up_to_their_number() {
+fn dedup_window_is_bounded_by_count() {
     let mut bench = Bench::with_topic_and_group();
     let key = |number: u8| {
         let mut key = [0; 16];

@@ -1,4 +1,4 @@
-//! Deliver, ack, change of the invisible time, and clients that go away.
+//! Deliver, ack, invisible-duration changes and client termination.
 
 use mq_protocol::cluster::{ClientGoneCommand, DeliverCommand, QueueRef, Redelivery, item_result::Code};
 use mq_protocol::command;
@@ -35,7 +35,7 @@ fn again(position: u64, attempt: u32, previous_deliver_index: u64) -> Redelivery
 }
 
 #[test]
-fn deliver_takes_positions_and_passes_over_others() {
+fn deliver_takes_listed_offsets_and_skips_others() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(5, 0);
     let result = delivered(&mut bench, deliver(0, 4, &[1, 3], &[]));
@@ -50,7 +50,7 @@ fn deliver_takes_positions_and_passes_over_others() {
 }
 
 #[test]
-fn what_is_no_longer_free_is_rejected_and_changes_nothing() {
+fn stale_deliver_is_rejected_without_changes() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(5, 0);
     assert_eq!(delivered(&mut bench, deliver(0, 2, &[0, 1], &[])).code(), Code::Ok);
@@ -64,7 +64,7 @@ fn what_is_no_longer_free_is_rejected_and_changes_nothing() {
 }
 
 #[test]
-fn senseless_deliveries_are_invalid() {
+fn malformed_deliveries_are_invalid() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(3, 0);
     let before = dump(&*bench.state);
@@ -95,7 +95,7 @@ fn senseless_deliveries_are_invalid() {
 }
 
 #[test]
-fn expired_delivery_comes_again_at_its_place_with_the_next_attempt() {
+fn expired_delivery_is_redelivered_with_the_next_attempt() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(3, 0);
     let first = delivered(&mut bench, deliver(0, 2, &[0, 1], &[]));
@@ -114,7 +114,7 @@ fn expired_delivery_comes_again_at_its_place_with_the_next_attempt() {
 }
 
 #[test]
-fn retries_stand_for_themselves_and_beside_new_positions() {
+fn redeliveries_are_accepted_individually() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(4, 0);
     let first = delivered(&mut bench, deliver(0, 3, &[0, 1, 2], &[]));
@@ -149,7 +149,7 @@ fn ack_settles_only_the_delivery_that_it_names() {
 }
 
 #[test]
-fn ack_after_the_invisible_time_is_refused_and_settles_nothing() {
+fn late_ack_is_rejected() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(1, 0);
     let first = delivered(&mut bench, deliver(0, 1, &[0], &[]));
@@ -187,7 +187,7 @@ fn change_makes_a_new_handle_and_no_attempt() {
 }
 
 #[test]
-fn a_change_that_is_tried_again_gets_the_same_handle_and_changes_nothing() {
+fn retried_change_returns_the_same_handle() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(1, 0);
     let first = delivered(&mut bench, deliver(0, 1, &[0], &[]));
@@ -223,7 +223,7 @@ fn renewal_keeps_the_handle() {
 }
 
 #[test]
-fn client_that_goes_away_gives_back_what_would_be_renewed() {
+fn client_termination_releases_auto_renewed_deliveries() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(4, 0);
     let renewed = |from, client: &str| DeliverCommand {
@@ -249,7 +249,7 @@ fn client_that_goes_away_gives_back_what_would_be_renewed() {
 }
 
 #[test]
-fn too_many_in_flight_are_refused() {
+fn in_flight_limit_is_enforced() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(MAX_IN_FLIGHT_PER_QUEUE as usize + 1, 0);
     let all: Vec<u64> = (0..=MAX_IN_FLIGHT_PER_QUEUE).collect();

@@ -1,4 +1,4 @@
-//! Rows in words.
+//! Formatting of state rows.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::super::keys::{
 use super::*;
 
 #[test]
-fn rows_of_a_used_state_are_understood_to_the_last_byte() {
+fn describe_decodes_every_byte() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(500, 0);
     for origin in [native(7, 1, 1, 1), native(7, 1, 1, 1), Origin::SendKey([9; 16]), Origin::SendKey([9; 16])]

@@ -1,4 +1,4 @@
-//! The state machine on a memory state: each command's good and bad cases, restarts, and equal bytes on replay.
+//! State machine tests on an in-memory store: each command's outcomes, restarts and deterministic replay.
 
 mod dead_letters;
 mod dedup;
@@ -39,7 +39,7 @@ pub(super) fn memory() -> Arc<dyn State> {
     Arc::new(MemoryState::new(Arc::new(OsFileSystem), FAMILIES))
 }
 
-/// Everything in a state, family by family; but not which segment the log has reached, which every frame may change.
+/// All rows by family, except the active segment, which any frame may change.
 pub(super) fn dump(state: &dyn State) -> Vec<(usize, Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     for family in 0..FAMILIES.len() {
@@ -109,7 +109,7 @@ impl Bench {
         apply(&mut self.machine, &*self.state, &frame, &mut self.effects)
     }
 
-    /// Behind the last frame.
+    /// Physical offset after the last frame.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -130,7 +130,7 @@ impl Bench {
     }
 }
 
-/// Applies one frame as a call of its own.
+/// Applies one frame in its own batch.
 pub(super) fn apply(
     machine: &mut Machine,
     state: &dyn State,
@@ -220,7 +220,7 @@ pub(super) fn queue_id(queue: u32) -> QueueId {
     QueueId::new(1, 1, queue)
 }
 
-/// Hands out `taken` of queue 0 of topic 1 to `client` of group 1, for 1,000 ms.
+/// Delivers `taken` from queue 0 of topic 1 to `client` of group 1, invisible for 1,000 ms.
 pub(super) fn deliver(from: u64, to: u64, taken: &[u64], again: &[Redelivery]) -> DeliverCommand {
     DeliverCommand {
         group_id: 1,

@@ -1,4 +1,4 @@
-//! Ordered groups, last attempts, and positions that are set.
+//! Ordered groups, last attempts and offset resets.
 
 use mq_protocol::cluster::{
     CommitOffsetCommand, DeliverCommand, ExponentialPauses, Redelivery, item_result::Code,
@@ -56,7 +56,7 @@ fn repeat(position: u64, attempt: u32, previous_deliver_index: u64) -> Redeliver
 }
 
 #[test]
-fn an_ordered_queue_hands_out_nothing_new_while_something_is_in_flight() {
+fn ordered_queue_blocks_while_a_message_is_in_flight() {
     let mut bench = bench(5, true, 17);
     let first = delivered(&mut bench, deliver(0, 2, &[0, 1], &[]));
     assert_eq!(first.code(), Code::Ok);
@@ -74,7 +74,7 @@ fn an_ordered_queue_hands_out_nothing_new_while_something_is_in_flight() {
 }
 
 #[test]
-fn an_ordered_queue_repeats_from_the_first_position_and_when_all_have_ended() {
+fn ordered_queue_redelivers_in_order_once_all_are_visible() {
     let mut bench = bench(5, true, 17);
     let first = delivered(&mut bench, deliver(0, 3, &[0, 1, 2], &[])).index;
     let longer = change(2, first, 5_000);
@@ -92,9 +92,8 @@ fn an_ordered_queue_repeats_from_the_first_position_and_when_all_have_ended() {
     assert_eq!(delivered(&mut bench, rest).code(), Code::Rejected, "what lies before it is held again");
 }
 
-/// RB-76, check 52
 #[test]
-fn the_same_receive_gets_what_it_holds_as_the_same_attempt() {
+fn retried_receive_gets_the_same_attempt() {
     let mut bench = bench(5, true, 17);
     let first = delivered(&mut bench, keyed(deliver(0, 2, &[0, 1], &[]))).index;
     assert_eq!(bench.one(ack(&[(0, first)])).code(), Code::Ok);
@@ -125,14 +124,13 @@ fn the_same_receive_gets_what_it_holds_as_the_same_attempt() {
 }
 
 #[test]
-fn groups_without_order_know_no_repeated_receive() {
+fn unordered_groups_ignore_the_attempt_id() {
     let mut bench = bench(3, false, 17);
     let first = delivered(&mut bench, keyed(deliver(0, 1, &[0], &[]))).index;
     let again = keyed(deliver(1, 1, &[], &[repeat(0, 1, first)]));
     assert_eq!(delivered(&mut bench, again).code(), Code::Rejected);
 }
 
-/// RB-67
 #[test]
 fn the_last_attempt_is_followed_by_none_also_when_the_maximum_changes() {
     let mut bench = bench(2, false, 2);
@@ -154,7 +152,6 @@ fn the_last_attempt_is_followed_by_none_also_when_the_maximum_changes() {
     assert_eq!(delivered(&mut bench, third()).code(), Code::Ok, "a higher maximum gives it one more");
 }
 
-/// RB-69
 #[test]
 fn deliveries_from_before_a_reset_settle_nothing_afterwards() {
     let mut bench = bench(4, false, 17);
@@ -192,7 +189,7 @@ fn a_change_by_the_client_ends_the_renewal() {
 }
 
 #[test]
-fn attributes_of_a_group_are_kept_and_contradictions_refused() {
+fn group_settings_are_stored_and_validated() {
     let mut bench = Bench::with_topic_and_group();
     let put = |name: &str, change: &dyn Fn(&mut SubscriptionGroupCommand)| {
         let mut command = group_command(name, subscription_group_command::Action::Upsert);
@@ -229,7 +226,6 @@ fn attributes_of_a_group_are_kept_and_contradictions_refused() {
     assert_eq!((new.backoff_ms(1), new.backoff_ms(18), new.backoff_ms(40)), (1_000, 7_200_000, 7_200_000));
 }
 
-/// RB-78
 #[test]
 fn queues_of_a_fifo_topic_change_by_an_explicit_switch_only() {
     let mut bench = Bench::new();

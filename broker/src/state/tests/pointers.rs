@@ -1,4 +1,4 @@
-//! Messages that wait, and the pointers that show them.
+//! Delayed messages and the pointers that make them visible.
 
 use mq_protocol::cluster::{ItemRef, MessageResult, RecallCommand, RetentionCommand, TimeCommand};
 use mq_protocol::message::place::Source;
@@ -55,7 +55,7 @@ fn view(bench: &Bench) -> ScheduleView {
     ScheduleView::new(&bench.state, TIMER_FAMILIES, Arc::default())
 }
 
-/// Pointers for all that is due, as the leader makes them.
+/// Builds pointers for all due messages, as the leader does.
 pub(super) fn due_pointers(bench: &Bench, up_to: u64) -> Vec<EncodedItem> {
     let due = view(bench).due(up_to, 1_000).expect("memory does not fail");
     let pointers = due
@@ -84,7 +84,7 @@ fn delayed_message_has_no_offset_until_its_pointer_comes_and_then_the_next_one()
     bench.send(1, 0);
     let pointers = due_pointers(&bench, 50);
     assert_eq!((pointers.len(), due_pointers(&bench, 49).len()), (1, 0));
-    // Never before the group's due time says so, whatever the leader thinks.
+    // The replicated due time decides, not the leader's clock.
     assert_eq!(bench.one(pointers[0].clone()).code(), Code::NotDue);
     let results = bench.frame(&[time(50), pointers[0].clone()]);
     let placed = results[1].message.expect("placed");
@@ -131,7 +131,7 @@ fn outcomes_are_bounded_in_number_and_age() {
 }
 
 #[test]
-fn deleted_topic_gets_nothing_back_in_its_next_life() {
+fn recreated_topic_gets_no_old_delayed_messages() {
     let mut bench = Bench::with_topic_and_group();
     send_delayed(&mut bench, 5);
     let pointers = due_pointers(&bench, 5);
@@ -142,7 +142,7 @@ fn deleted_topic_gets_nothing_back_in_its_next_life() {
 }
 
 #[test]
-fn delayed_message_of_a_deleted_topic_is_taken_back_and_leaves_nothing_behind() {
+fn recall_for_a_deleted_topic_leaves_no_state() {
     let mut bench = Bench::with_topic_and_group();
     let stored = send_delayed(&mut bench, 5);
     assert_eq!(bench.one(taken_back(at(&stored), true)).code(), Code::Invalid, "its topic is there");
@@ -159,7 +159,7 @@ fn delayed_message_of_a_deleted_topic_is_taken_back_and_leaves_nothing_behind() 
 }
 
 #[test]
-fn accepted_message_is_placed_although_the_topic_takes_no_new_ones() {
+fn delayed_message_reaches_a_read_only_topic() {
     let mut bench = Bench::with_topic_and_group();
     send_delayed(&mut bench, 5);
     let pointers = due_pointers(&bench, 5);
@@ -170,7 +170,7 @@ fn accepted_message_is_placed_although_the_topic_takes_no_new_ones() {
 }
 
 #[test]
-fn pointer_that_says_something_else_of_its_target_is_refused() {
+fn mismatched_pointer_is_rejected() {
     let mut bench = Bench::with_topic_and_group();
     let sent = send_delayed(&mut bench, 5);
     bench.one(time(5));
@@ -184,7 +184,7 @@ fn pointer_that_says_something_else_of_its_target_is_refused() {
 }
 
 #[test]
-fn repeat_of_a_delayed_send_is_answered_with_the_first_ones_place() {
+fn duplicate_delayed_send_returns_the_original_location() {
     let mut bench = Bench::with_topic_and_group();
     for origin in [native(7, 1, 1, 1), Origin::SendKey([9; 16])] {
         let send = || delayed((1, 1, 0), 50, origin);
@@ -227,7 +227,7 @@ fn units_that_a_scan_of_the_log_finds_are_those_that_apply_made() {
 }
 
 #[test]
-fn look_from_where_the_last_one_ended_misses_nothing_that_came_meanwhile() {
+fn resumed_scan_sees_entries_added_meanwhile() {
     let mut bench = Bench::with_topic_and_group();
     let schedule = view(&bench);
     let looked = |up_to, max| {
@@ -250,7 +250,7 @@ fn look_from_where_the_last_one_ended_misses_nothing_that_came_meanwhile() {
 }
 
 #[test]
-fn what_a_look_does_not_want_is_passed_over_until_it_goes_back() {
+fn filtered_entries_are_skipped_until_rewind() {
     let mut bench = Bench::with_topic_and_group();
     let schedule = view(&bench);
     let mut send = |due| {
@@ -277,7 +277,7 @@ fn what_a_look_does_not_want_is_passed_over_until_it_goes_back() {
     assert_eq!(looked(0), (vec![5, 6, 6, 7], 4));
 }
 
-/// A command that gives up the first segment.
+/// Builds a command that purges the first segment.
 fn first_segment_goes(bench: &Bench) -> EncodedItem {
     let first = bench.machine.retained.read().segments()[0];
     let command = RetentionCommand { offset: first.end.0, index: first.last.0 };
@@ -290,22 +290,22 @@ pub(super) fn fill_segments(bench: &mut Bench, count: usize) {
     }
 }
 
-/// D13: a delay longer than the retention.
+/// A delay may be longer than the retention period.
 #[test]
-fn segment_stays_while_a_message_in_it_waits_or_a_later_pointer_shows_it() {
+fn pending_message_or_later_pointer_pins_a_segment() {
     let mut bench = Bench::with_topic_and_group();
     send_delayed(&mut bench, 50);
     fill_segments(&mut bench, 2);
     let goes = first_segment_goes(&bench);
     assert_eq!(bench.one(goes.clone()).code(), Code::StillNeeded, "it waits");
     let pointers = due_pointers(&bench, 50);
-    // In the same call: the outcome may not depend on what is written already.
+    // Same batch: the outcome must not depend on which changes are already written.
     let together = bench.frame(&[time(50), pointers[0].clone(), goes.clone()]);
     assert_eq!((together[1].code(), together[2].code()), (Code::Ok, Code::StillNeeded), "it is shown");
     bench.restart();
     assert_eq!(bench.one(goes).code(), Code::StillNeeded);
     fill_segments(&mut bench, 4);
-    // With the pointer's segment all of it may go.
+    // Everything can be purged together with the pointer's segment.
     let segments = bench.machine.retained.read().segments();
     let last = segments[segments.len() - 1];
     let all = RetentionCommand { offset: last.end.0, index: last.last.0 };
@@ -318,7 +318,7 @@ fn segment_stays_while_a_message_in_it_waits_or_a_later_pointer_shows_it() {
 }
 
 #[test]
-fn segment_goes_in_the_same_frame_as_the_last_message_that_waited_in_it() {
+fn segment_can_be_purged_in_the_frame_that_unpins_it() {
     for separate in [false, true] {
         let mut bench = Bench::with_topic_and_group();
         let sent = send_delayed(&mut bench, 50);

@@ -1,4 +1,4 @@
-//! Records that are written again so that their segment may go.
+//! Relocation of pinned records so that their segment can be purged.
 
 use mq_protocol::cluster::{RetentionCommand, end_transaction_command::Resolution};
 use mq_protocol::message::{MessageItem, Rescue};
@@ -10,7 +10,7 @@ use super::pointers::{at, delayed, due_pointers, fill_segments, recall, send_del
 use super::transactions::{commit, end, prepare};
 use super::*;
 
-/// The item at that place of the bench's log: kind, flags, body.
+/// Returns the kind, flags and body of the log item at this offset.
 fn stored(bench: &Bench, place: LogOffset) -> (u8, u8, Bytes) {
     let found = bench.log.iter().flat_map(|frame| {
         let items = items(&frame.body).map(|item| item.expect("own item"));
@@ -20,7 +20,7 @@ fn stored(bench: &Bench, place: LogOffset) -> (u8, u8, Bytes) {
     found.into_iter().find(|(offset, _)| *offset == place.0).expect("an item").1
 }
 
-/// What the leader proposes for a record called `name` that lies at `from`.
+/// Builds the relocation item for the record first stored at `name` and now at `from`.
 fn rescue_of(bench: &Bench, name: LogOffset, from: LogOffset) -> EncodedItem {
     let rescue = match stored(bench, from) {
         (command::MESSAGE, flags, body) => Rescue { name: name.0, from: from.0, store_time: 77, flags, body },
@@ -29,7 +29,7 @@ fn rescue_of(bench: &Bench, name: LogOffset, from: LogOffset) -> EncodedItem {
     EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&rescue.head(), &rescue.body])
 }
 
-/// A rescue of the `which`th needed record, if there are so many.
+/// Builds a relocation item for the `which`th pinned record, if any.
 pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
     let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(bench.end())), 100);
     let all = all.expect("memory does not fail");
@@ -37,7 +37,7 @@ pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
     Some(rescue_of(bench, need.original_offset, need.offset))
 }
 
-/// Writes the only needed record below `to` again; its new place.
+/// Relocates the only pinned record below `to` and returns its new offset.
 fn rescue_only(bench: &mut Bench, to: u64) -> LogOffset {
     let range = (LogOffset(0), LogOffset(to));
     let [need] = pins_between(&*bench.state, range, 9).expect("memory does not fail")[..] else {
@@ -56,7 +56,7 @@ fn rescue_only(bench: &mut Bench, to: u64) -> LogOffset {
     place
 }
 
-/// Gives up the log below the `count`th segment that is left.
+/// Purges the log below the `count`th remaining segment.
 fn give_up(bench: &mut Bench, count: usize) -> Code {
     let segments = bench.machine.retained.read().segments();
     let last = segments[count - 1];
@@ -76,9 +76,9 @@ fn rows(bench: &Bench, wanted: usize) -> usize {
 
 const SEGMENT: u64 = WINDOWS.segment_size;
 
-/// D13, P8: a pointer that was made with the old place is as good as ever, and a second rescue moves the copy.
+/// A pointer built with the old offset stays valid, and a second relocation moves the copy.
 #[test]
-fn rescued_message_lets_its_segment_go_and_is_shown_once() {
+fn relocated_message_frees_its_segment_and_is_delivered_once() {
     let mut bench = Bench::with_topic_and_group();
     let sent = send_delayed(&mut bench, 50);
     let name = LogOffset(sent.item_offset);
@@ -97,7 +97,7 @@ fn rescued_message_lets_its_segment_go_and_is_shown_once() {
     assert_eq!(bench.one(pointers[0].clone()).code(), Code::SourceGone, "once");
     bench.restart();
     assert_eq!(moved_to(&*bench.state, name).expect("memory"), Some(second), "its pointer reads it");
-    // The copy goes with its pointer, and then nothing knows of it.
+    // The copy is purged with its pointer and leaves no state.
     let left = bench.machine.retained.read().segments().len();
     fill_segments(&mut bench, left + 3);
     assert_eq!(give_up(&mut bench, left + 3), Code::Ok);
@@ -115,7 +115,7 @@ fn copy_stays_as_long_as_its_pointer() {
     rescue_only(&mut bench, SEGMENT);
     assert_eq!(give_up(&mut bench, 1), Code::Ok);
     assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (1, 1));
-    // The pointer's own segment goes, the copy is left behind for a while.
+    // The pointer's segment is purged while the copy remains.
     assert_eq!(give_up(&mut bench, 3), Code::Ok);
     let left = bench.machine.retained.read().segments().len();
     fill_segments(&mut bench, left + 2);
@@ -124,7 +124,7 @@ fn copy_stays_as_long_as_its_pointer() {
 }
 
 #[test]
-fn rescued_message_that_is_taken_back_leaves_nothing_and_is_still_named() {
+fn recall_of_a_relocated_message_returns_its_offset() {
     let mut bench = Bench::with_topic_and_group();
     let sent = send_delayed(&mut bench, 50);
     fill_segments(&mut bench, 2);
@@ -139,7 +139,7 @@ fn rescued_message_that_is_taken_back_leaves_nothing_and_is_still_named() {
 }
 
 #[test]
-fn rescued_half_message_is_committed_or_stays_known_as_given_up() {
+fn relocated_half_message_can_commit_or_expire() {
     let mut bench = Bench::with_topic_and_group();
     let half = prepare(&mut bench);
     fill_segments(&mut bench, 2);
@@ -165,7 +165,7 @@ fn rescued_half_message_is_committed_or_stays_known_as_given_up() {
 }
 
 #[test]
-fn what_nobody_needs_or_lies_elsewhere_is_not_moved() {
+fn unpinned_or_stale_relocation_is_rejected() {
     let mut bench = Bench::with_topic_and_group();
     let sent = send_delayed(&mut bench, 50);
     let name = LogOffset(sent.item_offset);
@@ -181,7 +181,7 @@ fn what_nobody_needs_or_lies_elsewhere_is_not_moved() {
     let frame = bench.frame(&[recall(at(&sent)), mine]);
     assert_eq!(frame[1].code(), Code::SourceGone, "taken back in the same frame");
     assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0));
-    // Stored, moved and shown in one frame with others: the batch shows what the state will.
+    // Stored, relocated and made visible in one frame: the overlay must match the final state.
     let frame = bench.frame(&[delayed((1, 1, 0), 5, Origin::Anonymous), time(9)]);
     assert_eq!((frame[0].code(), frame[1].code()), (Code::Ok, Code::Ok));
     let name = LogOffset(frame[0].message.expect("stored").item_offset);

@@ -1,4 +1,4 @@
-//! The same log gives the same state: applied twice, in other groupings, and after a restart at any point.
+//! The same log yields the same state, whatever the batching and after a restart at any point.
 
 use mq_protocol::cluster::end_transaction_command::Resolution;
 use std::collections::BTreeSet;
@@ -75,7 +75,7 @@ enum Random {
     },
     /// One of the transactions is checked.
     CheckHalf(usize, bool),
-    /// The log is given up to the end of this one of the sealed segments.
+    /// Purges the log through this sealed segment.
     Retention(usize),
     Gone,
     Producer {
@@ -117,7 +117,7 @@ enum Random {
     },
     /// Pointers for everything that is due then.
     Show(u64),
-    /// One of the records that are needed.
+    /// Relocates a pinned record.
     Rescue(usize),
 }
 
@@ -271,7 +271,7 @@ impl Random {
         }
     }
 
-    /// Messages that wait, and what ends their waiting; positions, marks and levels.
+    /// Builds items for pending messages, offsets, digest marks and feature levels.
     fn of_what_waits(&self, index: u64) -> EncodedItem {
         match self.clone() {
             Self::Delayed { topic, life, due } => pointers::delayed((topic, life, 0), due, Origin::Anonymous),
@@ -306,7 +306,7 @@ impl Random {
     }
 }
 
-/// Applies a log one frame per call and gives the state after each frame, with all answers and effects.
+/// Applies a log one frame per batch and returns the state after each frame, with all results and effects.
 fn run(frames: &[Vec<Random>]) -> (Bench, Vec<Vec<ItemResult>>) {
     let mut bench = Bench::new();
     for name in ["t0", "t1"] {
@@ -340,7 +340,7 @@ fn run(frames: &[Vec<Random>]) -> (Bench, Vec<Vec<ItemResult>>) {
     (bench, answers)
 }
 
-/// Gives the log up to the end of one of the sealed segments, if there are so many.
+/// Purges the log through one of the sealed segments, if it exists.
 fn retention_of(bench: &Bench, which: usize) -> Option<EncodedItem> {
     let segments = bench.machine.retained.read().segments();
     let segment = segments.get(which)?;
@@ -348,7 +348,7 @@ fn retention_of(bench: &Bench, which: usize) -> Option<EncodedItem> {
     Some(item(command::RETENTION, &command))
 }
 
-/// Hands out up to `taken` new messages of one of the queues in which a group has some left, if there is any.
+/// Delivers up to `taken` new messages from a queue with a backlog, if any.
 fn deliver_of(bench: &Bench, which: usize, (taken, renew): (u64, bool)) -> Option<EncodedItem> {
     let deliveries = bench.machine.deliveries.lock();
     let mut left = Vec::new();
@@ -411,7 +411,7 @@ fn check_of(bench: &Bench, which: usize, asked: bool) -> Option<EncodedItem> {
     Some(transactions::check((at.index, at.item), half.checks, asked))
 }
 
-/// What apply does behind a bound that rose, before the next frame.
+/// Mirrors the work of apply after the retention floor rises.
 fn follow(machine: &mut Machine, state: &dyn State, effects: &mut Effects) {
     if let Some(floor) = effects.floor.take() {
         let mut batch = WriteBatch::new();
@@ -420,7 +420,7 @@ fn follow(machine: &mut Machine, state: &dyn State, effects: &mut Effects) {
     }
 }
 
-/// Applies a log in calls of `size` frames.
+/// Applies a log in batches of `size` frames.
 fn replay(log: &[LoggedFrame], size: usize) -> (Arc<dyn State>, Effects) {
     let state = memory();
     let mut machine = Machine::load(&state, WINDOWS).expect("an empty state");
@@ -507,7 +507,7 @@ proptest! {
         prop_assert_eq!(&dump(&*state), &expected);
     }
 
-    /// Delivery state seen from outside: nobody has a message twice, and what was acked stays acked.
+    /// No message is in flight twice, and acknowledged messages stay acknowledged.
     #[test]
     fn random_commands_keep_the_delivery_state_consistent(
         frames in prop::collection::vec(prop::collection::vec(random(), 1..4), 1..60),

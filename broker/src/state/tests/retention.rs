@@ -1,4 +1,4 @@
-//! The log's lower bound: sealed segments, commands, and what becomes of cursors and deliveries below it.
+//! The retention floor: sealed segments, commands, and the cursors and deliveries below it.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ fn bench_with_segments(count: usize) -> Bench {
     bench
 }
 
-/// What apply does behind a raised bound: the first positions of the queues follow.
+/// Mirrors apply after the floor rises: raises the minimum queue offsets.
 fn raise(bench: &mut Bench, min: u64) -> Vec<Skipped> {
     let mut batch = WriteBatch::new();
     let minimums = BTreeMap::from([(queue_id(0), QueueOffset(min)), (queue_id(1), QueueOffset(0))]);
@@ -61,7 +61,7 @@ fn segments_are_known_with_their_last_entry_and_store_time() {
 }
 
 #[test]
-fn the_bound_rises_to_ends_of_segments_and_never_falls() {
+fn floor_rises_only_to_segment_boundaries() {
     let mut bench = bench_with_segments(3);
     let found = segments(&bench);
     let wrong = [
@@ -87,9 +87,9 @@ fn the_bound_rises_to_ends_of_segments_and_never_falls() {
     assert_eq!(segments(&bench), found[2..]);
 }
 
-/// RB-36: who had not read what was removed goes on at the oldest message that is left, and is told how many it lost.
+/// A group whose messages were purged resumes at the oldest remaining one, and the loss is counted.
 #[test]
-fn groups_go_on_at_the_oldest_message_that_is_left() {
+fn groups_resume_at_the_oldest_remaining_message() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(20, 0);
     bench.send(3, 1);
@@ -98,7 +98,7 @@ fn groups_go_on_at_the_oldest_message_that_is_left() {
     assert_eq!(bench.one(item(command::DELIVER, &taken)).code(), Code::Ok);
     assert_eq!(bench.one(ack(&[(0, index), (4, index)])).code(), Code::Ok);
 
-    // 1, 2 and 5 were in flight, 6 to 9 not handed out.
+    // 1, 2 and 5 were in flight; 6 to 9 were never delivered.
     let lost = raise(&mut bench, 10);
     assert_eq!(lost, [Skipped { group: GROUP, topic_id: 1, count: 7 }]);
     assert_eq!(cursor(&bench, 0), Some(10));
@@ -111,7 +111,7 @@ fn groups_go_on_at_the_oldest_message_that_is_left() {
         "an ack that comes late is none the worse"
     );
 
-    // What was picked before is refused, also for a group that had nothing of the queue yet.
+    // Offsets selected before the purge are rejected, even for a group without progress in the queue.
     assert_eq!(bench.one(item(command::DELIVER, &deliver(6, 8, &[6, 7], &[]))).code(), Code::Rejected);
     assert_eq!(bench.one(item(command::DELIVER, &deliver(10, 12, &[10, 11], &[]))).code(), Code::Ok);
     assert_eq!(raise(&mut bench, 10), [], "nothing twice");
@@ -124,7 +124,7 @@ fn groups_go_on_at_the_oldest_message_that_is_left() {
 }
 
 #[test]
-fn a_queue_that_a_consuming_group_never_came_to_counts_and_other_groups_do_not() {
+fn unread_queues_count_as_skipped_only_for_consuming_groups() {
     let mut bench = Bench::with_topic_and_group();
     assert_eq!(bench.one(put_group("stranger")).code(), Code::Ok);
     bench.send(5, 0);
@@ -139,9 +139,9 @@ fn a_queue_that_a_consuming_group_never_came_to_counts_and_other_groups_do_not()
     assert_eq!(bench.machine.retained.read().skipped().count(), 0);
 }
 
-/// What lay there before a group was made is nothing that it could lose, or that a raised bound could give it.
+/// Messages stored before a from-latest group was created are neither lost by it nor delivered to it.
 #[test]
-fn a_group_that_begins_at_the_end_loses_nothing_in_queues_that_it_never_came_to() {
+fn from_latest_group_loses_nothing_in_unread_queues() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(5, 0);
     bench.send(2, 1);
@@ -159,7 +159,7 @@ fn a_group_that_begins_at_the_end_loses_nothing_in_queues_that_it_never_came_to(
 }
 
 #[test]
-fn a_first_delivery_below_the_first_position_is_refused() {
+fn delivery_below_the_minimum_offset_is_rejected() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(5, 0);
     assert_eq!(raise(&mut bench, 3), [], "nobody consumes the topic");
@@ -168,7 +168,7 @@ fn a_first_delivery_below_the_first_position_is_refused() {
 }
 
 #[test]
-fn settled_is_what_every_consuming_group_is_done_with() {
+fn settled_offset_is_the_minimum_over_consuming_groups() {
     let mut bench = Bench::with_topic_and_group();
     bench.send(10, 0);
     let settled = |bench: &Bench| {

@@ -1,4 +1,4 @@
-//! Topics, subscription groups, and messages that find or miss them.
+//! Topics, subscription groups and queue offset assignment.
 
 use mq_protocol::cluster::{
     DigestMarkCommand, FeatureLevelCommand, SubscriptionGroupCommand, TopicCommand, item_result::Code,
@@ -52,7 +52,7 @@ fn change_touches_only_what_is_named_and_never_shrinks() {
 }
 
 #[test]
-fn senseless_topics_are_invalid() {
+fn malformed_topics_are_invalid() {
     let mut bench = Bench::new();
     let long = "n".repeat(256);
     let bad = [
@@ -130,7 +130,7 @@ fn messages_get_dense_offsets_in_log_order() {
 }
 
 #[test]
-fn message_without_its_queue_is_refused_and_uses_no_offset() {
+fn message_for_a_missing_queue_is_rejected_without_an_offset() {
     let mut bench = Bench::with_topic_and_group();
     for (topic, incarnation, queue) in [(0, 1, 0), (2, 1, 0), (1, 2, 0), (1, 0, 0), (1, 1, 2)] {
         let result = bench.one(message(topic, incarnation, queue, "", Origin::Anonymous));
@@ -150,7 +150,7 @@ fn deleted_topic_takes_everything_with_it() {
     bench.one(message(1, 1, 0, "", Origin::SendKey([7; 16])));
     assert_eq!(bench.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
     bench.effects.units.clear();
-    // In the same frame as the deletion: nobody may see it.
+    // Sent in the same frame as the deletion, so it must never become visible.
     let items = [message(1, 1, 0, "", Origin::SendKey([8; 16])), delete_topic("t"), put_topic("t", Some(1))];
     let results = bench.frame(&items);
     assert!(results.iter().all(|result| result.code() == Code::Ok), "{results:?}");
@@ -166,7 +166,7 @@ fn deleted_topic_takes_everything_with_it() {
 }
 
 #[test]
-fn unknown_kinds_and_versions_are_answered() {
+fn unknown_kinds_and_versions_are_rejected() {
     let mut bench = Bench::with_topic_and_group();
     // Frames fill segments, whatever is in them.
     let dump = |state: &dyn State| {
@@ -211,7 +211,7 @@ fn the_legacy_feature_level_command_replays_as_in_the_first_release() {
 }
 
 #[test]
-fn digest_mark_is_handed_on() {
+fn digest_mark_becomes_an_effect() {
     let mut bench = Bench::new();
     let mark = item(command::DIGEST_MARK, &DigestMarkCommand { mark: 9, ..Default::default() });
     assert_eq!(bench.one(mark).code(), Code::Ok);
@@ -219,7 +219,7 @@ fn digest_mark_is_handed_on() {
 }
 
 #[test]
-fn pauses_of_a_group_are_bounded() {
+fn group_backoff_is_bounded() {
     let mut bench = Bench::with_topic_and_group();
     let most = 24 * 3_600_000;
     let upsert = || group_command("g", subscription_group_command::Action::Upsert);

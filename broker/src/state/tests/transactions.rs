@@ -1,4 +1,4 @@
-//! Half messages: ended once, by the first end in the log; checks that are counted.
+//! Half messages: the first resolution in the log wins, and only sent checks count.
 
 use mq_protocol::cluster::{
     CheckTransactionCommand, EndTransactionCommand, ItemRef, MessageResult,
@@ -66,9 +66,9 @@ const COMMITTED: (Code, u32) = (Code::Ok, Outcome::Committed as u32);
 const ROLLED_BACK: (Code, u32) = (Code::Ok, Outcome::RolledBack as u32);
 const GIVEN_UP: (Code, u32) = (Code::Ok, Outcome::Expired as u32);
 
-/// RB-92: the first of two ends counts.
+/// The first of two resolutions wins.
 #[test]
-fn half_message_is_shown_by_its_commit_only_and_the_first_end_counts() {
+fn half_message_needs_a_commit_and_the_first_resolution_wins() {
     let mut bench = Bench::with_topic_and_group();
     let [first, second] = [prepare(&mut bench), prepare(&mut bench)];
     assert!(bench.effects.units.is_empty(), "half messages are invisible");
@@ -88,7 +88,7 @@ fn half_message_is_shown_by_its_commit_only_and_the_first_end_counts() {
     assert_eq!(outcome(&mut bench, (999, 0), Resolution::Ask).0, Code::SourceGone);
 }
 
-/// RB-89, RB-91: what counts is a check that was sent; a late commit counts.
+/// Only sent checks are counted, and a late commit still succeeds.
 #[test]
 fn checks_are_counted_when_they_were_sent_and_a_late_commit_still_counts() {
     let mut bench = Bench::with_topic_and_group();
@@ -110,9 +110,9 @@ fn checks_are_counted_when_they_were_sent_and_a_late_commit_still_counts() {
     assert_eq!(bench.one(check(at, 2, true)).code(), Code::SourceGone);
 }
 
-/// RB-95: given up, not shown, and kept.
+/// An expired transaction is never visible but stays listed.
 #[test]
-fn given_up_transaction_is_never_shown_and_stays_known() {
+fn expired_transaction_stays_invisible_and_listed() {
     let mut bench = Bench::with_topic_and_group();
     let at = prepare(&mut bench);
     let late = commit(&bench, at);
@@ -124,7 +124,7 @@ fn given_up_transaction_is_never_shown_and_stays_known() {
 }
 
 #[test]
-fn commit_into_a_deleted_topic_shows_nothing_in_its_next_life() {
+fn commit_does_not_reach_a_recreated_topic() {
     let mut bench = Bench::with_topic_and_group();
     let at = prepare(&mut bench);
     let late = commit(&bench, at);
@@ -135,7 +135,7 @@ fn commit_into_a_deleted_topic_shows_nothing_in_its_next_life() {
 }
 
 #[test]
-fn repeat_of_a_half_message_is_answered_with_the_first_ones_place() {
+fn duplicate_half_message_returns_the_original_location() {
     let mut bench = Bench::with_topic_and_group();
     for origin in [native(7, 1, 1, 1), Origin::SendKey([9; 16])] {
         let first = bench.one(half((1, 1, 0), 6, origin)).message.expect("stored");
