@@ -90,13 +90,13 @@ pub(crate) struct Skipped {
 /// The state machine. Only [`Machine::apply_frame`] changes it.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    topics: Topics,
+    pub(super) topics: Topics,
     pub(super) timers: Schedule,
-    outcomes: Schedule,
+    pub(super) outcomes: Schedule,
     pub(super) halves: Schedule,
     pub(super) expired: Schedule,
     pins: PinnedRecords,
-    groups: Groups,
+    pub(super) groups: Groups,
     producers: Producers,
     dedup: DedupWindow,
     ranges: SegmentQueueRanges,

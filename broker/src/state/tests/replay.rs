@@ -352,9 +352,9 @@ fn retention_of(bench: &Bench, which: usize) -> Option<EncodedItem> {
 fn deliver_of(bench: &Bench, which: usize, (taken, renew): (u64, bool)) -> Option<EncodedItem> {
     let deliveries = bench.machine.deliveries.lock();
     let mut left = Vec::new();
-    for group in bench.machine.groups.all_living() {
+    for group in bench.machine.groups.iter() {
         let group = GroupRef { id: group.id, incarnation: group.incarnation };
-        for topic in bench.machine.topics().all_living() {
+        for topic in bench.machine.topics().iter() {
             for queue in 0..topic.queues {
                 let queue = QueueId::new(topic.id, topic.incarnation, queue);
                 let (min, next) = bench.machine.topics().range(queue)?;
