@@ -37,10 +37,10 @@ fn proto_files(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Er
     Ok(())
 }
 
-/// Fields that hold messages, and these messages, by the name of the message that they are in.
+/// The message-typed fields of each message, by message name.
 type Held = BTreeMap<String, Vec<(i32, String)>>;
 
-/// Which fields of which message hold messages, and what each call is asked with: see `src/shape.rs`.
+/// Generates the message-typed fields of each message and the request type of each RPC: see `src/shape.rs`.
 fn request_shapes(set: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
     let mut held = Held::new();
     let mut requests = BTreeMap::new();
@@ -60,7 +60,7 @@ fn request_shapes(set: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
     }
     let mut shapes = String::new();
     while let Some(name) = wanted.pop() {
-        // Once each, and nothing that no request holds.
+        // Emit each message once, and only those reachable from a request.
         let Some(fields) = held.remove(&name) else { continue };
         let list: Vec<_> =
             fields.iter().map(|(number, of)| format!("({number}, &{})", constant(of))).collect();

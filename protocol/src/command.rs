@@ -12,25 +12,25 @@ pub const MESSAGE: u8 = 1;
 /// A pointer to a message that the log already holds.
 pub const PLACE: u8 = 2;
 
-/// `DeliverCommand`: messages of a queue are handed to a client.
+/// `DeliverCommand`: delivers messages of a queue to a client.
 pub const DELIVER: u8 = 10;
 /// `AckCommand`: deliveries are settled.
 pub const ACK: u8 = 11;
-/// `ChangeInvisibleCommand`: a delivery comes again at another time.
+/// `ChangeInvisibleCommand`: changes when a message is redelivered.
 pub const CHANGE_INVISIBLE: u8 = 12;
-/// `ClientGoneCommand`: a client went away on purpose.
+/// `ClientGoneCommand`: a client shut down gracefully.
 pub const CLIENT_GONE: u8 = 13;
-/// `CommitOffsetCommand`: where a group goes on in a queue.
+/// `CommitOffsetCommand`: sets a group's cursor in a queue.
 pub const COMMIT_OFFSET: u8 = 14;
 /// Reserved: an offset set by an administrator.
 pub const RESET_OFFSET: u8 = 15;
 /// Reserved: the lock of a queue.
 pub const QUEUE_LOCK: u8 = 16;
-/// `EndTransactionCommand`: a transaction is rolled back or given up (a commit is a pointer).
+/// `EndTransactionCommand`: rolls back or expires a transaction (a commit is a pointer).
 pub const END_TRANSACTION: u8 = 17;
 /// `CheckTransactionCommand`: a producer was asked for the outcome of a transaction.
 pub const CHECK_TRANSACTION: u8 = 18;
-/// `RecallCommand`: a delayed message is taken back.
+/// `RecallCommand`: recalls a delayed message.
 pub const RECALL: u8 = 19;
 
 /// `TopicCommand`: create, change, delete.
@@ -41,7 +41,7 @@ pub const SUBSCRIPTION_GROUP: u8 = 21;
 pub const PRODUCER: u8 = 22;
 /// `RetentionCommand`: the lower bound of the log rises.
 pub const RETENTION: u8 = 23;
-/// A record that is written again before its segment goes ([`crate::message::rescue`]).
+/// A record relocated before its segment is purged ([`crate::message::rescue`]).
 pub const RESCUE: u8 = 24;
 
 /// `DigestMarkCommand`: every member computes its digests here.

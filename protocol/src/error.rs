@@ -1,4 +1,4 @@
-//! What can be wrong with bytes.
+//! Encoding and decoding errors.
 
 /// Bytes do not have the layout that was expected of them, or a value does not fit into it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -10,15 +10,15 @@ pub enum FormatError {
         what: &'static str,
         /// Its length.
         need: usize,
-        /// What is left.
+        /// Bytes remaining.
         have: usize,
     },
-    /// Bytes are left over behind the last field.
+    /// Trailing bytes follow the last field.
     #[error("{what}: {count} bytes left over")]
     LeftOver {
         /// The structure.
         what: &'static str,
-        /// How many.
+        /// Number of trailing bytes.
         count: usize,
     },
     /// A field has a value that it cannot have.
@@ -28,7 +28,7 @@ pub enum FormatError {
         what: &'static str,
         /// The value there.
         found: u64,
-        /// What may stand there.
+        /// The allowed values.
         expected: &'static str,
     },
     /// A text is not UTF-8.
@@ -53,10 +53,10 @@ pub enum FormatError {
         /// Key of the property.
         key: String,
     },
-    /// A checksum does not fit.
+    /// Checksum mismatch.
     #[error("{what}: checksum {found:08x}, {expected:08x} expected")]
     Checksum {
-        /// What it covers.
+        /// The checksummed structure.
         what: &'static str,
         /// As stored.
         found: u32,

@@ -1,7 +1,7 @@
 //! Feature levels: the versions of the rules by which a Raft group applies its log.
 //!
-//! A change to what `apply` decides declares its level here and takes effect only in frames at or above that level, so
-//! that all members decide alike and old logs replay as before. See `docs/upgrades.md`.
+//! A change to the behaviour of `apply` declares its level here and takes effect only in frames at or above
+//! it, so that all members agree and old logs replay unchanged. See `docs/operations/upgrades.md`.
 
 /// The first release. Unknown and undecodable commands are skipped.
 pub const BASE: u32 = 1;

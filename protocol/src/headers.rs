@@ -1,4 +1,4 @@
-//! Metadata keys of calls, and the values of ours.
+//! Request metadata keys, and the values of RaftMQ's own headers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,26 +16,26 @@ pub const PROTOCOL: &str = "x-mq-protocol";
 pub const NAMESPACE: &str = "x-mq-namespace";
 /// Time text that a signature covers.
 pub const DATE_TIME: &str = "x-mq-date-time";
-/// Id of a call.
+/// Request id.
 pub const REQUEST_ID: &str = "x-mq-request-id";
 /// Token of a temporary identity.
 pub const SESSION_TOKEN: &str = "x-mq-session-token";
-/// Signature of a call.
+/// Request signature.
 pub const AUTHORIZATION: &str = "authorization";
 
-/// Set on a call that a node has passed on; its value is that node. Such a call is never passed on again.
+/// Names the node that forwarded a request. Such a request is never forwarded again.
 pub const FORWARDED: &str = "x-mq-forwarded";
-/// `1`: a node that is not the leader answers 50002 with [`LEADER`] instead of passing the call on.
+/// `1`: a follower returns 50002 with [`LEADER`] instead of forwarding the request.
 pub const NO_FORWARD: &str = "x-mq-no-forward";
 /// Leader of the broker group: [`LeaderHint`].
 pub const LEADER: &str = "x-mq-leader";
-/// Numbers of a native producer's send: [`ProducerNumbers`].
+/// Sequence numbers of an idempotent send: [`ProducerNumbers`].
 pub const PRODUCER: &str = "x-mq-producer";
-/// The broker group that a send is for, which its request cannot say. Set by a native producer, whose sequences count per broker
-/// group, and by a node that passes a send on.
+/// Target broker group of a send. Set by native producers, whose sequences are per broker group, and by
+/// forwarding nodes.
 pub const BROKER_GROUP: &str = "x-mq-broker-group";
-/// A random number other than 0, the same in all tries of one ChangeInvisibleDuration: a try that finds the change made
-/// answers its handle. Set by a native client, else by the node that the call came to.
+/// Random non-zero idempotency key of a ChangeInvisibleDuration request: a retry that finds the change
+/// applied returns its handle. Set by native clients, otherwise by the receiving node.
 pub const CALL_KEY: &str = "x-mq-call-key";
 /// Why a send is *unknown*: [`REASON_BELOW_FLOOR`], [`REASON_OLDER_EPOCH`].
 pub const REASON: &str = "x-mq-reason";
@@ -44,7 +44,7 @@ pub const REASON_BELOW_FLOOR: &str = "below-floor";
 /// A higher epoch of the same producer exists.
 pub const REASON_OLDER_EPOCH: &str = "older-epoch";
 
-/// Time for a call, as gRPC has it: [`parse_timeout`].
+/// The gRPC request timeout: [`parse_timeout`].
 pub const TIMEOUT: &str = "grpc-timeout";
 
 /// Reads [`TIMEOUT`]: `1S`, `100m`, up to eight digits and a unit.
@@ -66,7 +66,7 @@ pub fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// A header of ours that does not have its form.
+/// A malformed RaftMQ header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{header}: `{value}` is not {expected}")]
 pub struct HeaderError {
@@ -74,7 +74,7 @@ pub struct HeaderError {
     pub header: &'static str,
     /// Its value, shortened.
     pub value: String,
-    /// Its form.
+    /// The expected format.
     pub expected: &'static str,
 }
 
@@ -84,12 +84,12 @@ impl HeaderError {
     }
 }
 
-/// Value of [`PRODUCER`]: numbers of the first message of a send; the others follow by one each.
+/// Value of [`PRODUCER`]: the sequence of a send's first message. Later messages count up from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerNumbers {
     /// Random, not 0.
     pub producer_id: u64,
-    /// A higher one ends the lower ones.
+    /// A higher epoch fences lower ones.
     pub epoch: u32,
     /// Lowest sequence that is still outstanding.
     pub floor: u64,
@@ -106,7 +106,7 @@ impl fmt::Display for ProducerNumbers {
 impl FromStr for ProducerNumbers {
     type Err = HeaderError;
 
-    /// Accepts a sequence below the floor: what that means is the server's answer, not the header's form.
+    /// Accepts a sequence below the floor: rejecting it is up to the server.
     fn from_str(value: &str) -> Result<Self, HeaderError> {
         let error = || HeaderError::new(PRODUCER, value, "id,epoch,floor,first-sequence with id not 0");
         let parts: Vec<&str> = value.split(',').map(str::trim).collect();

@@ -1,8 +1,8 @@
-//! Everything that crosses a socket or is kept as bytes.
+//! Wire and storage formats.
 //!
-//! Knows: the RocketMQ 5 protocol, the cluster's own protocols, the payload of log entries, RocketMQ's record
-//! layout and the opaque tokens that clients hold. Does not know: files, sockets, Raft, time or randomness.
-//! Every decoder here takes bytes from outside: it answers an error, it never panics.
+//! Covers the RocketMQ 5 protocol, the cluster protocols, log entry payloads, RocketMQ's record layout and
+//! opaque client tokens. Uses no files, sockets, clocks or randomness. Decoders treat input as untrusted and
+//! never panic.
 
 pub mod command;
 pub mod convert;

@@ -1,4 +1,4 @@
-//! Rules for names and for the other texts of a message.
+//! Validation of names and other message fields.
 //!
 //! Which wire code a broken rule becomes is decided at the server's edge, by [`Field`] and [`Problem`].
 
@@ -55,7 +55,7 @@ const SYSTEM_GROUPS: [&str; 13] = [
 ];
 const SYSTEM_GROUP_PREFIXES: [&str; 2] = ["CID_RMQ_SYS_", "rmq_sys_"];
 
-/// What a text is for.
+/// The field being validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Field {
     /// Namespace of a topic or group.
@@ -64,7 +64,7 @@ pub enum Field {
     Topic,
     /// Subscription group name.
     Group,
-    /// Client id of a call.
+    /// Client id of a request.
     ClientId,
     /// Message id given by the client.
     MessageId,
@@ -118,10 +118,10 @@ impl fmt::Display for Field {
     }
 }
 
-/// What is wrong with it.
+/// The rule that a value violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// Nothing there, or white space only.
+    /// Empty or only white space.
     #[error("must not be empty")]
     Blank,
     /// Too long.
@@ -140,31 +140,31 @@ pub enum Problem {
         /// The limit.
         limit: usize,
     },
-    /// A character that may not stand there.
+    /// A forbidden character.
     #[error("character {found:?} at position {position} is not allowed")]
     Character {
         /// The character.
         found: char,
-        /// Its place, counted in characters from 0.
+        /// Its zero-based character index.
         position: usize,
     },
     /// The name belongs to the system.
     #[error("the name is reserved")]
     Reserved,
-    /// Outside of what the field can say.
+    /// Outside the field's range.
     #[error("out of range")]
     OutOfRange,
 }
 
-/// A text that breaks a rule: which one, and how.
+/// A field value that violates a rule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} `{value}`: {problem}")]
 pub struct Invalid {
-    /// What it is for.
+    /// The field.
     pub field: Field,
     /// The text, shortened and without control characters; empty where the field has none.
     pub value: String,
-    /// What is wrong.
+    /// The violated rule.
     pub problem: Problem,
 }
 
@@ -213,7 +213,7 @@ pub fn namespace(name: &str) -> Result<(), Invalid> {
     }
 }
 
-/// Checks the client id of a call.
+/// Checks the client id of a request.
 pub fn client_id(id: &str) -> Result<(), Invalid> {
     text(Field::ClientId, id, CLIENT_ID_LIMIT)
 }

@@ -1,16 +1,16 @@
-//! Where a message goes, by rules that every node and every client of ours share. They never change: order (P7) and the
-//! recognition of repeats (P15) depend on the same answer before and after an upgrade.
+//! Message placement rules shared by all nodes and native clients. They must never change: FIFO order and
+//! deduplication depend on the same result before and after an upgrade.
 
 use sha2::{Digest, Sha256};
 
-/// The queue of a message group among so many, at least one.
+/// Returns the queue of a message group, given a queue count of at least one.
 #[must_use]
 pub fn queue_of_message_group(message_group: &str, queues: u32) -> u32 {
     crc32c::crc32c(message_group.as_bytes()) % queues.max(1)
 }
 
-/// Of a topic's broker groups, the one of the highest rank takes the messages with this key: a message group, else a message
-/// id. When a broker group comes or goes, only its own keys move.
+/// Ranks a broker group for a key (the message group, else the message id); the highest rank gets the
+/// message. Adding or removing a broker group moves only its own keys.
 #[must_use]
 pub fn rank(broker_group: &str, key: &str) -> [u8; 32] {
     Sha256::new().chain_update(broker_group).chain_update([0]).chain_update(key).finalize().into()
@@ -20,7 +20,7 @@ pub fn rank(broker_group: &str, key: &str) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    /// Check 31
+    /// Placement must be stable across releases.
     #[test]
     fn queue_of_a_message_group_never_changes() {
         let queues = ["a", "b", "order-1", "\u{e4}"].map(|group| queue_of_message_group(group, 8));

@@ -1,5 +1,5 @@
-//! Where messages stand in the messages that calls are asked with: enough to walk over the bytes of a request without decoding
-//! it. Made from the `.proto` files.
+//! The nesting of request messages, generated from the `.proto` files, for walking an encoded request without
+//! decoding it.
 
 /// A message of a `.proto` file.
 #[derive(Debug)]
@@ -8,7 +8,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The message that a field holds, by the field's number; `None` for what is no message, or not known.
+    /// Returns the message type of a field; `None` if the field is unknown or not a message.
     #[must_use]
     pub fn message(&self, field: u64) -> Option<&'static Self> {
         self.messages.iter().find(|(number, _)| *number == field).map(|(_, shape)| *shape)
@@ -17,7 +17,7 @@ impl Shape {
 
 include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
 
-/// What a call is asked with, by its path.
+/// Returns the request type of the RPC at `path`.
 #[must_use]
 pub fn of_request(path: &str) -> Option<&'static Shape> {
     let at = REQUESTS.binary_search_by(|(known, _)| (*known).cmp(path)).ok()?;

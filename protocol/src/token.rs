@@ -1,4 +1,4 @@
-//! Opaque texts that clients hold and bring back.
+//! Opaque tokens issued to clients.
 //!
 //! ```text
 //! base64url without padding of
@@ -9,8 +9,8 @@
 //! kind 2, transaction id   log index 8 | item number 4
 //! kind 3, recall handle    log index 8 | item number 4
 //! ```
-//! Little-endian. Always: no address and no term, so a token means the same at every node and after every failover;
-//! what does not decode is refused as a whole, never guessed at.
+//! Little-endian. A token contains no address or term, so it is valid on every node and across failovers. A
+//! token that does not decode is rejected as a whole.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -22,16 +22,16 @@ const VERSION: u8 = 1;
 const KIND_RECEIPT: u8 = 1;
 const KIND_TRANSACTION: u8 = 2;
 const KIND_RECALL: u8 = 3;
-/// Longer texts are none of ours and are not even decoded.
+/// Longer strings are rejected without decoding.
 const TEXT_LIMIT: usize = 512;
 
-/// A token cannot be used. What exactly is wrong helps nobody but us: it goes to the log, not to the client.
+/// An invalid token. The details are for the log, not for the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Longer than any of ours, or not base64url.
     #[error("not a token of this system")]
     Foreign,
-    /// Ours in shape, but damaged or of another kind.
+    /// Corrupt, or a token of another kind.
     #[error("damaged or misplaced token: {0}")]
     Format(#[from] FormatError),
 }
@@ -43,11 +43,11 @@ pub struct ReceiptHandle {
     pub broker_group: String,
     /// Number of the subscription group.
     pub group_id: u32,
-    /// Life of the subscription group.
+    /// Incarnation of the subscription group.
     pub group_incarnation: u32,
     /// Number of the topic.
     pub topic_id: u32,
-    /// Life of the topic.
+    /// Incarnation of the topic.
     pub incarnation: u32,
     /// Queue of the topic.
     pub queue: u32,
@@ -58,7 +58,7 @@ pub struct ReceiptHandle {
 }
 
 impl ReceiptHandle {
-    /// The text for the client.
+    /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut bytes = begin(KIND_RECEIPT, &self.broker_group);
@@ -70,7 +70,7 @@ impl ReceiptHandle {
         seal(bytes)
     }
 
-    /// What a client brought back.
+    /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         let bytes = open(text)?;
         let (broker_group, mut reader) = fields(&bytes, KIND_RECEIPT)?;
@@ -89,7 +89,7 @@ impl ReceiptHandle {
     }
 }
 
-/// Place of a message in a group's log, as the producer of a transaction names it.
+/// Identifies a half message by its log entry and item number.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TransactionId {
     /// Broker group that holds the half message.
@@ -101,20 +101,20 @@ pub struct TransactionId {
 }
 
 impl TransactionId {
-    /// The text for the client.
+    /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
         encode_place(KIND_TRANSACTION, &self.broker_group, self.index, self.item)
     }
 
-    /// What a client brought back.
+    /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         let (broker_group, index, item) = decode_place(text, KIND_TRANSACTION)?;
         Ok(Self { broker_group, index, item })
     }
 }
 
-/// Place of a delayed message in a group's log, as its producer names it to take it back.
+/// Identifies a delayed message to recall, by its log entry and item number.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RecallHandle {
     /// Broker group that holds the message.
@@ -126,13 +126,13 @@ pub struct RecallHandle {
 }
 
 impl RecallHandle {
-    /// The text for the client.
+    /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
         encode_place(KIND_RECALL, &self.broker_group, self.index, self.item)
     }
 
-    /// What a client brought back.
+    /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         let (broker_group, index, item) = decode_place(text, KIND_RECALL)?;
         Ok(Self { broker_group, index, item })
@@ -169,7 +169,7 @@ fn seal(mut bytes: Vec<u8>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes and checks the checksum, which it takes off.
+/// Decodes base64, then verifies and strips the checksum.
 fn open(text: &str) -> Result<Vec<u8>, TokenError> {
     if text.len() > TEXT_LIMIT {
         return Err(TokenError::Foreign);

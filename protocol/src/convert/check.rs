@@ -1,4 +1,4 @@
-//! What a message must be like to be sent.
+//! Validates messages before they are sent.
 
 use crate::convert::timestamp_ms;
 use crate::message::BODY_LIMIT;

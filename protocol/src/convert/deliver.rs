@@ -11,14 +11,14 @@ use crate::message::properties::{Properties, name};
 use crate::message::record::{FLAG_COMPRESSED, Record};
 use crate::{FormatError, v2};
 
-/// What a delivery adds to the record.
+/// Delivery metadata that is not in the record.
 #[derive(Debug, Clone, Default)]
 pub struct Delivery {
     /// Topic as the consumer names it.
     pub topic: v2::Resource,
     /// Queue that it was read from.
     pub queue_id: u32,
-    /// Position in that queue.
+    /// Queue offset.
     pub queue_offset: u64,
     /// Store time of the frame, ms.
     pub store_time_ms: u64,

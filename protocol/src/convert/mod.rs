@@ -10,8 +10,8 @@
 //! | encoding GZIP | system flag bit 0; the body stays as it came |
 //! | born timestamp | born timestamp, ms |
 //!
-//! Always: what the client set comes back equal, but for times below a millisecond and durations below a second;
-//! user properties and system properties never mix.
+//! Every field that the client set round-trips, except that timestamps have millisecond and durations second
+//! precision. User and system properties never mix.
 
 mod check;
 mod deliver;

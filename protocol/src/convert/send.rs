@@ -10,7 +10,7 @@ use crate::message::trailer::Trailer;
 use crate::names::resource_key;
 use crate::{FormatError, v2};
 
-/// What the server knows about a send beside the message.
+/// Server-side context of a send.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
     /// Queue that the message goes to.
@@ -44,7 +44,8 @@ impl EncodedMessage {
     }
 }
 
-/// Type that a message's content says; the type it names counts for transactions only, as in RocketMQ.
+/// Infers the type from the message's content. As in RocketMQ, the declared type matters only for
+/// transactions.
 #[must_use]
 pub fn content_type(message: &v2::Message) -> v2::MessageType {
     let Some(system) = &message.system_properties else {

@@ -1,4 +1,4 @@
-//! Messages as they lie in the log.
+//! The format of messages in the log.
 //!
 //! ```text
 //! body of a message item = record ++ trailer
@@ -7,8 +7,8 @@
 //! body of a pointer item                                            place.rs
 //! body of a record that is written again                            rescue.rs
 //! ```
-//! Always: the record's total size is its first field, so the trailer begins where the record ends; the item's
-//! flags say what the trailer holds.
+//! The record starts with its total size, which locates the trailer. The item's flags determine the trailer's
+//! fields.
 
 pub mod digest;
 pub mod id;
@@ -32,18 +32,18 @@ use crate::FormatError;
 /// Longest body of a message (shipped value; the broker enforces its own setting).
 pub const BODY_LIMIT: usize = 4 * 1024 * 1024;
 
-/// A message's item, taken apart. Cheap: both parts share the item's bytes.
+/// A parsed message item. Shares the item's bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MessageItem {
     /// The record, whole and nothing else.
     pub record: Bytes,
-    /// What stands behind it.
+    /// The trailer that follows the record.
     pub trailer: Trailer,
 }
 
 impl MessageItem {
-    /// Takes the body of an item of kind [`crate::command::MESSAGE`] apart. Checks the trailer, and of the record
-    /// its size and magic only; [`Record::parse`] checks the rest.
+    /// Parses the body of a [`crate::command::MESSAGE`] item. Validates the trailer and only the record's
+    /// size and magic; [`Record::parse`] validates the rest.
     pub fn parse(body: &Bytes, flags: u8) -> Result<Self, FormatError> {
         let size = record::total_size(body)?;
         let trailer = Trailer::parse(&body[size..], flags)?;

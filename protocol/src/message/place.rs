@@ -11,18 +11,18 @@
 //! 44  source key                               key of the state entry that this ends; the pointer is void without it
 //!     overlay                                  properties laid over the record's, in the record's encoding
 //! ```
-//! Little-endian. Always: a target is a message item, never another pointer.
+//! Little-endian. A target is always a message item, never another pointer.
 
 use crate::FormatError;
 use crate::message::record::PROPERTIES_LIMIT;
 use crate::reader::Reader;
 
-/// Bytes of a pointer beside source key and overlay.
+/// Length of a pointer without its source key and overlay.
 pub const HEAD_LEN: usize = 44;
 /// Longest source key.
 pub const SOURCE_KEY_LIMIT: usize = 1_024;
 
-/// Why a record is placed.
+/// The event that created a pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Source {
@@ -54,12 +54,12 @@ impl TryFrom<u8> for Source {
     }
 }
 
-/// A pointer, taken apart.
+/// A parsed pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place<'a> {
     /// Topic it goes to.
     pub topic_id: u32,
-    /// Life of that topic.
+    /// Incarnation of that topic.
     pub incarnation: u32,
     /// Queue it goes to.
     pub queue: u32,
@@ -107,7 +107,7 @@ impl<'a> Place<'a> {
         Ok(out)
     }
 
-    /// Takes the body of an item of kind [`crate::command::PLACE`] apart.
+    /// Parses the body of a [`crate::command::PLACE`] item.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let mut reader = Reader::new(bytes);
         let topic_id = reader.u32_le("topic id")?;

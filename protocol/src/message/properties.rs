@@ -3,8 +3,8 @@
 //! ```text
 //! key \x01 value \x02 key \x01 value \x02 …        UTF-8; the last \x02 may be missing
 //! ```
-//! Always: neither key nor value holds a separator; a key stands once. System and user properties share one space of
-//! names, so users may not take a name of [`is_reserved`].
+//! Keys are unique, and neither keys nor values contain a separator. System and user properties share a
+//! namespace, so user keys must not be [`is_reserved`].
 
 use std::collections::BTreeMap;
 
@@ -123,7 +123,7 @@ pub fn is_reserved(key: &str) -> bool {
     RESERVED.binary_search(&key).is_ok() || key.starts_with(TRANSIENT_PREFIX)
 }
 
-/// Writes properties one behind the other.
+/// Encodes properties in insertion order.
 #[derive(Debug, Default)]
 pub struct PropertiesBuilder {
     bytes: Vec<u8>,
@@ -162,7 +162,7 @@ pub struct Properties<'a> {
 }
 
 impl<'a> Properties<'a> {
-    /// Decodes. A part without key separator is passed over, as RocketMQ does.
+    /// Decodes properties. Skips a part without a key separator, as RocketMQ does.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let text = std::str::from_utf8(bytes).map_err(|_| FormatError::Text { what: "properties" })?;
         let values = text
@@ -198,7 +198,7 @@ impl<'a> Properties<'a> {
         by_length.unwrap_or_else(|| joined.split(' ').map(str::to_owned).collect())
     }
 
-    /// Lays `over` over these: what it names replaces what is here.
+    /// Overlays `over`, whose values replace existing ones.
     pub fn overlay(&mut self, over: Properties<'a>) {
         self.values.extend(over.values);
     }
@@ -222,7 +222,7 @@ fn split_by_length(joined: &str, lengths: &str) -> Option<Vec<String>> {
     rest.next().is_none().then_some(keys)
 }
 
-/// Value of one key, without decoding the others: what a filter by tag asks of every record.
+/// Looks up one key without decoding the others, as tag filters do for every record.
 #[must_use]
 pub fn find<'a>(bytes: &'a [u8], key: &str) -> Option<&'a str> {
     let property = bytes.split(|byte| *byte == VALUE_END).rfind(|property| {

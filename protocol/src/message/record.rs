@@ -19,9 +19,9 @@
 //!   +  topic length 1 or 2, topic
 //!   +  properties length 2, properties
 //! ```
-//! Big-endian. With two IPv4 hosts and a short topic the fixed part is 91 bytes. Always: total size = sum of the
-//! parts; the magic says how long the topic's length is, the system flag how long the hosts are; the three
-//! position fields lie at places that only the system flag decides.
+//! Big-endian. With two IPv4 hosts and a short topic the fixed part is 91 bytes. The total size is the sum of
+//! the parts. The magic determines the width of the topic length; the system flag determines the width of the
+//! hosts, and thereby where the fields filled in on read are.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -70,7 +70,7 @@ pub struct RecordBuilder<'a> {
     pub system_flag: u32,
     /// Producer's clock, ms.
     pub born_timestamp: i64,
-    /// Where the producer's call came from.
+    /// Address of the producer.
     pub born_host: SocketAddr,
     /// Node that encodes the record.
     pub store_host: SocketAddr,
@@ -143,7 +143,7 @@ impl RecordBuilder<'_> {
     }
 }
 
-/// A record, taken apart without copying.
+/// A parsed record that borrows its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record<'a> {
     /// Stored CRC of the body.
@@ -152,15 +152,15 @@ pub struct Record<'a> {
     pub queue_id: u32,
     /// Free for the application.
     pub flag: i32,
-    /// Position in the queue; 0 as stored.
+    /// Queue offset; 0 as stored.
     pub queue_offset: u64,
-    /// Position in the CommitLog; 0 as stored.
+    /// Physical offset; 0 as stored.
     pub physical_offset: u64,
     /// System flag.
     pub system_flag: u32,
     /// Producer's clock, ms.
     pub born_timestamp: i64,
-    /// Where the producer's call came from.
+    /// Address of the producer.
     pub born_host: SocketAddr,
     /// When it was stored, ms; 0 as stored.
     pub store_timestamp: u64,
@@ -179,7 +179,7 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Takes a record apart. `bytes` must be one record and nothing else. The body's CRC is not checked.
+    /// Parses exactly one record. Does not verify the body's CRC.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let size = total_size(bytes)?;
         if size < bytes.len() {
@@ -229,7 +229,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Whether the body is what was stored.
+    /// Returns whether the body matches its CRC.
     pub fn check_body(&self) -> Result<(), FormatError> {
         let expected = body_crc(self.body);
         if self.body_crc == expected {

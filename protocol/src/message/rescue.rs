@@ -1,4 +1,4 @@
-//! A record that is written again, because what the log gives up would take it along although something needs it.
+//! Relocation items: copies of pinned records whose segment is about to be purged.
 //!
 //! ```text
 //!  0  name 8          CommitLog offset of the body of the item that stored it first: what pointers and units call it
@@ -8,7 +8,7 @@
 //! 25  zero 7
 //! 32  body of the item that stored it first
 //! ```
-//! Little-endian. Always: `from` is at least `name`.
+//! Little-endian. `from` is never below `name`.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ use crate::reader::Reader;
 /// Bytes before the message item's body.
 pub const HEAD_LEN: usize = 32;
 
-/// A record that is written again, taken apart.
+/// A parsed relocation item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rescue {
     /// CommitLog offset of the body of the first item.
@@ -34,7 +34,7 @@ pub struct Rescue {
 }
 
 impl Rescue {
-    /// What stands before the body.
+    /// Encodes the header that precedes the body.
     #[must_use]
     pub fn head(&self) -> [u8; HEAD_LEN] {
         let mut head = [0; HEAD_LEN];
@@ -45,7 +45,7 @@ impl Rescue {
         head
     }
 
-    /// Takes the body of an item of kind [`crate::command::RESCUE`] apart. Says nothing about the message in it.
+    /// Parses the body of a [`crate::command::RESCUE`] item, without validating the message in it.
     pub fn parse(item: &Bytes) -> Result<Self, FormatError> {
         let mut reader = Reader::new(item);
         let name = reader.u64_le("name of a rescued record")?;

@@ -1,19 +1,19 @@
-//! Identity of a send of a client that numbers nothing itself.
+//! Deduplication key for sends without sequence numbers.
 //!
 //! ```text
 //! first 16 bytes of SHA-256 over
 //!   client id, message id, namespace, topic     each: length u32, bytes
 //!   topic id u32 | incarnation u32 | body length u32 | crc32c of the body as sent u32      (all little-endian)
 //! ```
-//! A false repeat would be a lost message, so the key covers the content, and the topic's incarnation: ids of
-//! clients in containers collide, and a topic that was made again has never seen the message.
+//! A false duplicate would lose a message, so the key covers the content (client ids collide in containers)
+//! and the topic incarnation (a recreated topic has never seen the message).
 
 use sha2::{Digest, Sha256};
 
-/// What identifies a send.
+/// The inputs of a send key.
 #[derive(Debug, Clone, Copy)]
 pub struct SendIdentity<'a> {
-    /// `x-mq-client-id` of the call.
+    /// `x-mq-client-id` of the request.
     pub client_id: &'a str,
     /// Id that the client gave the message.
     pub message_id: &'a str,
@@ -23,7 +23,7 @@ pub struct SendIdentity<'a> {
     pub topic: &'a str,
     /// Number of the topic.
     pub topic_id: u32,
-    /// Life of the topic.
+    /// Incarnation of the topic.
     pub incarnation: u32,
     /// Body as sent.
     pub body: &'a [u8],
@@ -47,7 +47,7 @@ pub fn send_key(send: &SendIdentity<'_>) -> [u8; 16] {
     key
 }
 
-/// Nothing that arrives in one call is as long as 4 GiB.
+/// No field of a request reaches 4 GiB.
 fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes()
 }

@@ -1,4 +1,4 @@
-//! What stands behind the record of a message item.
+//! The trailer that follows the record in a message item.
 //!
 //! ```text
 //!  0  topic id 4 | incarnation 4
@@ -9,13 +9,13 @@
 //!       FLAG_DELAY           due time 8
 //!       FLAG_TRANSACTION     pause before the first check 8
 //! ```
-//! Little-endian, times in milliseconds. Always: the length follows from the flags; of each of the two pairs at most one
-//! flag is set.
+//! Little-endian; times in milliseconds. The flags determine the length. At most one flag of each pair is
+//! set.
 
 use crate::FormatError;
 use crate::reader::Reader;
 
-/// Item flag: the send was numbered by a native producer.
+/// Item flag: an idempotent send from a native producer.
 pub const FLAG_NATIVE: u8 = 1;
 /// Item flag: the send is identified by a send key.
 pub const FLAG_SEND_KEY: u8 = 2;
@@ -29,9 +29,9 @@ pub const FLAG_TRANSACTION: u8 = 8;
 pub struct Trailer {
     /// Number of the topic.
     pub topic_id: u32,
-    /// Life of the topic.
+    /// Incarnation of the topic.
     pub incarnation: u32,
-    /// How a repeat of the send is recognised.
+    /// How duplicates of the send are detected.
     pub origin: Origin,
     /// When the message becomes visible.
     pub release: Release,
@@ -53,23 +53,23 @@ pub enum Release {
     },
 }
 
-/// How a repeat of a send is recognised.
+/// How duplicates of a send are detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// Not at all.
     Anonymous,
-    /// By the numbers of a native producer.
+    /// By a native producer's sequence number.
     Native(NativeSend),
-    /// By what it consists of ([`super::send_key`]).
+    /// By a hash of its identity and content ([`super::send_key`]).
     SendKey([u8; 16]),
 }
 
-/// Numbers of one send of a native producer.
+/// Producer identity and sequence number of an idempotent send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NativeSend {
     /// Random, not 0.
     pub producer_id: u64,
-    /// A higher one ends the lower ones.
+    /// A higher epoch fences lower ones.
     pub epoch: u32,
     /// Lowest sequence that is still outstanding.
     pub floor: u64,
