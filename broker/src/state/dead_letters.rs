@@ -1,32 +1,26 @@
-//! Dead letters: a delivery that has no attempt left, or whose client gives up, becomes a pointer in `%DLQ%group`.
+//! Dead-lettering: turns a failed delivery into a pointer in `%DLQ%group`.
 //!
 //! ```text
-//! source key of the pointer = key of the delivery in family `in_flight` 28 | deliver index u64 | why u8    big-endian
-//! why: 1 = no attempt left, 2 = the client gives up, 3 = no receive of the group wants it any more
+//! pointer source key: `in_flight` key 28 | deliver index u64 | reason u8    (big-endian)
 //! ```
 //!
-//! What always holds: the delivery ends in the step in which its pointer gets a queue offset, so that a message has one
-//! copy there, however often it is asked for.
+//! Invariant: the delivery ends in the step that assigns the pointer's queue offset, so retries cannot
+//! dead-letter a message twice.
 
-use mq_protocol::cluster::item_result::Code;
-use mq_protocol::message::Place as Pointer;
 use mq_protocol::names::DEAD_LETTER_PREFIX;
-use mq_store::WriteBatch;
 
 use super::catalog::SubscriptionGroup;
 use super::keys::{IN_FLIGHT_KEY_LEN, KeyReader, ProgressKey};
-use super::machine::{Effects, Machine};
-use super::types::LogTime;
 
-/// Why a delivery becomes a dead letter. The numbers are persisted.
+/// Why a delivery is dead-lettered. The discriminants are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum DeadLetterReason {
-    /// It ended without success, and was the last one.
+    /// The last attempt failed.
     AttemptsExhausted = 1,
-    /// The client gives it up while it has it.
+    /// The client that holds the delivery requested it.
     ClientRequest = 2,
-    /// It ended without success, and the filters of all receives that could have it again pass it over.
+    /// The delivery failed, and no receive's filter matches the message any more.
     Filtered = 3,
 }
 
@@ -38,13 +32,13 @@ impl DeadLetterReason {
     }
 }
 
-/// Name of the topic that holds the dead letters of a subscription group.
+/// Returns the name of a subscription group's dead-letter topic.
 #[must_use]
 pub(crate) fn dead_letter_topic(group: &SubscriptionGroup) -> String {
     format!("{DEAD_LETTER_PREFIX}{}", group.name)
 }
 
-/// A delivery that is to become a dead letter.
+/// A delivery to dead-letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetter {
     pub key: ProgressKey,
@@ -62,36 +56,12 @@ impl DeadLetter {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut numbers = KeyReader(bytes);
-        let key = ProgressKey::decode(&mut numbers)?;
-        let (queue_offset, deliver_index) = (numbers.u64()?, numbers.u64()?);
-        let reason = DeadLetterReason::from_u8(numbers.u8()?)?;
-        numbers.rest().is_empty().then_some(Self { key, queue_offset, deliver_index, reason })
-    }
-}
-
-impl Machine {
-    /// Ends the delivery that a pointer comes from; its own queue exists. An error leaves both as they are.
-    pub(super) fn end_delivery(
-        &mut self,
-        pointer: &Pointer<'_>,
-        at: LogTime,
-        batch: &mut WriteBatch,
-        effects: &mut Effects,
-    ) -> Result<(), Code> {
-        let letter = DeadLetter::decode(pointer.source_key).ok_or(Code::Invalid)?;
-        let ProgressKey { group, queue } = letter.key;
-        let group = self.groups.living(group).ok_or(Code::SourceGone)?;
-        self.topics.living(queue.topic_id, queue.incarnation).ok_or(Code::SourceGone)?;
-        let to = self.topics.living(pointer.topic_id, pointer.incarnation).ok_or(Code::UnknownTopic)?;
-        if to.namespace != group.namespace || to.name != dead_letter_topic(group) {
-            return Err(Code::Invalid);
-        }
-        self.deliveries.lock().bury(&letter, at, batch)?;
-        // An ordered queue may have waited for it.
-        effects.wake.insert(queue.topic_id);
-        Ok(())
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = KeyReader(bytes);
+        let key = ProgressKey::decode(&mut reader)?;
+        let (queue_offset, deliver_index) = (reader.u64()?, reader.u64()?);
+        let reason = DeadLetterReason::from_u8(reader.u8()?)?;
+        reader.rest().is_empty().then_some(Self { key, queue_offset, deliver_index, reason })
     }
 }
 
@@ -108,8 +78,8 @@ mod tests {
         let letter =
             DeadLetter { key, queue_offset: 6, deliver_index: 7, reason: DeadLetterReason::ClientRequest };
         let bytes = letter.encode();
-        let numbers = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
-        assert_eq!(bytes[..20], numbers);
+        let reader = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
+        assert_eq!(bytes[..20], reader);
         assert_eq!(bytes[20..], [0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 7, 2]);
         assert_eq!(DeadLetter::decode(&bytes), Some(letter));
         for reason in [DeadLetterReason::AttemptsExhausted, DeadLetterReason::Filtered] {

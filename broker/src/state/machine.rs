@@ -1,17 +1,17 @@
-//! The broker group's state machine: one frame in, changes and answers out. Does no I/O itself.
+//! The broker group's state machine: turns a frame into state changes and results. Writes nothing itself.
 //!
-//! What always holds:
-//! * The outcome is a function of the frames applied so far: no clock, no randomness, no settings, no hash-map order,
-//!   and no dependence on how frames are grouped into calls.
-//! * Every item gets one answer. A command that makes no sense is answered, never an error: the log holds it for ever.
-//!   The exception, from feature level 2, is an unknown or undecodable command: another member may understand it.
+//! Invariants:
+//! - The outcome depends only on the frames applied so far: not on clocks, randomness, settings, hash-map
+//!   order or how frames are batched.
+//! - Every item gets one result. An invalid command is rejected, not an error, because it stays in the log.
+//!   From feature level 2 an unknown or undecodable command is an error: another member may understand it.
 
 mod consume;
-mod effects;
+mod pending;
 mod resources;
 mod results;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -19,30 +19,31 @@ use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TimeCommand};
 use mq_protocol::message::{Origin, Release};
 use mq_protocol::{command, feature_level};
 use mq_store::item::{ItemView, items};
-use mq_store::{QueueId, QueueOffset, QueueRun, State, StoreError, WriteBatch};
+use mq_store::{QueueId, QueueOffset, QueueRun, State, StoreError, Unit, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-pub(crate) use self::effects::{Effects, Skipped};
-pub(super) use self::results::{code_only, refused, stored, undecodable};
-use self::results::{decoded, legacy_feature_level, try_decoded, unknown};
+use self::results::{
+    code_only, decoded, legacy_feature_level, rejected, stored, try_decoded, undecodable, unknown,
+};
 use super::catalog::Catalog;
 use super::dedup::{DedupWindow, MAX_DEDUP_ENTRIES};
 use super::delivery::Deliveries;
 use super::groups::Groups;
+use super::keys::GroupRef;
 use super::message::{self, MessageMeta};
 use super::pins::PinnedRecords;
 use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
-use super::producers::{MAX_PRODUCERS, Producers, Verdict};
+use super::producers::{MAX_PRODUCERS, Producers, SequenceCheck};
 use super::queue_ranges::{self, SegmentQueueRanges};
-use super::retention::Retained;
+use super::retention::{LogFloor, Retained};
 use super::schedule::Schedule;
 use super::topics::Topics;
-use super::transactions::{GIVEN_UP_FAMILIES, HALF_FAMILIES};
+use super::transactions::{EXPIRED_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
 
-/// Bounds of the windows, constants of the feature level, and the log's segment size, a constant of the group. Smaller
-/// in tests only.
+/// Window limits (fixed by the feature level) and the segment size (fixed per group). Only tests use smaller
+/// limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Windows {
     pub producers: usize,
@@ -52,10 +53,38 @@ pub(crate) struct Windows {
 }
 
 impl Windows {
-    /// Those of a group whose log has segments of that size.
     pub(crate) fn new(segment_size: u64) -> Self {
         Self { producers: MAX_PRODUCERS, repeats: MAX_DEDUP_ENTRIES, outcomes: MAX_OUTCOMES, segment_size }
     }
+}
+
+/// Side effects of apply outside the key-value state.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Effects {
+    /// Units to append, in log order.
+    pub units: Vec<(QueueId, QueueOffset, Unit)>,
+    /// Deleted topics, as (id, incarnation).
+    pub removed: Vec<(u32, u32)>,
+    /// Topics whose long polls must be woken.
+    pub wake: BTreeSet<u32>,
+    /// Whether a topic was created, updated or deleted.
+    pub topics_changed: bool,
+    /// Requests for a digest of the state after this frame.
+    pub marks: Vec<DigestMarkCommand>,
+    /// Earliest due time of the new delayed messages.
+    pub timer: Option<u64>,
+    /// Earliest lease time of the newly scheduled transaction checks.
+    pub check: Option<u64>,
+    /// New retention floor. Queues must be purged up to it before the next frame.
+    pub floor: Option<LogFloor>,
+}
+
+/// Messages that were purged before a group consumed them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub group: GroupRef,
+    pub topic_id: u32,
+    pub count: u64,
 }
 
 /// The state machine. Only [`Machine::apply_frame`] changes it.
@@ -66,40 +95,38 @@ pub(crate) struct Machine {
     pub(super) outcomes: Schedule,
     pub(super) halves: Schedule,
     pub(super) expired: Schedule,
-    pub(super) needs: PinnedRecords,
+    pins: PinnedRecords,
     pub(super) groups: Groups,
     producers: Producers,
-    repeats: DedupWindow,
-    rolls: SegmentQueueRanges,
-    pub(super) max_outcomes: u64,
-    /// Shared with readers; written here only.
+    dedup: DedupWindow,
+    ranges: SegmentQueueRanges,
+    max_outcomes: u64,
+    /// This and the following fields are shared with readers, which never write them.
     pub retained: Arc<RwLock<Retained>>,
-    /// Shared with readers; written here only.
     pub catalog: Arc<RwLock<Catalog>>,
-    /// Shared with readers; written here only.
     pub deliveries: Arc<Mutex<Deliveries>>,
 }
 
 impl Machine {
-    /// The state machine as the state left it.
+    /// Loads the state machine from the store.
     pub(crate) fn load(shared: &Arc<dyn State>, windows: Windows) -> Result<Self, MachineError> {
         let state = &**shared;
         let topics = Topics::load(state)??;
         let groups = Groups::load(state)??;
         let mut catalog = Catalog::default();
-        topics.all_living().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
-        groups.all_living().for_each(|group| catalog.put_group(Arc::clone(group)));
+        topics.iter().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
+        groups.iter().for_each(|group| catalog.put_group(Arc::clone(group)));
         Ok(Self {
             topics,
             groups,
             timers: Schedule::load(shared, TIMER_FAMILIES)?,
             outcomes: Schedule::load(shared, OUTCOME_FAMILIES)?,
             halves: Schedule::load(shared, HALF_FAMILIES)?,
-            expired: Schedule::load(shared, GIVEN_UP_FAMILIES)?,
-            needs: PinnedRecords::load(shared, windows.segment_size)?,
+            expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
+            pins: PinnedRecords::load(shared, windows.segment_size)?,
             producers: Producers::load(state, windows.producers)??,
-            repeats: DedupWindow::load(state, windows.repeats)??,
-            rolls: SegmentQueueRanges::load(state, windows.segment_size)??,
+            dedup: DedupWindow::load(state, windows.repeats)??,
+            ranges: SegmentQueueRanges::load(state, windows.segment_size)??,
             max_outcomes: windows.outcomes,
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
             catalog: Arc::new(RwLock::new(catalog)),
@@ -111,12 +138,12 @@ impl Machine {
         &self.topics
     }
 
-    /// Takes notice of a frame of any kind, before its items are applied.
+    /// Must be called for a frame of any kind before its items are applied.
     pub(crate) fn begin_frame(&mut self, head: FrameHead, batch: &mut WriteBatch) {
         self.retained.write().begin_frame(head, batch);
     }
 
-    /// Applies the items of one frame and answers each.
+    /// Applies the items of one frame and returns an encoded result for each.
     pub(crate) fn apply_frame(
         &mut self,
         head: FrameHead,
@@ -124,12 +151,12 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<Vec<Bytes>, MachineError> {
-        if let Some(left) = self.rolls.begin_frame(head.offset, batch) {
-            self.rolls.put(&self.topics.roll(left), batch);
+        if let Some(sealed) = self.ranges.begin_frame(head.offset, batch) {
+            self.ranges.put(&self.topics.roll(sealed), batch);
         }
         self.producers.begin_frame(head.lease_time, batch);
-        self.repeats.begin_frame(head, batch);
-        let mut answers = Vec::new();
+        self.dedup.begin_frame(head, batch);
+        let mut results = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
             let mut result = match self.apply_item((head, number), &item?, batch, effects) {
@@ -139,7 +166,7 @@ impl Machine {
                             format!("cannot apply item {number} of log entry {}: {detail}", head.index);
                         return Err(MachineError::BadCommand { code, detail });
                     }
-                    refused(code, detail)
+                    rejected(code, detail)
                 }
                 result => result?,
             };
@@ -151,41 +178,42 @@ impl Machine {
             }
             // A BytesMut grows, so that encoding cannot fail.
             let _ = result.encode(&mut buffer);
-            answers.push(buffer.split().freeze());
+            results.push(buffer.split().freeze());
         }
         self.producers.end_frame(head.index, head.lease_time, batch);
-        self.repeats.end_frame(head.index, head.lease_time, batch);
-        Ok(answers)
+        self.dedup.end_frame(head.index, head.lease_time, batch);
+        Ok(results)
     }
 
-    /// Puts into the batch what is gathered over several frames.
+    /// Adds the changes accumulated over several frames to the batch.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         self.topics.flush(batch);
         self.timers.flush(batch);
         self.outcomes.flush(batch);
         self.halves.flush(batch);
         self.expired.flush(batch);
-        self.needs.flushed();
-        self.rolls.flushed();
+        self.pins.flushed();
+        self.ranges.flushed();
         self.retained.write().flush(batch);
     }
 
-    /// Drops what the state knows of the queues of lives that ended; before [`Machine::flush`] of the same batch.
+    /// Drops the queue ranges of deleted topic incarnations. Must precede [`Machine::flush`] for the same
+    /// batch.
     pub(crate) fn forget_queues(
         &self,
         state: &dyn State,
-        ended: &[(u32, u32)],
+        deleted: &[(u32, u32)],
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        ended.iter().try_for_each(|life| self.rolls.forget(state, *life, batch))
+        deleted.iter().try_for_each(|life| self.ranges.forget(state, *life, batch))
     }
 
-    /// The newest run of each living queue.
+    /// Returns the newest run of each existing queue.
     pub(crate) fn tails(&self) -> Vec<QueueRun> {
-        self.topics.tails(self.rolls.segment())
+        self.topics.tails(self.ranges.segment())
     }
 
-    /// The first positions of queues are these now: cursors move up, deliveries below them end.
+    /// Raises the minimum offsets of queues, advancing cursors and ending deliveries below them.
     pub(crate) fn raise_minimums(
         &mut self,
         minimums: &BTreeMap<QueueId, QueueOffset>,
@@ -196,12 +224,12 @@ impl Machine {
         for (queue, min) in minimums {
             if let Some(before) = self.topics.raise(*queue, min.0, batch) {
                 raised.insert(*queue, (before, min.0));
-                // An ordered group may have waited for a message that is gone.
+                // An ordered group may have been blocked by a purged message.
                 effects.wake.insert(queue.topic_id);
             }
         }
-        let begins_later = |group| self.groups.living(group).is_some_and(|group| group.from_latest);
-        let lost = self.deliveries.lock().raise(&raised, begins_later, batch);
+        let starts_at_latest = |group| self.groups.get(group).is_some_and(|group| group.from_latest);
+        let lost = self.deliveries.lock().raise(&raised, starts_at_latest, batch);
         let mut retained = self.retained.write();
         let mut skipped = Vec::with_capacity(lost.len());
         for (key @ (group, topic_id, _), count) in lost {
@@ -227,8 +255,8 @@ impl Machine {
                 let meta = message::read(item).map_err(|error| undecodable(item, error))?;
                 Ok(self.message((head, number), item, meta, batch, effects))
             }
-            command::PLACE => self.place((head, number), item, batch, effects),
-            command::RESCUE => self.rescue(head, item, batch),
+            command::PLACE => self.apply_pointer((head, number), item, batch, effects),
+            command::RESCUE => self.relocate(head, item, batch),
             command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch)),
             command::DELIVER => {
                 decoded(item, |command| self.deliver(&command, at, batch, effects).unwrap_or_else(code_only))
@@ -276,16 +304,16 @@ impl Machine {
     ) -> ItemResult {
         let unit = meta.unit(head.offset, item);
         let at_once = meta.release == Release::AtOnce;
-        if let Some(answer) = self.repeated(&meta, batch) {
+        if let Some(result) = self.deduplicate(&meta, batch) {
             if at_once {
                 queue_ranges::unplaced(unit.offset, batch);
             }
-            return answer;
+            return result;
         }
         let assigned = if at_once {
             self.topics.assign(meta.queue, &unit)
         } else {
-            self.topics.takes(meta.queue).map(|()| QueueOffset(NO_OFFSET))
+            self.topics.check_writable(meta.queue).map(|()| QueueOffset(NO_OFFSET))
         };
         let queue_offset = match assigned {
             Ok(queue_offset) => queue_offset,
@@ -299,37 +327,37 @@ impl Machine {
         let queue = meta.queue;
         self.retained.write().stored(head.store_time);
         let at = ItemId { index: head.index, item: number };
-        let place =
+        let location =
             StoredLocation { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
         match meta.release {
             Release::AtOnce => {
                 effects.units.push((queue, queue_offset, unit));
                 effects.wake.insert(queue.topic_id);
             }
-            Release::Due(due) => self.delay(&meta, (place, due), unit, batch, effects),
+            Release::Due(due) => self.delay(location, due, unit, batch, effects),
             Release::Commit { check_after_ms } => {
-                self.prepare(&meta, (place, head.lease_time, check_after_ms), unit, batch, effects);
+                self.prepare(location, head.lease_time, check_after_ms, unit, batch, effects);
             }
         }
         match meta.origin {
             Origin::Anonymous => {}
-            Origin::Native(numbered) => self.producers.stored(numbered, place),
-            Origin::SendKey(key) => self.repeats.stored(&key, &place),
+            Origin::Native(send) => self.producers.stored(send, location),
+            Origin::SendKey(key) => self.dedup.stored(&key, &location),
         }
-        stored(place, false)
+        stored(location, false)
     }
 
-    /// The answer to a message that was stored before, or that its producer's numbers forbid.
-    fn repeated(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
+    /// Returns the result for a duplicate send, or for one that its producer sequence rules out.
+    fn deduplicate(&mut self, meta: &MessageMeta, batch: &mut WriteBatch) -> Option<ItemResult> {
         match meta.origin {
             Origin::Anonymous => None,
-            Origin::Native(numbered) => match self.producers.check(numbered, batch) {
-                Verdict::New => None,
-                Verdict::Repeat(place) => Some(stored(place, true)),
-                Verdict::Refused(code) => Some(code_only(code)),
+            Origin::Native(send) => match self.producers.check(send, batch) {
+                SequenceCheck::New => None,
+                SequenceCheck::Duplicate(location) => Some(stored(location, true)),
+                SequenceCheck::Rejected(code) => Some(code_only(code)),
             },
-            // The key covers the topic's life, so that what it finds lies in this one.
-            Origin::SendKey(key) => self.repeats.find(&key).map(|place| stored(place, true)),
+            // The key covers the topic incarnation, so a match is in the current one.
+            Origin::SendKey(key) => self.dedup.find(&key).map(|location| stored(location, true)),
         }
     }
 }

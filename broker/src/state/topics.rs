@@ -1,9 +1,7 @@
-//! Topics: commands that change them, and the next offset of each of their queues.
+//! Topic commands and queue offset assignment.
 //!
-//! A topic's record stays for ever, also when it is deleted: a name keeps its id, and its next life gets the next
+//! The record of a deleted topic is kept, so that a recreated topic gets the same id and the next
 //! incarnation.
-
-mod tail;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +13,18 @@ use mq_store::{
 };
 use prost::Message;
 
-use self::tail::QueueTail;
-pub(crate) use self::tail::tail_of;
 use super::catalog::{READ, Topic, WRITE, full_name};
 use super::keys::{CorruptState, KeyReader, QUEUES, TOPICS, queue_key};
 
-/// Queues of a new topic when none are asked for.
+/// Default number of queues of a topic.
 pub const DEFAULT_QUEUES: u32 = 8;
-/// Most queues of a topic.
+/// Maximum number of queues of a topic.
 pub const MAX_QUEUES: u32 = 1_024;
-/// Longest namespace or name, in bytes, that apply stores; names are checked more closely before proposing.
+/// Maximum length of a namespace or name in bytes. Stricter validation happens before proposing.
 pub(crate) const MAX_NAME: usize = 255;
 const NORMAL: u32 = 1;
 
-/// What family `topics` keeps of a topic.
+/// Value in family `topics`. Its field names appear in dump output.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TopicRecord {
     #[prost(string, tag = "1")]
@@ -69,14 +65,12 @@ impl Entry {
     }
 }
 
-/// What a command did to a topic.
+/// Effect of a topic command.
 #[derive(Debug)]
 pub(crate) enum Changed {
-    /// It is there, new or with other settings.
+    /// Created or updated.
     Put(Arc<Topic>),
-    /// It is gone.
     Deleted(Arc<Topic>),
-    /// Everything was so already.
     Nothing,
 }
 
@@ -123,7 +117,7 @@ impl Topics {
 
     fn load_queue(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let queue = KeyReader(key).queue()?;
-        let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation)?;
         *entry.next.get_mut(queue.queue as usize)? = QueueTail::decode(KeyReader(value))?;
         Some(())
     }
@@ -132,31 +126,31 @@ impl Topics {
         self.entries.get((id as usize).checked_sub(1)?)
     }
 
-    fn living_mut(&mut self, id: u32, incarnation: u32) -> Option<&mut Entry> {
+    fn get_mut(&mut self, id: u32, incarnation: u32) -> Option<&mut Entry> {
         let entry = self.entries.get_mut((id as usize).checked_sub(1)?)?;
         (entry.living && entry.topic.incarnation == incarnation).then_some(entry)
     }
 
-    /// The topic of this life, if it lives.
-    pub(crate) fn living(&self, id: u32, incarnation: u32) -> Option<&Topic> {
+    /// Returns this incarnation of a topic unless it was deleted.
+    pub(crate) fn get(&self, id: u32, incarnation: u32) -> Option<&Topic> {
         let entry = self.entry(id)?;
         (entry.living && entry.topic.incarnation == incarnation).then_some(&*entry.topic)
     }
 
-    pub(crate) fn all_living(&self) -> impl Iterator<Item = &Arc<Topic>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.entries.iter().filter(|entry| entry.living).map(|entry| &entry.topic)
     }
 
-    /// First and next offset of a living queue.
+    /// Returns the minimum and next offset of a queue.
     pub(crate) fn range(&self, queue: QueueId) -> Option<(u64, u64)> {
         let entry = self.entry(queue.topic_id)?;
-        let lives = entry.living && entry.topic.incarnation == queue.incarnation;
-        entry.next.get(queue.queue as usize).filter(|_| lives).map(|tail| (tail.min, tail.next))
+        let exists = entry.living && entry.topic.incarnation == queue.incarnation;
+        entry.next.get(queue.queue as usize).filter(|_| exists).map(|tail| (tail.min, tail.next))
     }
 
-    /// Raises the first offset of a living queue; gives the one before when that changed something.
+    /// Raises a queue's minimum offset, returning the old one if it changed.
     pub(crate) fn raise(&mut self, queue: QueueId, min: u64, batch: &mut WriteBatch) -> Option<u64> {
-        let entry = self.living_mut(queue.topic_id, queue.incarnation)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation)?;
         let tail = entry.next.get_mut(queue.queue as usize)?;
         let (before, min) = (tail.min, min.min(tail.next));
         if min <= before {
@@ -167,7 +161,7 @@ impl Topics {
         Some(before)
     }
 
-    /// Next offsets of all living queues.
+    /// Returns the next offset of every queue.
     pub(crate) fn all_next(&self) -> BTreeMap<QueueId, QueueOffset> {
         let living = self.entries.iter().filter(|entry| entry.living);
         living
@@ -179,7 +173,7 @@ impl Topics {
             .collect()
     }
 
-    /// The newest run of each living queue; they lie in the segment that begins at `segment`.
+    /// Returns each queue's run in the active segment, which starts at `segment`.
     pub(crate) fn tails(&self, segment: LogOffset) -> Vec<QueueRun> {
         let living = self.entries.iter().filter(|entry| entry.living);
         let runs = living.flat_map(|entry| {
@@ -189,7 +183,7 @@ impl Topics {
         runs.collect()
     }
 
-    /// The log has left `segment`: gives the runs of all queues that got something in it, and begins new ones.
+    /// Closes and returns the non-empty runs of the sealed `segment`, and starts new ones.
     pub(crate) fn roll(&mut self, segment: LogOffset) -> Vec<QueueRun> {
         let mut runs = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.living) {
@@ -208,15 +202,15 @@ impl Topics {
         runs
     }
 
-    /// Gives the next offset of a queue to a message, if topic and queue are there and take messages.
+    /// Assigns the next offset of a writable queue to a message.
     pub(crate) fn assign(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
-        self.takes(queue)?;
+        self.check_writable(queue)?;
         self.assign_to(queue, unit)
     }
 
-    /// Whether topic and queue are there and take messages.
-    pub(crate) fn takes(&self, queue: QueueId) -> Result<(), Code> {
-        let topic = self.living(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
+    /// Checks that the queue exists and its topic is writable.
+    pub(crate) fn check_writable(&self, queue: QueueId) -> Result<(), Code> {
+        let topic = self.get(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         match topic.writable() {
             _ if queue.queue >= topic.queues => Err(Code::UnknownTopic),
             true => Ok(()),
@@ -224,9 +218,9 @@ impl Topics {
         }
     }
 
-    /// As [`Topics::assign`], for a message that was accepted before: the topic need not take new ones.
+    /// Like [`Topics::assign`], for a message accepted earlier: the topic need not be writable.
     pub(crate) fn assign_to(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
-        let entry = self.living_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
+        let entry = self.get_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
         let tail = entry.next.get_mut(queue.queue as usize).ok_or(Code::UnknownTopic)?;
         let offset = QueueOffset(tail.next);
         tail.next += 1;
@@ -237,11 +231,11 @@ impl Topics {
         Ok(offset)
     }
 
-    /// Writes the next offsets that changed since the last call.
+    /// Writes the queue tails changed since the last flush.
     pub(crate) fn flush(&mut self, batch: &mut WriteBatch) {
         for (id, queue) in std::mem::take(&mut self.dirty) {
             let Some(entry) = self.entries.get_mut((id as usize) - 1) else { continue };
-            // The topic may have been deleted, or made anew with fewer queues, since.
+            // The topic may since have been deleted, or recreated with fewer queues.
             if let Some(tail) = entry.next.get_mut(queue as usize)
                 && std::mem::replace(&mut tail.dirty, false)
             {
@@ -251,7 +245,7 @@ impl Topics {
         }
     }
 
-    /// Carries out a command.
+    /// Applies a topic command.
     pub(crate) fn command(
         &mut self,
         command: &TopicCommand,
@@ -285,7 +279,7 @@ impl Topics {
             permission: READ | WRITE,
             message_type: NORMAL,
         };
-        let topic = settings(base, command).map_err(|detail| (Code::Invalid, detail))?;
+        let topic = merge_settings(base, command).map_err(|detail| (Code::Invalid, detail))?;
         let queues = topic.queues;
         let entry =
             Entry { topic: Arc::new(topic), living: true, next: vec![QueueTail::default(); queues as usize] };
@@ -295,7 +289,7 @@ impl Topics {
             Some(old) => *old = entry,
             None => self.entries.push(entry),
         }
-        Ok(self.written(id, 0, batch))
+        Ok(self.write_topic(id, 0, batch))
     }
 
     fn change(
@@ -305,7 +299,7 @@ impl Topics {
         batch: &mut WriteBatch,
     ) -> Result<(TopicResult, Changed), (Code, String)> {
         let old = Arc::clone(&self.entries[id as usize - 1].topic);
-        let topic = settings((*old).clone(), command).map_err(|detail| (Code::Invalid, detail))?;
+        let topic = merge_settings((*old).clone(), command).map_err(|detail| (Code::Invalid, detail))?;
         if topic.queues < old.queues {
             let detail = format!("{} queues, the topic has {} and cannot shrink", topic.queues, old.queues);
             return Err((Code::Invalid, detail));
@@ -326,11 +320,11 @@ impl Topics {
         let entry = &mut self.entries[id as usize - 1];
         entry.next.resize(topic.queues as usize, QueueTail::default());
         entry.topic = Arc::new(topic);
-        Ok(self.written(id, old.queues, batch))
+        Ok(self.write_topic(id, old.queues, batch))
     }
 
-    /// Puts the record, and the queues from `first_new` on, into the batch.
-    fn written(&self, id: u32, first_new: u32, batch: &mut WriteBatch) -> (TopicResult, Changed) {
+    /// Writes the topic record and the queues starting at `first_new`.
+    fn write_topic(&self, id: u32, first_new: u32, batch: &mut WriteBatch) -> (TopicResult, Changed) {
         let entry = &self.entries[id as usize - 1];
         let incarnation = entry.topic.incarnation;
         batch.put(TOPICS, &id.to_be_bytes(), &entry.record().encode_to_vec());
@@ -354,8 +348,8 @@ impl Topics {
     }
 }
 
-/// Lays what the command names over a topic's settings.
-fn settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
+/// Validates the settings in `command` and applies them to `topic`.
+fn merge_settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
     if let Some(queues) = command.queues {
         if !(1..=MAX_QUEUES).contains(&queues) {
             return Err(format!("{queues} queues, allowed are 1 to {MAX_QUEUES}"));
@@ -377,7 +371,7 @@ fn settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
     Ok(topic)
 }
 
-/// What apply itself insists on, so that no command can break the keys.
+/// Rejects names that would break the key encoding.
 pub(crate) fn check_names(namespace: &str, name: &str) -> Result<(), String> {
     if name.is_empty() {
         return Err("the name is empty".to_owned());
@@ -391,4 +385,54 @@ pub(crate) fn check_names(namespace: &str, name: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// The end of a queue, now and (`rolled`) at the start of the active segment.
+#[derive(Clone, Copy, Debug, Default)]
+struct QueueTail {
+    next: u64,
+    /// Running digest of all units.
+    digest: u32,
+    rolled: u64,
+    rolled_digest: u32,
+    /// First offset that is not purged.
+    min: u64,
+    /// Not in the store yet.
+    dirty: bool,
+}
+
+impl QueueTail {
+    /// Encodes next u64, digest u32, rolled u64, rolled digest u32, min u64.
+    fn encode(&self) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        bytes[..8].copy_from_slice(&self.next.to_be_bytes());
+        bytes[8..12].copy_from_slice(&self.digest.to_be_bytes());
+        bytes[12..20].copy_from_slice(&self.rolled.to_be_bytes());
+        bytes[20..24].copy_from_slice(&self.rolled_digest.to_be_bytes());
+        bytes[24..].copy_from_slice(&self.min.to_be_bytes());
+        bytes
+    }
+
+    fn decode(mut reader: KeyReader<'_>) -> Option<Self> {
+        let (next, digest) = (reader.u64()?, reader.u32()?);
+        let (rolled, rolled_digest, min) = (reader.u64()?, reader.u32()?, reader.u64()?);
+        let whole = reader.rest().is_empty() && rolled <= next && min <= next;
+        whole.then_some(Self { next, digest, rolled, rolled_digest, min, dirty: false })
+    }
+
+    fn run(&self, id: QueueId, segment: LogOffset) -> QueueRun {
+        QueueRun {
+            id,
+            segment,
+            first: QueueOffset(self.rolled),
+            next: QueueOffset(self.next),
+            digest_before: self.rolled_digest,
+            digest: self.digest,
+        }
+    }
+}
+
+/// Decodes a queue's newest run from its value in family `queues`.
+pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<QueueRun> {
+    QueueTail::decode(KeyReader(value)).map(|tail| tail.run(id, segment))
 }

@@ -5,7 +5,7 @@ use mq_store::{LogOffset, QueueId, QueueOffset, StoreError};
 
 use super::keys::{CURSOR_KEY_LEN, CorruptState, IN_FLIGHT_KEY_LEN, KeyReader, QUEUE_KEY_LEN, queue_key};
 
-/// What a frame says of itself.
+/// Header of the frame being applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameHead {
     pub index: u64,
@@ -29,7 +29,7 @@ pub(crate) struct LogTime {
     pub lease_time: u64,
 }
 
-/// A message's place in the log: index of its frame, number of its item there.
+/// Identifies a log item by the index of its frame and its number in that frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ItemId {
     pub index: u64,
@@ -46,14 +46,14 @@ impl ItemId {
         key
     }
 
-    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
-        Some(Self { index: numbers.u64()?, item: numbers.u32()? })
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
+        Some(Self { index: reader.u64()?, item: reader.u32()? })
     }
 }
 
 pub(crate) const LOCATION_LEN: usize = QUEUE_KEY_LEN + 24 + ITEM_ID_LEN;
 
-/// Where a message was stored; all that the answer to its repeat needs.
+/// Where a message was stored: everything needed to respond to a duplicate send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredLocation {
     pub queue: QueueId,
@@ -74,20 +74,20 @@ impl StoredLocation {
         bytes
     }
 
-    pub(crate) fn decode(numbers: &mut KeyReader<'_>) -> Option<Self> {
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
         Some(Self {
-            queue: numbers.queue()?,
-            queue_offset: QueueOffset(numbers.u64()?),
-            item_offset: LogOffset(numbers.u64()?),
-            store_time: numbers.u64()?,
-            at: ItemId::decode(numbers)?,
+            queue: reader.queue()?,
+            queue_offset: QueueOffset(reader.u64()?),
+            item_offset: LogOffset(reader.u64()?),
+            store_time: reader.u64()?,
+            at: ItemId::decode(reader)?,
         })
     }
 }
 
 const _: () = assert!(CURSOR_KEY_LEN == 20 && IN_FLIGHT_KEY_LEN == 28 && LOCATION_LEN == 48);
 
-/// Why the state could not be loaded or a frame not be applied.
+/// Failure to load the state or to apply a frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MachineError {
     #[error(transparent)]
@@ -104,20 +104,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn place_round_trips() {
-        let place = StoredLocation {
+    fn stored_location_round_trips() {
+        let location = StoredLocation {
             queue: QueueId { topic_id: 1, incarnation: 2, queue: 3 },
             queue_offset: QueueOffset(4),
             item_offset: LogOffset(5),
             store_time: 6,
             at: ItemId { index: 7, item: 8 },
         };
-        let bytes = place.encode();
-        assert_eq!(StoredLocation::decode(&mut KeyReader(&bytes)), Some(place));
+        let bytes = location.encode();
+        assert_eq!(StoredLocation::decode(&mut KeyReader(&bytes)), Some(location));
         assert_eq!(
             StoredLocation::decode(&mut KeyReader(&bytes[..47])),
             None,
-            "a short value is not a place"
+            "a short value is not a location"
         );
     }
 }

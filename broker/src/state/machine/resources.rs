@@ -1,18 +1,20 @@
-//! Commands about what a broker group has: topics, groups, its log, producers.
+//! Applies topic, subscription group, retention, relocation and producer commands.
 
 use mq_protocol::cluster::{
     ItemResult, ProducerCommand, RetentionCommand, RetentionResult, SubscriptionGroupCommand, TopicCommand,
     item_result::Code,
 };
+use mq_protocol::message::Rescue;
+use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, WriteBatch};
 
-use super::results::{code_only, refused};
+use super::results::{code_only, rejected, undecodable};
 use super::{Effects, Machine};
 use crate::state::groups;
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 use crate::state::topics;
-use crate::state::types::{LogTime, MachineError};
+use crate::state::types::{FrameHead, LogTime, MachineError};
 
 impl Machine {
     pub(super) fn topic(
@@ -24,7 +26,7 @@ impl Machine {
     ) -> ItemResult {
         let (result, changed) = match self.topics.command(command, batch) {
             Ok(done) => done,
-            Err((code, detail)) => return refused(code, detail),
+            Err((code, detail)) => return rejected(code, detail),
         };
         match changed {
             topics::Changed::Nothing => {}
@@ -36,11 +38,11 @@ impl Machine {
             topics::Changed::Deleted(topic) => {
                 effects.topics_changed = true;
                 effects.wake.insert(topic.id);
-                // Units of this call that nobody has seen yet go with the topic.
+                // Drop the topic's units that are not yet published.
                 effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);
                 effects.removed.push((topic.id, topic.incarnation));
                 self.deliveries.lock().remove_topic(topic.id, batch);
-                self.repeats.remove_topic(topic.id, batch);
+                self.dedup.remove_topic(topic.id, batch);
                 self.retained.write().forget(|_, topic_id| topic_id == topic.id, batch);
                 self.catalog.write().remove_topic(&topic, at.index);
             }
@@ -56,19 +58,19 @@ impl Machine {
     ) -> ItemResult {
         let (result, changed) = match self.groups.command(command, offset, batch) {
             Ok(done) => done,
-            Err((code, detail)) => return refused(code, detail),
+            Err((code, detail)) => return rejected(code, detail),
         };
         match changed {
             groups::Changed::Nothing => {}
             groups::Changed::Put(group) => {
-                let life = GroupRef { id: group.id, incarnation: group.incarnation };
-                self.deliveries.lock().set_max_attempts(life, group.max_attempts, batch);
+                let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
+                self.deliveries.lock().set_max_attempts(group_ref, group.max_attempts, batch);
                 self.catalog.write().put_group(group);
             }
             groups::Changed::Deleted(group) => {
-                let life = GroupRef { id: group.id, incarnation: group.incarnation };
-                self.deliveries.lock().remove_group(life, batch);
-                self.retained.write().forget(|group, _| group == life, batch);
+                let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
+                self.deliveries.lock().remove_group(group_ref, batch);
+                self.retained.write().forget(|group, _| group == group_ref, batch);
                 self.catalog.write().remove_group(&group);
             }
         }
@@ -82,16 +84,18 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
         let rises = command.offset > self.retained.read().floor().offset.0;
-        if rises && self.needs_below(LogOffset(command.offset))? {
+        if rises && self.is_pinned_below(LogOffset(command.offset))? {
             return Ok(code_only(Code::StillNeeded));
         }
         let mut retained = self.retained.write();
         let raised = match retained.command(command, batch) {
             Ok(raised) => raised,
             Err(code) => {
-                let detail =
-                    format!("{} with entry {} is no end of a segment", command.offset, command.index);
-                return Ok(refused(code, detail));
+                let detail = format!(
+                    "offset {} with log index {} is not a segment boundary",
+                    command.offset, command.index
+                );
+                return Ok(rejected(code, detail));
             }
         };
         effects.floor = raised.or(effects.floor);
@@ -105,5 +109,46 @@ impl Machine {
             Ok(()) => ItemResult::default(),
             Err(code) => code_only(code),
         }
+    }
+
+    /// Returns whether a pin prevents raising the retention floor to `floor`.
+    pub(super) fn is_pinned_below(&mut self, floor: LogOffset) -> Result<bool, MachineError> {
+        let bound = self.retained.read().floor().offset;
+        self.pins.any_below(bound, floor)
+    }
+
+    /// Applies a relocation: the record's original offset now resolves to this item.
+    pub(super) fn relocate(
+        &mut self,
+        head: FrameHead,
+        item: &ItemView,
+        batch: &mut WriteBatch,
+    ) -> Result<ItemResult, MachineError> {
+        let Rescue { name: original, from, .. } =
+            Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
+        let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
+        let bound = self.retained.read().floor().offset;
+        if !self.pins.relocate(LogOffset(original), LogOffset(from), to, bound, batch)? {
+            return Ok(code_only(Code::SourceGone));
+        }
+        // Count the record as new, so that it is relocated at most once per retention period.
+        self.retained.write().stored(head.store_time);
+        Ok(ItemResult::default())
+    }
+
+    /// Drops the pins below a new retention floor. All changes up to the retention command must be in the
+    /// store.
+    pub(crate) fn drop_below(
+        &mut self,
+        floor: LogOffset,
+        batch: &mut WriteBatch,
+    ) -> Result<(), MachineError> {
+        for at in self.pins.drop_below(floor, batch)? {
+            if let Some(entry) = self.expired.get(at)? {
+                self.expired.remove(&entry, batch);
+            }
+        }
+        self.expired.flush(batch);
+        Ok(())
     }
 }
