@@ -1,6 +1,7 @@
-//! `mqbroker dev`: the same broker with one member, its settings made here instead of read from a file.
+//! `mqbroker dev`: a single-node broker configured by flags instead of a settings file.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -15,42 +16,33 @@ use crate::NotStarted;
 /// Options of `mqbroker dev`.
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Data folder.
+    /// Data directory.
     #[arg(long, value_name = "DIR", default_value = "mq-dev-data")]
     data: PathBuf,
-    /// Keeps data in a temporary folder and removes it at the end.
+    /// Store data in a temporary directory that is deleted on exit.
     #[arg(long, conflicts_with = "data")]
     memory: bool,
-    /// Host that routes name.
+    /// Host name or IP address that clients are given in topic routes.
     #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
     advertise: String,
-    /// Clients speak gRPC here; port 0 = any free one, as for the others.
+    /// Listen address for gRPC clients. Here and in the other listen addresses, port 0 picks a free port.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8081")]
     client_listen: String,
-    /// Nodes and administrators.
+    /// Listen address for `mqadmin` and other nodes.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:10911")]
     api_listen: String,
-    /// Raft.
+    /// Listen address for Raft replication.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:10912")]
     raft_listen: String,
-    /// `/metrics`.
+    /// Listen address for the HTTP endpoint `/metrics`.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:5557")]
     metrics_listen: String,
-    /// `/livez` and `/readyz`.
+    /// Listen address for the HTTP probes `/livez` and `/readyz`.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
     admin_listen: String,
 }
 
-/// Settings, and the folder that goes with the process.
-#[derive(Debug)]
-pub struct Prepared {
-    /// The settings.
-    pub config: Config,
-    /// Removed when dropped.
-    _temporary: Option<tempfile::TempDir>,
-}
-
-/// One warning per environment variable that looks like a setting: dev mode is configured by its flags alone.
+/// Returns a warning for each environment variable that looks like a setting, since dev mode ignores them.
 pub fn environment_warnings() -> Vec<String> {
     std::env::vars_os()
         .map(|(name, _)| name.to_string_lossy().escape_debug().to_string())
@@ -61,30 +53,29 @@ pub fn environment_warnings() -> Vec<String> {
 }
 
 impl Dev {
-    /// Makes the settings.
-    pub fn prepare(self) -> Result<Prepared, NotStarted> {
-        let temporary = match self.memory {
-            true => {
-                let made = tempfile::Builder::new().prefix("mq-dev-").tempdir();
-                Some(made.map_err(|source| NotStarted::System { what: "no temporary folder", source })?)
-            }
-            false => None,
-        };
-        let data = temporary.as_ref().map_or(self.data, |folder| folder.path().to_owned());
-        let own = |listen: &str| {
+    /// With `--memory`, creates a temporary data directory, which is deleted when the result is dropped.
+    pub fn create_temporary_directory(&mut self) -> Result<Option<tempfile::TempDir>, NotStarted> {
+        let failed = |source| NotStarted::System { what: "failed to create a temporary directory", source };
+        let create = || tempfile::Builder::new().prefix("mq-dev-").tempdir().map_err(failed);
+        Ok(self.memory.then(create).transpose()?.inspect(|directory| self.data = directory.path().to_owned()))
+    }
+
+    /// Builds the broker's settings.
+    pub fn into_config(self) -> Config {
+        let advertised = |listen: &str| {
             let port = listen.rsplit_once(':').map_or("0", |(_, port)| port);
             format!("{}:{port}", self.advertise)
         };
         let member = MemberSection {
             node: "dev".into(),
-            raft: own(&self.raft_listen),
-            api: own(&self.api_listen),
-            client: own(&self.client_listen),
+            raft: advertised(&self.raft_listen),
+            api: advertised(&self.api_listen),
+            client: advertised(&self.client_listen),
         };
         let mut config = Config {
             cluster: "dev".into(),
             node: "dev".into(),
-            data,
+            data: self.data,
             client_listen: self.client_listen,
             api_listen: self.api_listen,
             raft_listen: self.raft_listen,
@@ -96,26 +87,21 @@ impl Dev {
         };
         config.broker.group = vec![GroupSection { name: "broker-dev".into(), members: vec![member] }];
         config.log.segment_size = 256 << 20;
-        Ok(Prepared { config, _temporary: temporary })
+        config
     }
 }
 
-impl Prepared {
-    /// Says where everything is, once it serves.
-    pub async fn announce(&self, broker: &Broker, config: &Config) {
-        let ready = broker.readiness();
-        while !ready().ready || !broker.groups().iter().all(|group| group.leads()) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let endpoint = broker.client_address();
-        println!(
-            "endpoint   {endpoint}    (gRPC, RocketMQ 5 clients; topics and groups are made at first use)"
-        );
-        println!("admin      {}    (mqadmin --broker)", broker.api_address());
-        println!(
-            "probes     http://{}/readyz    metrics http://{}/metrics",
-            config.admin_listen, config.metrics_listen
-        );
-        println!("data       {}", config.data.display());
+/// Waits until the broker serves requests, then prints its addresses.
+pub async fn announce(broker: &Broker, data: &Path, probes: SocketAddr, metrics: SocketAddr) {
+    let readiness = broker.readiness();
+    while !readiness().ready || !broker.groups().iter().all(|group| group.leads()) {
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
+    let endpoint = broker.client_address();
+    println!(
+        "endpoint   {endpoint}    (gRPC, RocketMQ 5 clients; topics and groups are created on first use)"
+    );
+    println!("admin      {}    (mqadmin --broker)", broker.api_address());
+    println!("probes     http://{probes}/readyz    metrics http://{metrics}/metrics");
+    println!("data       {}", data.display());
 }

@@ -7,31 +7,26 @@
 //! exception: of these an unknown outcome is tried again while the caller waits (`docs/adr/0047`). A forwarded call is
 //! never forwarded again.
 
-use std::error::Error as _;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
+use mq_node::{ChannelPool, request_not_sent};
 use mq_protocol::{headers, v2};
 use mq_raft::{LeaderInfo, Leadership};
 use mq_store::Term;
-use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::api::grpc::context::{CallContext, Language};
 use crate::api::status;
 use crate::error::BrokerError;
 use crate::refusal::CallError;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause before a call is tried again when no change of leadership wakes it.
 const PAUSE: Duration = Duration::from_millis(30);
 /// How long an answer of a leader that was replaced is still waited for.
 const REPLACED_GRACE: Duration = Duration::from_millis(200);
-/// Connections to other nodes; addresses come from memberships, so that this is never reached in practice.
-const CHANNELS_MAX: usize = 256;
 /// Largest request: what fits into one frame of the log, with what a request has around it.
 pub const REQUEST_BYTES_MAX: usize = 9 << 20;
 /// Largest answer between nodes: bodies of 4 MiB with everything around them, several in a batch.
@@ -52,7 +47,7 @@ pub trait Answer: Sized {
 pub struct Forward {
     node: String,
     leader_wait: Duration,
-    channels: Mutex<FxHashMap<String, Channel>>,
+    channels: ChannelPool,
 }
 
 /// What became of a call that was sent to another node.
@@ -67,7 +62,7 @@ enum Sent<A> {
 impl Forward {
     /// `node` is this node's name; `leader_wait` bounds the wait for a leader within one call.
     pub fn new(node: String, leader_wait: Duration) -> Self {
-        Self { node, leader_wait, channels: Mutex::new(FxHashMap::default()) }
+        Self { node, leader_wait, channels: ChannelPool::default() }
     }
 
     /// This node's name.
@@ -77,24 +72,8 @@ impl Forward {
 
     /// A connection to an API address; it connects when it is first used.
     pub fn channel(&self, address: &str) -> Result<Channel, BrokerError> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|_| BrokerError::Internal { detail: format!("{address} is not an address") })?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2))
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(8 << 20);
-        if channels.len() >= CHANNELS_MAX {
-            channels.clear();
-        }
-        let channel = endpoint.connect_lazy();
-        channels.insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        let invalid = || BrokerError::Internal { detail: format!("{address} is not an address") };
+        self.channels.get(address).ok_or_else(invalid)
     }
 
     /// Serves a call at the leader: `local` while this node leads in that term, else `remote` with a connection to
@@ -173,7 +152,7 @@ impl Forward {
         };
         match outcome {
             Ok(response) => Sent::Answered(response),
-            Err(status) if never_left(&status) => Sent::NeverLeft,
+            Err(status) if request_not_sent(&status) => Sent::NeverLeft,
             Err(status) => {
                 tracing::debug!(leader = leader.node, %status, "forwarded call failed");
                 Sent::Unknown("the connection to the leader failed")
@@ -300,18 +279,6 @@ async fn replaced(mut leadership: watch::Receiver<Leadership>, leader: u64) {
         // The group stops here; the answer may still come.
         std::future::pending::<()>().await;
     }
-}
-
-/// True when no byte of the call can have reached the other side.
-fn never_left(status: &tonic::Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }
 
 /// The reply of a call that was served here, with the headers that go with its outcome.

@@ -31,7 +31,7 @@ pub mod routes;
 mod server;
 pub mod state;
 pub mod streams;
-pub mod tls;
 
 pub use config::{Config, ConfigError};
-pub use server::{Broker, Deps, StartError};
+pub use mq_node::{Deps, tls};
+pub use server::{Broker, StartError};

@@ -1,8 +1,7 @@
-//! `mqbroker`: settings, log lines, start, wait, stop.
+//! Entry point of `mqbroker`.
 
 mod dev;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,31 +9,22 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Config, Deps, StartError};
+use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::admin_http::{self, Readiness};
-use mq_runtime::clock::SystemClock;
-use mq_runtime::config_file::Sources;
 use mq_runtime::exit::Exit;
 use mq_runtime::host_port::NAME_SERVER_VARIABLE;
 use mq_runtime::metrics::Metrics;
 use mq_runtime::process;
-use mq_runtime::random::Random;
-use mq_runtime::shutdown::{Shutdown, Signals};
-use mq_runtime::tasks::Tasks;
-use mq_runtime::telemetry::{self, LogFormat};
 use mq_store::dump::command;
-use mq_store::{Backend, OsFileSystem, rollback, seeded};
+use mq_store::{rollback, seeded};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What is logged unless `MQ_LOG` says otherwise.
-const LOG: &str = "info";
-const DEV_LOG: &str = "warn";
+/// Time limit for a graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An orderly stop may take this long; then the process ends as it is, which loses nothing.
-const STOP_MAX: Duration = Duration::from_secs(30);
-
-/// A broker of RaftMQ: replicated messages for RocketMQ 5 clients.
+/// RaftMQ broker: stores and replicates messages for RocketMQ 5 clients.
 #[derive(Debug, Parser)]
 #[command(name = "mqbroker", version, args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -46,37 +36,32 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// A whole system in one process: one node, no name server, topics and groups made at first use.
+    /// Run a single-node development broker that needs no name server and creates topics and consumer groups
+    /// on first use.
     Dev(dev::Dev),
-    /// Shows a stopped node's data folder: identity, frames and messages of the log, state. Changes nothing in it.
+    /// Print the identity, log frames, messages and state in a stopped node's data directory, without
+    /// modifying it.
     Dump(Dump),
-    /// Discards a stopped node's log from a corrupt entry on, when no member can repair it. Loses acknowledged data.
+    /// Truncate a stopped node's log at a corrupt entry that no member can repair. Loses acknowledged data.
     AcceptDataLoss(rollback::command::Arguments),
 }
 
 #[derive(Debug, Args)]
 struct Dump {
     #[command(flatten)]
-    folder: command::Arguments,
-    /// Whole message bodies, not only their beginnings
+    arguments: command::Arguments,
+    /// Print complete message bodies instead of a prefix.
     #[arg(long)]
     bodies: bool,
 }
 
 #[derive(Debug, Args)]
 struct Run {
-    /// TOML file with the settings.
-    #[arg(short = 'c', long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Name servers, separated by `;` or `,`; overrides the setting `name.members`.
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Name server addresses (`host:port`), separated by `;` or `,`. Overrides the setting `name.members`.
     #[arg(short = 'n', long, alias = "namesrvAddr", value_name = "ADDRESSES")]
     namesrv: Option<String>,
-    /// Overrides one setting; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-    /// With a fresh data folder: wait to be added to a group that exists (`mqadmin addMember`); the setting `join`.
-    #[arg(long)]
-    join: bool,
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -84,68 +69,49 @@ type NotStarted = process::NotStarted<StartError>;
 fn main() -> ExitCode {
     let cli = Cli::parse();
     match cli.command {
-        Some(Command::Dump(Dump { folder, bodies })) => folder.run("mqbroker", &Messages { bodies }),
+        Some(Command::Dump(Dump { arguments, bodies })) => arguments.run("mqbroker", &Messages { bodies }),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqbroker"),
-        Some(Command::Dev(_)) | None => process::run(|| run(cli)),
+        Some(Command::Dev(dev)) => process::run(|| run_dev(dev)),
+        None => process::run(|| run(cli.run)),
     }
 }
 
-fn run(cli: Cli) -> Result<Exit, NotStarted> {
-    let (config, dev, warnings) = match cli.command {
-        Some(Command::Dev(dev)) => {
-            let prepared = dev.prepare()?;
-            let warnings = [dev::environment_warnings(), prepared.config.warnings("")].concat();
-            (prepared.config.clone(), Some(prepared), warnings)
-        }
-        Some(Command::Dump(_) | Command::AcceptDataLoss(_)) | None => {
-            let Run { config, namesrv, mut set, join } = cli.run;
-            set.extend(namesrv.map(|list| format!("name.members=[{}]", toml::Value::String(list))));
-            set.extend(join.then(|| "join=true".to_owned()));
-            let mut loaded = Sources::new(config, set).load::<Config>()?;
-            if let Err(error) = loaded.settings.validate() {
-                return Err(loaded.reject(&error.key, error.problem).into());
-            }
-            loaded.unknown_environment.retain(|name| name != seeded::VARIABLE);
-            let mut warnings = loaded.environment_warnings();
-            let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
-            warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
-            (loaded.settings, None, warnings)
-        }
-    };
-    let refused =
-        |refused| NotStarted::System { what: "the environment", source: std::io::Error::other(refused) };
-    telemetry::init(&mq_raft::log_filter(if dev.is_some() { DEV_LOG } else { LOG }), LogFormat::default())?;
-    for warning in warnings {
-        tracing::warn!("{warning}");
+fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {
+    config.set.extend(namesrv.map(|list| format!("name.members=[{}]", toml::Value::String(list))));
+    let mut loaded = config.into_sources().load::<Config>()?;
+    if let Err(error) = loaded.settings.validate() {
+        return Err(loaded.reject(&error.key, error.problem).into());
     }
-    seeded::admit().map_err(refused)?;
-    let system = |what| move |source| NotStarted::System { what, source };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .thread_name("client")
-        .enable_all()
-        .build()
-        .map_err(system("the runtime does not start"))?;
-    let exit = runtime.block_on(serve(config, dev.as_ref()))?;
-    // Blocking reads that hang with a disk must not keep the process.
-    runtime.shutdown_background();
-    Ok(exit)
+    loaded.unknown_environment.retain(|name| name != seeded::VARIABLE);
+    let mut warnings = loaded.environment_warnings();
+    let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
+    warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
+    startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
+    block_on(serve(&loaded.settings, false))
 }
 
-/// Starts, waits for a reason to stop, stops.
-async fn serve(config: Config, dev: Option<&dev::Prepared>) -> Result<Exit, NotStarted> {
-    let mut signals =
-        Signals::new().map_err(|source| NotStarted::System { what: "signals cannot be handled", source })?;
-    let shutdown = Shutdown::new();
-    let tasks = Tasks::new(Shutdown::new());
+fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
+    let _temporary = dev.create_temporary_directory()?;
+    let config = dev.into_config();
+    let warnings = [dev::environment_warnings(), config.warnings("")].concat();
+    startup::init_logging(&mq_raft::log_filter("warn"), &warnings)?;
+    block_on(serve(&config, true))
+}
+
+fn block_on(server: impl Future<Output = Result<Exit, NotStarted>>) -> Result<Exit, NotStarted> {
+    seeded::admit().map_err(startup::invalid_environment)?;
+    startup::block_on(tokio::runtime::Builder::new_multi_thread().thread_name("client"), server)
+}
+
+/// Runs the broker until it is shut down. With `announce`, prints its addresses once it is ready.
+async fn serve(config: &Config, announce: bool) -> Result<Exit, NotStarted> {
+    let mut lifecycle = Lifecycle::new()?;
     let metrics_port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
     let admin_port = admin_http::bind("admin_listen", &config.admin_listen).await?;
-    let deps = Deps {
-        fs: Arc::new(OsFileSystem),
-        clock: Arc::new(SystemClock::new()),
-        random: Random::from_os(),
-        backend: Backend::Rocks,
-    };
-    // Probes answer while groups start, which may take as long as fetching what a disk lost.
+    let failed = |source| NotStarted::System { what: "failed to read a bound address", source };
+    let metrics_address = metrics_port.local_addr().map_err(failed)?;
+    let probes_address = admin_port.local_addr().map_err(failed)?;
+    // Serve probes first: starting a group can take as long as fetching lost data from its peers.
     let check: Arc<OnceLock<Box<dyn Fn() -> mq_broker::ready::Readiness + Send + Sync>>> = Arc::default();
     let probe = {
         let check = Arc::clone(&check);
@@ -154,31 +120,24 @@ async fn serve(config: Config, dev: Option<&dev::Prepared>) -> Result<Exit, NotS
                 let reason = serde_json::to_value(&readiness.groups).unwrap_or_default();
                 Readiness { ready: readiness.ready, reason }
             }
-            None => Readiness { ready: false, reason: "the broker groups start".into() },
+            None => Readiness::not_ready("broker groups are starting"),
         }
     };
-    admin_http::serve(&tasks, "probes", admin_port, admin_http::probe_routes(Arc::new(probe)));
-    let broker = Broker::start(config.clone(), deps, shutdown.clone()).await.map_err(NotStarted::Start)?;
+    admin_http::serve(&lifecycle.tasks, "probes", admin_port, admin_http::probe_routes(Arc::new(probe)));
+    let start = Broker::start(config.clone(), Deps::system(), lifecycle.shutdown.clone());
+    let broker = start.await.map_err(NotStarted::Start)?;
     for warning in config.membership_warnings(&broker) {
         tracing::warn!("{warning}");
     }
     let _ = check.set(Box::new(broker.readiness()));
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
-    admin_http::serve(&tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
-    if let Some(dev) = dev {
+    admin_http::serve(&lifecycle.tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
+    if announce {
         tokio::select! {
-            () = dev.announce(&broker, &config) => {}
-            () = shutdown.wait(&mut signals) => {}
+            () = dev::announce(&broker, &config.data, probes_address, metrics_address) => {}
+            () = lifecycle.shutdown_requested() => {}
         }
     }
-    shutdown.wait(&mut signals).await;
-    let exit = shutdown.exit();
-    if exit == Exit::Disk {
-        process::leave_hanging_disk(exit);
-    }
-    process::stop_within(STOP_MAX, &mut signals, broker.stop()).await;
-    tasks.shutdown().stop();
-    tasks.wait(Duration::from_secs(1)).await;
-    Ok(exit)
+    Ok(lifecycle.run(STOP_TIMEOUT, broker.stop()).await)
 }

@@ -7,18 +7,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_node::Deps;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use mq_raft::{Transport, exit_of_store};
 use mq_runtime::admin_http::BindError;
-use mq_runtime::clock::Clock;
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure;
-use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
-use mq_store::fs::FileSystem;
-use mq_store::{Backend, DataLock, StoreError};
+use mq_store::{DataLock, StoreError};
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tonic::service::Routes as GrpcRoutes;
@@ -28,7 +26,7 @@ use crate::api::grpc::context::Port;
 use crate::api::grpc::handed_over::HandedOver;
 use crate::api::grpc::unread::Unread;
 use crate::api::grpc::{AutoCreate, MessagingApi};
-use crate::api::listener::{Bound, Listener};
+use crate::api::listener::{self, Bound, Listener};
 use crate::clients::Clients;
 use crate::config::{Config, ConfigError};
 use crate::disk::DiskRoom;
@@ -52,19 +50,6 @@ const REFRESH_METRICS_EVERY: Duration = Duration::from_secs(1);
 const COPIES_MAX: usize = 2_048;
 /// Tasks have this long to end after everything else has.
 const TASKS_END_MAX: Duration = Duration::from_secs(2);
-
-/// What a broker gets from its process.
-#[derive(Clone)]
-pub struct Deps {
-    /// All file access.
-    pub fs: Arc<dyn FileSystem>,
-    /// Wall and monotonic time.
-    pub clock: Arc<dyn Clock>,
-    /// Source of identities and marks.
-    pub random: Random,
-    /// Where derived state lives.
-    pub backend: Backend,
-}
 
 /// A broker did not start.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +107,7 @@ impl Broker {
         let connections = Connections::within_limits(&config)?;
         deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
-        let security = Security::of(&config.tls, &*deps.fs, &config.data, &own_hosts(&config))?;
+        let security = Security::new(&config.tls, &*deps.fs, &config.data, &own_hosts(&config))?;
         let client = Bound::bind("client_listen", &config.client_listen, Port::Client).await?;
         let api = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind(&config.raft_listen).await?;
@@ -373,8 +358,8 @@ impl Parts {
         }));
         let for_nodes = GrpcRoutes::new(messaging()).add_service(admin).add_service(members);
         [
-            client.serve(GrpcRoutes::new(messaging()), connections.client, security),
-            api.serve(for_nodes, connections.api, Security::off()),
+            listener::serve(client, GrpcRoutes::new(messaging()), connections.client, security),
+            listener::serve(api, for_nodes, connections.api, Security::newf()),
         ]
     }
 }

@@ -4,7 +4,6 @@ mod answer;
 pub mod call;
 mod kv;
 mod kv_watch;
-mod listener;
 mod registry;
 mod registry_admin;
 mod report;
@@ -12,17 +11,20 @@ mod rocketmq;
 mod status;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use mq_node::listener::{Bound, Limits, Listener};
+use mq_node::tls::Security;
 use mq_protocol::cluster::kv_server::KvServer;
 use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
+use mq_protocol::headers::{self, parse_timeout};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio::sync::Semaphore;
+use tonic::codegen::{Service as _, http};
 use tonic::service::Routes;
 
 use crate::node::Node;
-
-pub use listener::Api;
 
 /// Largest request: a full report's part.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -32,8 +34,29 @@ pub(crate) fn watchers() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(kv_watch::WATCHERS_MAX))
 }
 
-/// All services.
-pub(crate) fn routes(node: &Arc<Node>) -> Routes {
+/// Serves the API on `bound`. A request that outlives its `grpc-timeout` is cancelled.
+pub(crate) fn serve(bound: Bound, node: &Arc<Node>, connections_max: u32) -> Listener {
+    let limits = Limits {
+        queue_excess: true,
+        streams: 1_024,
+        window_bytes: 1 << 20,
+        header_bytes: 16 << 10,
+        drain_timeout: Duration::from_secs(2),
+        ..Limits::new(bound.port(), connections_max)
+    };
+    let routes = routes(node).prepare();
+    bound.serve_with(limits, Security::off(), move |request: http::Request<_>| {
+        let timeout =
+            request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
+        let response = routes.clone().call(request);
+        async move {
+            let response = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), response).await;
+            response.unwrap_or_else(|_| Ok(tonic::Status::cancelled("Timeout expired").into_http()))
+        }
+    })
+}
+
+fn routes(node: &Arc<Node>) -> Routes {
     let registry = RegistryServer::new(registry::RegistryApi { node: node.clone() });
     let messaging = MessagingServiceServer::new(rocketmq::RouteApi { node: node.clone() });
     let kv = KvServer::new(kv::KvApi { node: node.clone() });

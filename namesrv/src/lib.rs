@@ -18,7 +18,6 @@ mod liveness;
 mod metrics;
 pub mod name_state;
 mod node;
-mod peers;
 mod route_changes;
 pub mod route_table;
 mod server;
@@ -28,4 +27,5 @@ mod watch;
 pub use config::{
     Config, Limits, LogSection, MemberSection, NameSection, TimerProfile, TimersSection, Unusable,
 };
-pub use server::{Deps, NameServer, StartError};
+pub use mq_node::Deps;
+pub use server::{NameServer, StartError};

@@ -1,61 +1,40 @@
-//! `mqnamesrv`: settings, log lines, start, wait, stop.
+//! Entry point of `mqnamesrv`.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use mq_namesrv::dump::Names;
 use mq_namesrv::{Config, Deps, NameServer, StartError};
-use mq_runtime::admin_http;
-use mq_runtime::clock::SystemClock;
-use mq_runtime::config_file::Sources;
+use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::exit::Exit;
 use mq_runtime::metrics::Metrics;
-use mq_runtime::process;
-use mq_runtime::random::Random;
-use mq_runtime::shutdown::{Shutdown, Signals};
-use mq_runtime::tasks::Tasks;
-use mq_runtime::telemetry::{self, LogFormat};
+use mq_runtime::{admin_http, process};
 use mq_store::dump::command;
-use mq_store::{Backend, OsFileSystem, rollback, seeded};
+use mq_store::{rollback, seeded};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// An orderly stop may take this long; then the process ends as it is, which loses nothing.
-const STOP_MAX: Duration = Duration::from_secs(20);
+/// Time limit for a graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A name server of RaftMQ: topic routes and broker groups, replicated.
+/// RaftMQ name server: a replicated registry of broker groups and topic routes.
 #[derive(Debug, Parser)]
 #[command(name = "mqnamesrv", version, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    run: Run,
+    config: ConfigArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Shows a stopped node's data folder: identity, frames and commands of the log, state. Changes nothing in it.
+    /// Print the identity, log frames, commands and state in a stopped node's data directory, without modifying it.
     Dump(command::Arguments),
-    /// Discards a stopped node's log from a corrupt entry on, when no member can repair it. Loses acknowledged data.
+    /// Truncate a stopped node's log at a corrupt entry that no member can repair. Loses acknowledged data.
     AcceptDataLoss(rollback::command::Arguments),
-}
-
-#[derive(Debug, Args)]
-struct Run {
-    /// TOML file with the settings.
-    #[arg(short = 'c', long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Overrides one setting; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-    /// With a fresh data folder: wait to be added to a group that exists (`mqadmin addMember`); the setting `join`.
-    #[arg(long)]
-    join: bool,
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -63,66 +42,36 @@ type NotStarted = process::NotStarted<StartError>;
 fn main() -> ExitCode {
     let cli = Cli::parse();
     match cli.command {
-        Some(Command::Dump(folder)) => folder.run("mqnamesrv", &Names),
+        Some(Command::Dump(arguments)) => arguments.run("mqnamesrv", &Names),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqnamesrv"),
-        None => process::run(|| run(cli.run)),
+        None => process::run(|| run(cli.config)),
     }
 }
 
-fn run(Run { config, mut set, join }: Run) -> Result<Exit, NotStarted> {
-    let refused =
-        |refused| NotStarted::System { what: "the environment", source: std::io::Error::other(refused) };
-    seeded::admit_none().map_err(refused)?;
-    set.extend(join.then(|| "join=true".to_owned()));
-    let loaded = Sources::new(config, set).load::<Config>()?;
-    if let Err(unusable) = loaded.settings.validate() {
-        return Err(loaded.reject(&unusable.key, unusable.problem).into());
+fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {
+    seeded::admit_none().map_err(startup::invalid_environment)?;
+    let loaded = args.into_sources().load::<Config>()?;
+    if let Err(error) = loaded.settings.validate() {
+        return Err(loaded.reject(&error.key, error.problem).into());
     }
-    telemetry::init(&mq_raft::log_filter("info"), LogFormat::default())?;
-    for warning in loaded.environment_warnings() {
-        tracing::warn!("{warning}");
-    }
+    startup::init_logging(&mq_raft::log_filter("info"), &loaded.environment_warnings())?;
     if loaded.settings.name.members.len() == 2 && !loaded.settings.join {
         tracing::warn!("name.members lists two members and loses its quorum if either fails; use three");
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .thread_name("api")
-        .enable_all()
-        .build()
-        .map_err(|source| NotStarted::System { what: "the runtime does not start", source })?;
-    let exit = runtime.block_on(serve(&loaded.settings))?;
-    // Blocking reads that hang with a disk must not keep the process.
-    runtime.shutdown_background();
-    Ok(exit)
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    startup::block_on(runtime.worker_threads(2).thread_name("api"), serve(&loaded.settings))
 }
 
-/// Starts, waits for a reason to stop, stops.
+/// Runs the name server until it is shut down.
 async fn serve(config: &Config) -> Result<Exit, NotStarted> {
-    let mut signals =
-        Signals::new().map_err(|source| NotStarted::System { what: "signals cannot be handled", source })?;
-    let shutdown = Shutdown::new();
-    let tasks = Tasks::new(Shutdown::new());
+    let lifecycle = Lifecycle::new()?;
     let port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
-    let deps = Deps {
-        fs: Arc::new(OsFileSystem),
-        clock: Arc::new(SystemClock::new()),
-        random: Random::from_os(),
-        backend: Backend::Rocks,
-    };
-    let server = NameServer::start(config, deps, shutdown.clone()).await.map_err(NotStarted::Start)?;
+    let start = NameServer::start(config, Deps::system(), lifecycle.shutdown.clone());
+    let server = start.await.map_err(NotStarted::Start)?;
     let metrics = Metrics::new("mqnamesrv", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| server.register_metrics(registry));
     let routes = admin_http::metrics_routes(metrics).merge(admin_http::probe_routes(server.readiness()));
-    admin_http::serve(&tasks, "metrics", port, routes);
-    tracing::info!(cluster = config.cluster, node = config.node, api = %server.api_address(), "name server runs");
-    shutdown.wait(&mut signals).await;
-    let exit = shutdown.exit();
-    if exit == Exit::Disk {
-        process::leave_hanging_disk(exit);
-    }
-    process::stop_within(STOP_MAX, &mut signals, server.stop()).await;
-    tasks.shutdown().stop();
-    tasks.wait(Duration::from_secs(1)).await;
-    Ok(exit)
+    admin_http::serve(&lifecycle.tasks, "metrics", port, routes);
+    tracing::info!(cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
+    Ok(lifecycle.run(STOP_TIMEOUT, server.stop()).await)
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_node::ChannelPool;
 use mq_raft::{Leadership, RaftGroup};
 use mq_runtime::clock::Clock;
 use mq_runtime::random::Random;
@@ -17,7 +18,6 @@ use crate::error::NameError;
 use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
-use crate::peers::Peers;
 
 /// A proof of contact that is younger than this counts for signs of life; it is renewed each 3 s.
 const STILL_LEADS_MS: u64 = 5_000;
@@ -37,7 +37,7 @@ pub struct Node {
     /// When the leader was last reached.
     pub contact: Contact,
     /// The other name servers.
-    pub peers: Peers,
+    pub peers: ChannelPool,
     /// Monotonic time.
     pub clock: Arc<dyn Clock>,
     /// Numbers of digest marks.
@@ -96,7 +96,7 @@ impl Node {
             return seen.ready.then_some(Leader::Here(seen.term));
         }
         let leader = seen.leader.as_ref().filter(|_| !call.forwarded)?;
-        self.peers.channel(&leader.api_address).map(Leader::There)
+        self.peers.get(&leader.api_address).map(Leader::There)
     }
 
     /// Proposes a command in a term that this node leads, and returns what apply answered: a `NameKvResult` to a

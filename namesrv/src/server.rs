@@ -4,23 +4,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_node::listener::{Bound, Listener, Port};
+use mq_node::{ChannelPool, Deps};
 use mq_raft::{
     ApplyDeps, Deps as RaftDeps, Fatal, LeaderInfo, RaftGroup, StartError as RaftStartError, Transport,
     exit_of_store,
 };
-use mq_runtime::admin_http::{BindError, Readiness, bind};
-use mq_runtime::clock::Clock;
+use mq_runtime::admin_http::{BindError, Readiness};
 use mq_runtime::exit::Exit;
 use mq_runtime::open_files::{self, TooFew};
 use mq_runtime::process::StartFailure;
-use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
 use mq_store::state::STATE_FILES;
-use mq_store::{Backend, DataLock, FileSystem, StoreError};
+use mq_store::{DataLock, StoreError};
 use prometheus_client::registry::Registry;
 
-use crate::api::{self, Api};
+use crate::api;
 use crate::config::Config;
 use crate::contact::Contact;
 use crate::disk::DiskRoom;
@@ -28,24 +28,10 @@ use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 use crate::node::Node;
-use crate::peers::Peers;
 use crate::{state_machine, watch};
 
 /// The own tasks have this long to end.
 const TASKS_END_MAX: Duration = Duration::from_secs(3);
-
-/// What a name server gets from its process.
-#[derive(Clone)]
-pub struct Deps {
-    /// All file access.
-    pub fs: Arc<dyn FileSystem>,
-    /// Wall and monotonic time.
-    pub clock: Arc<dyn Clock>,
-    /// Source of ids.
-    pub random: Random,
-    /// What holds the state.
-    pub backend: Backend,
-}
 
 /// Why it does not start.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +89,8 @@ fn connections(config: &Config) -> Result<u32, TooFew> {
 pub struct NameServer {
     node: Arc<Node>,
     transport: Arc<Transport>,
-    api: Api,
+    api: Listener,
+    api_address: SocketAddr,
     tasks: Tasks,
     _lock: DataLock,
 }
@@ -117,7 +104,7 @@ impl NameServer {
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
-        let listener = bind("api_listen", &config.api_listen).await?;
+        let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind(&config.raft_listen).await?;
         let (state, metrics) = (NameState::default(), NameMetrics::default());
         let raft = match start_group(config, &deps, &transport, state.clone(), shutdown).await {
@@ -140,7 +127,7 @@ impl NameServer {
             state,
             liveness: Liveness::new(config.limits.lost_after_ms),
             contact: Contact::new(config.limits.route_age_ms_max),
-            peers: Peers::default(),
+            peers: ChannelPool::default(),
             clock: deps.clock,
             random: deps.random,
             leader_wait: Duration::from_millis(config.limits.leader_wait_ms),
@@ -153,15 +140,15 @@ impl NameServer {
         let room = Arc::new(DiskRoom::new(config.limits.free_bytes_min));
         node.raft.watch_room(room.clone());
         tasks.spawn("disk", OnError::Log, room.watch(node.raft.clone(), config.data.clone(), tasks.token()));
-        let routes = api::routes(&node);
-        let api = Api::serve(listener, routes, connections, Tasks::new(Shutdown::new()))?;
-        Ok(Self { node, transport, api, tasks, _lock: lock })
+        let api_address = bound.address();
+        let api = api::serve(bound, &node, connections);
+        Ok(Self { node, transport, api, api_address, tasks, _lock: lock })
     }
 
     /// Where brokers, administrators and clients reach it.
     #[must_use]
     pub fn api_address(&self) -> SocketAddr {
-        self.api.address()
+        self.api_address
     }
 
     /// Who leads the name group, as far as this node knows.

@@ -1,40 +1,51 @@
-//! Connections to the other name servers.
+//! Outgoing gRPC connections to other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::error::Error;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval and timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Addresses come from the membership, so that this is never reached in practice.
-const CHANNELS_MAX: usize = 64;
+/// The pool is emptied at this size. Addresses come from Raft memberships, so it is not reached in practice.
+const CHANNELS_MAX: usize = 256;
 
-/// One connection per address, made when it is first used.
+/// Caches one channel per address.
 #[derive(Debug, Default)]
-pub struct Peers {
-    channels: Mutex<BTreeMap<String, Channel>>,
+pub struct ChannelPool {
+    channels: Mutex<HashMap<String, Channel>>,
 }
 
-impl Peers {
-    /// The connection to an API address; `None` if that is no address.
-    pub fn channel(&self, address: &str) -> Option<Channel> {
+impl ChannelPool {
+    /// Returns the channel to `host:port`, which connects on first use, or `None` if the address is malformed.
+    pub fn get(&self, address: &str) -> Option<Channel> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Some(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        let channel = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE);
+            .keep_alive_timeout(KEEP_ALIVE)
+            .initial_stream_window_size(1 << 20)
+            .initial_connection_window_size(8 << 20)
+            .connect_lazy();
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }
-        let channel = endpoint.connect_lazy();
         channels.insert(address.to_owned(), channel.clone());
         Some(channel)
     }
+}
+
+/// Returns whether a request failed while connecting, so that no byte of it reached the peer and a retry is safe.
+/// After any other transport error the outcome is unknown.
+pub fn request_not_sent(status: &tonic::Status) -> bool {
+    std::iter::successors(status.source(), |&error| error.source())
+        .any(<dyn Error>::is::<tonic::ConnectError>)
 }

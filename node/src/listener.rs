@@ -1,9 +1,13 @@
-//! A listening port: one task per connection, bounded in number, owned by the listener until it is stopped.
+//! An HTTP/2 listener with optional TLS. It runs one task per connection and limits their number.
+//!
+//! Every request carries a [`Peer`] and a [`Connection`] in its extensions.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mq_runtime::admin_http::{self, BindError};
@@ -11,50 +15,122 @@ use mq_runtime::shutdown::Shutdown;
 use mq_runtime::sockets::{self, Sockets};
 use mq_runtime::tasks::{OnError, Tasks};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
-use super::fields::Counted;
-use super::grpc::context::{Link, Peer, Port};
 use crate::tls::Security;
 
-/// What each HTTP/2 connection begins with.
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The first byte of a TLS connection: a handshake record. No HTTP/2 connection begins with it.
+const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// First byte of a TLS connection (a handshake record). It cannot start an HTTP/2 preface.
 const TLS_HANDSHAKE: u8 = 22;
-/// A new connection has this long to say the preface, the TLS handshake included.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// A silent connection is asked for a sign of life this often, and closed when none comes: dead peers are noticed
-/// within 60 s (RB-52).
+/// Time for a new connection to complete the TLS handshake, if any, and send the preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Streams that a peer may reset before they are accepted. Every request that times out while this process is
+/// paused leaves one, and exceeding the limit closes the connection.
+const PENDING_RESETS_MAX: usize = 4_096;
+
+/// The kind of port that a connection arrived on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    /// The port for clients.
+    Client,
+    /// The port for other nodes and administrators. Only here can a request be a forwarded one.
+    Api,
+}
+
+/// The origin of a request.
 #[derive(Debug, Clone, Copy)]
-struct KeepAlive {
-    interval: Duration,
-    timeout: Duration,
+pub struct Peer {
+    /// The peer's socket address.
+    pub address: SocketAddr,
+    /// The local port that it connected to.
+    pub port: Port,
 }
 
-impl KeepAlive {
-    const SHIPPED: Self = Self { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
+/// A handle to the connection that carried a request. The default value is a closed connection.
+#[derive(Debug, Clone, Default)]
+pub struct Connection(Weak<Notify>);
+
+impl Connection {
+    /// Creates a handle that is open while `close_requested` is alive, and notifies it on [`Self::close`].
+    pub fn new(close_requested: &Arc<Notify>) -> Self {
+        Self(Arc::downgrade(close_requested))
+    }
+
+    /// Closes the connection and aborts its requests. Has no effect on [`Port::Api`], where one connection
+    /// carries the requests of many clients.
+    pub fn close(&self) {
+        if let Some(close_requested) = self.0.upgrade() {
+            close_requested.notify_one();
+        }
+    }
+
+    /// Returns whether the connection is still open.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
 }
 
-/// Calls at the same time on one connection.
-const STREAMS_MAX: u32 = 4_096;
-/// The same from another node: more than the receives that it may let wait, which must not hold its other calls up.
-const NODE_STREAMS_MAX: u32 = 1 << 20;
-/// Calls that a client may give up before they were looked at, as all of them do when a node was frozen for a while.
-const RESETS_MAX: usize = 4_096;
-/// Bytes of request headers.
-const HEADERS_MAX: u32 = 64 << 10;
-/// Open calls have this long to end when the listener stops.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+/// Limits and timeouts of a listener.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Maximum number of open connections.
+    pub connections: u32,
+    /// Whether excess connections wait in the kernel's backlog instead of being closed.
+    pub queue_excess: bool,
+    /// Maximum number of concurrent requests per connection.
+    pub streams: u32,
+    /// HTTP/2 flow-control window of a connection, in bytes.
+    pub window_bytes: u32,
+    /// Maximum size of a request's headers, in bytes.
+    pub header_bytes: u32,
+    /// Interval between pings on an idle connection.
+    pub ping_interval: Duration,
+    /// A connection is closed if a ping is not acknowledged within this time.
+    pub ping_timeout: Duration,
+    /// Time for in-flight requests to complete when the listener stops.
+    pub drain_timeout: Duration,
+}
 
-/// A connection, whatever carries it.
-trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+impl Limits {
+    /// Returns the default limits for a port. They detect a dead peer within 60 s.
+    pub fn new(port: Port, connections: u32) -> Self {
+        Self {
+            connections,
+            queue_excess: false,
+            // Another node's long polls must not use up the streams and block its other requests.
+            streams: if port == Port::Api { 1 << 20 } else { 4_096 },
+            window_bytes: 8 << 20,
+            header_bytes: 64 << 10,
+            ping_interval: Duration::from_secs(30),
+            ping_timeout: Duration::from_secs(20),
+            drain_timeout: Duration::from_secs(3),
+        }
+    }
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+/// A function that serves one HTTP request.
+pub trait Handler: Fn(http::Request<Incoming>) -> Self::Future + Send + Sync + 'static {
+    /// The pending response.
+    type Future: Future<Output = Result<http::Response<tonic::body::Body>, Infallible>> + Send + 'static;
+}
 
-/// A port that is bound; serves once [`Bound::serve`] is called.
+impl<H, F> Handler for H
+where
+    H: Fn(http::Request<Incoming>) -> F + Send + Sync + 'static,
+    F: Future<Output = Result<http::Response<tonic::body::Body>, Infallible>> + Send + 'static,
+{
+    type Future = F;
+}
+
+/// A plaintext or TLS byte stream.
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// A bound socket that does not accept connections yet.
 #[derive(Debug)]
 pub struct Bound {
     socket: sockets::Listener,
@@ -62,15 +138,8 @@ pub struct Bound {
     port: Port,
 }
 
-/// A port that serves.
-#[derive(Debug)]
-pub struct Listener {
-    abort: CancellationToken,
-    tasks: Tasks,
-}
-
 impl Bound {
-    /// Binds an address; the error names it.
+    /// Binds `address`. `setting` is the key that configured it, for the error message.
     pub async fn bind(setting: &'static str, address: &str, port: Port) -> Result<Self, BindError> {
         let socket = admin_http::bind(setting, address).await?;
         let failed = |source| BindError { setting, address: address.to_owned(), source };
@@ -78,232 +147,263 @@ impl Bound {
         Ok(Self { socket: Sockets::new().listener(socket), address, port })
     }
 
-    /// The address with the port that was really taken.
+    /// Returns the bound address, with the actual port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Accepts connections until [`Listener::stop`]; `security` says which.
+    /// Returns the kind of port.
+    pub fn port(&self) -> Port {
+        self.port
+    }
+
+    /// Serves `routes` with the default limits until [`Listener::stop`].
     pub fn serve(self, routes: Routes, connections_max: u32, security: Security) -> Listener {
-        let listener = Listener { abort: CancellationToken::new(), tasks: Tasks::new(Shutdown::new()) };
-        let accept = Accept {
-            routes: routes.prepare(),
-            security: Arc::new(security),
-            permits: Arc::new(Semaphore::new(connections_max as usize)),
-            stop: listener.tasks.token(),
-            abort: listener.abort.clone(),
-            tasks: listener.tasks.clone(),
-        };
-        listener.tasks.spawn("accept connections", OnError::Log, accept.run(self));
-        listener
+        let (limits, routes) = (Limits::new(self.port, connections_max), routes.prepare());
+        self.serve_with(limits, security, move |request| routes.clone().call(request))
+    }
+
+    /// Passes requests to `handler` until [`Listener::stop`].
+    pub fn serve_with(self, limits: Limits, security: Security, handler: impl Handler) -> Listener {
+        let (abort, tasks) = (CancellationToken::new(), Tasks::new(Shutdown::new()));
+        let server = Arc::new(Server { handler, security, limits, stop: tasks.token() });
+        tasks.spawn("accept connections", OnError::Log, server.accept(self, tasks.clone(), abort.clone()));
+        Listener { abort, tasks, drain_timeout: limits.drain_timeout }
     }
 }
 
+/// A running listener.
+#[derive(Debug)]
+pub struct Listener {
+    abort: CancellationToken,
+    tasks: Tasks,
+    drain_timeout: Duration,
+}
+
 impl Listener {
-    /// Closes everything at once, as the death of the process would.
-    #[cfg(feature = "testkit")]
+    /// Closes all connections without draining them, as a crash would.
     pub fn abort(&self) {
         self.abort.cancel();
         self.tasks.shutdown().stop();
     }
 
-    /// Accepts nothing more, lets open calls end, then closes what is left.
+    /// Stops accepting, waits for in-flight requests up to the drain timeout, then closes all connections.
     pub async fn stop(&self) {
         self.tasks.shutdown().stop();
-        if !self.tasks.wait(DRAIN_MAX + Duration::from_secs(1)).await {
-            tracing::warn!("connections did not end in time");
+        if !self.tasks.wait(self.drain_timeout + Duration::from_secs(1)).await {
+            tracing::warn!("timed out waiting for connections to close");
         }
     }
 }
 
-struct Accept {
-    routes: Routes,
-    security: Arc<Security>,
-    permits: Arc<Semaphore>,
+/// State shared by the tasks of one listener.
+struct Server<H> {
+    handler: H,
+    security: Security,
+    limits: Limits,
     stop: CancellationToken,
-    abort: CancellationToken,
-    tasks: Tasks,
 }
 
-impl Accept {
-    async fn run(self, bound: Bound) {
-        loop {
-            let (stream, address) = tokio::select! {
-                () = self.stop.cancelled() => return,
-                accepted = bound.socket.accept() => accepted,
-            };
-            let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-                tracing::debug!(%address, "refused a connection: limits.connections_max is reached");
+impl<H: Handler> Server<H> {
+    async fn accept(self: Arc<Self>, bound: Bound, tasks: Tasks, abort: CancellationToken) {
+        let permits = Arc::new(Semaphore::new(self.limits.connections as usize));
+        let next = || async {
+            if self.limits.queue_excess {
+                // Only this task takes permits, so the one waited for is still free below.
+                drop(permits.acquire().await);
+            }
+            bound.socket.accept().await
+        };
+        while let Some((stream, address)) = self.stop.run_until_cancelled(next()).await {
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                tracing::debug!(%address, "rejected a connection: limits.connections_max reached");
                 continue;
             };
-            let peer = Peer { address, port: bound.port };
-            let (security, routes, stop) =
-                (Arc::clone(&self.security), self.routes.clone(), self.stop.clone());
+            let (server, abort, peer) =
+                (Arc::clone(&self), abort.clone(), Peer { address, port: bound.port });
             let connection = async move {
-                match tokio::time::timeout(SILENCE_MAX, opened(stream, &security)).await {
-                    Ok(Some(stream)) => connection(stream, (peer, KeepAlive::SHIPPED), routes, stop).await,
-                    Ok(None) => {}
-                    Err(_) => tracing::debug!(%address, "closed a connection that did not speak in time"),
+                let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, &server.security));
+                match server.stop.run_until_cancelled(handshake).await {
+                    Some(Ok(Some(stream))) => server.serve_connection(stream, peer).await,
+                    Some(Err(_)) => tracing::debug!(%address, "connection handshake timed out"),
+                    Some(Ok(None)) | None => {}
                 }
             };
-            let abort = self.abort.clone();
-            self.tasks.spawn("connection", OnError::Log, async move {
+            tasks.spawn("connection", OnError::Log, async move {
                 abort.run_until_cancelled(connection).await;
                 drop(permit);
             });
         }
     }
-}
 
-/// Reads the preface; false as soon as what comes is something else.
-async fn says_preface(stream: &mut (impl AsyncRead + Unpin)) -> bool {
-    let mut first = [0; PREFACE.len()];
-    let mut len = 0;
-    while len < first.len() {
-        match stream.read(&mut first[len..]).await {
-            Ok(more @ 1..) => len += more,
-            _ => return false,
-        }
-        if first[..len] != PREFACE[..len] {
-            return false;
+    async fn serve_connection(&self, stream: Box<dyn Io>, peer: Peer) {
+        // Dropped on return, which marks every `Connection` handle as closed.
+        let close_requested = Arc::default();
+        let connection = Connection::new(&close_requested);
+        let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+            request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(connection.clone());
+            (self.handler)(request)
+        });
+        let serving = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(self.limits.ping_interval)
+            .keep_alive_timeout(self.limits.ping_timeout)
+            .initial_stream_window_size(1 << 20)
+            .initial_connection_window_size(self.limits.window_bytes)
+            .max_concurrent_streams(self.limits.streams)
+            .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+            .max_header_list_size(self.limits.header_bytes)
+            .serve_connection(TokioIo::new(stream), service);
+        tokio::pin!(serving);
+        let result = tokio::select! {
+            result = serving.as_mut() => result,
+            () = close_requested.notified(), if peer.port == Port::Client => {
+                return tracing::warn!(address = %peer.address, "disconnected a client that does not read its responses");
+            }
+            () = self.stop.cancelled() => {
+                serving.as_mut().graceful_shutdown();
+                tokio::time::timeout(self.limits.drain_timeout, serving).await.unwrap_or(Ok(()))
+            }
+        };
+        if let Err(error) = result {
+            tracing::debug!(address = %peer.address, %error, "connection failed");
         }
     }
-    true
 }
 
-/// Waits for the preface, in plaintext or inside of TLS; none when something else comes, or what is not served here.
-async fn opened(stream: sockets::Connection, security: &Security) -> Option<Box<dyn Wire>> {
+/// Detects TLS or plaintext and waits for the HTTP/2 preface. Returns `None` if the connection must be closed.
+async fn handshake(stream: sockets::Connection, security: &Security) -> Option<Box<dyn Io>> {
     let mut first = [0];
-    let said = stream.stream().peek(&mut first).await.is_ok_and(|len| len == 1);
+    stream.stream().peek(&mut first).await.ok().filter(|&len| len == 1)?;
     match security.acceptor() {
-        _ if !said => None,
-        Some(acceptor) if first == [TLS_HANDSHAKE] => match acceptor.accept(stream).await {
-            Ok(stream) => {
-                let (reading, writing) = tokio::io::split(stream);
-                after_preface(reading, writing).await
-            }
-            Err(error) => {
-                tracing::debug!(%error, "a TLS handshake failed");
-                None
-            }
-        },
-        _ if security.takes_plaintext() => {
-            let (reading, writing) = tokio::io::split(stream);
-            after_preface(reading, writing).await
+        Some(acceptor) if first == [TLS_HANDSHAKE] => {
+            let accepted = acceptor.accept(stream).await;
+            expect_preface(
+                accepted.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()?,
+            )
+            .await
         }
+        _ if security.allows_plaintext() => expect_preface(stream).await,
         _ => {
-            tracing::debug!("closed a plaintext connection: tls.mode is `required`");
+            tracing::debug!("rejected a plaintext connection: tls.mode is `required`");
             None
         }
     }
 }
 
-async fn after_preface<R, W>(mut reading: R, writing: W) -> Option<Box<dyn Wire>>
-where
-    R: AsyncRead + Send + Unpin + 'static,
-    W: AsyncWrite + Send + Unpin + 'static,
-{
-    let said = says_preface(&mut reading).await;
-    said.then(|| Box::new(tokio::io::join(PREFACE.as_slice().chain(reading), writing)) as Box<dyn Wire>)
+/// Reads the preface and returns a stream that replays it, since hyper expects to read it too.
+async fn expect_preface(stream: impl Io + 'static) -> Option<Box<dyn Io>> {
+    let (mut reader, writer) = tokio::io::split(stream);
+    let valid = read_preface(&mut reader).await;
+    valid.then(|| Box::new(tokio::io::join(HTTP2_PREFACE.as_slice().chain(reader), writer)) as Box<dyn Io>)
 }
 
-async fn connection(
-    stream: Box<dyn Wire>,
-    (peer, keep_alive): (Peer, KeepAlive),
-    routes: Routes,
-    stop: CancellationToken,
-) {
-    // Ends with this function, and so with the connection.
-    let connected = Arc::default();
-    let link = Link::of(&connected);
-    let service = hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(peer);
-        request.extensions_mut().insert(link.clone());
-        let (head, body) = request.into_parts();
-        let counted = Counted::new(head.uri.path(), body);
-        routes.clone().call(http::Request::from_parts(head, counted))
-    });
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder
-        .timer(TokioTimer::new())
-        .keep_alive_interval(keep_alive.interval)
-        .keep_alive_timeout(keep_alive.timeout)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(8 << 20)
-        .max_concurrent_streams(if peer.port == Port::Api { NODE_STREAMS_MAX } else { STREAMS_MAX })
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        .max_header_list_size(HEADERS_MAX);
-    let serving = builder.serve_connection(TokioIo::new(stream), service);
-    tokio::pin!(serving);
-    let ended = tokio::select! {
-        ended = serving.as_mut() => ended,
-        // Another node's connection carries the calls of many clients.
-        () = connected.notified(), if peer.port == Port::Client => {
-            return tracing::warn!(address = %peer.address, "closed: it does not read its answers");
+/// Consumes the HTTP/2 preface. Returns false as soon as the input differs from it.
+async fn read_preface(stream: &mut (impl AsyncRead + Unpin)) -> bool {
+    let mut buffer = [0; HTTP2_PREFACE.len()];
+    let mut len = 0;
+    while len < buffer.len() {
+        match stream.read(&mut buffer[len..]).await {
+            Ok(read @ 1..) if HTTP2_PREFACE.starts_with(&buffer[..len + read]) => len += read,
+            _ => return false,
         }
-        () = stop.cancelled() => {
-            serving.as_mut().graceful_shutdown();
-            match tokio::time::timeout(DRAIN_MAX, serving).await {
-                Ok(ended) => ended,
-                Err(_) => return,
-            }
-        }
-    };
-    if let Err(error) = ended {
-        tracing::debug!(address = %peer.address, %error, "connection ended");
     }
+    true
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpStream;
+
     use super::*;
+    use crate::{ChannelPool, request_not_sent};
+
+    const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+
+    /// Starts a listener whose responses report the peer address in the `peer` header.
+    async fn start(limits: Limits) -> (Listener, SocketAddr) {
+        let bound = Bound::bind("listen", "127.0.0.1:0", Port::Client).await.expect("bind");
+        let address = bound.address();
+        let handler = |request: http::Request<Incoming>| {
+            let peer = request.extensions().get::<Peer>().expect("peer extension");
+            assert!(request.extensions().get::<Connection>().expect("connection extension").is_open());
+            let response = http::Response::builder().header("peer", peer.address.to_string());
+            std::future::ready(Ok(response.body(tonic::body::Body::empty()).expect("response")))
+        };
+        (bound.serve_with(limits, Security::off(), handler), address)
+    }
+
+    async fn connect(address: SocketAddr) -> TcpStream {
+        let mut stream = TcpStream::connect(address).await.expect("connect");
+        stream.write_all(&[&HTTP2_PREFACE[..], &EMPTY_SETTINGS].concat()).await.expect("write preface");
+        stream
+    }
 
     #[tokio::test]
-    async fn only_the_whole_preface_is_taken() {
-        let mut whole: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nrest";
-        assert!(says_preface(&mut whole).await);
-        assert_eq!(whole, b"rest", "what follows is left");
-        for mut bad in [&b""[..], b"P", b"GET / HTTP/1.1\r\n\r\n", &PREFACE[..23]] {
-            assert!(!says_preface(&mut bad).await);
+    async fn handlers_see_the_peer_address_until_the_listener_stops() {
+        let (listener, address) = start(Limits::new(Port::Client, 1)).await;
+        let send = async || {
+            let mut channel = ChannelPool::default().get(&address.to_string()).expect("valid address");
+            std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+            channel.call(http::Request::new(tonic::body::Body::empty())).await
+        };
+        let response = send().await.expect("response");
+        let peer: SocketAddr = response.headers()["peer"].to_str().expect("ASCII").parse().expect("address");
+        assert!(peer.ip().is_loopback() && peer != address, "{peer}");
+        listener.stop().await;
+        let error = send().await.expect_err("port is closed");
+        assert!(request_not_sent(&tonic::Status::from_error(error.into())));
+        assert!(!request_not_sent(&tonic::Status::unavailable("connection reset")));
+    }
+
+    #[tokio::test]
+    async fn excess_connections_are_closed_or_queued() {
+        for queue_excess in [false, true] {
+            let (listener, address) = start(Limits { queue_excess, ..Limits::new(Port::Client, 1) }).await;
+            let mut first = connect(address).await;
+            first.read_u8().await.expect("first connection is served");
+            let mut second = connect(address).await;
+            if queue_excess {
+                assert!(tokio::time::timeout(Duration::from_millis(100), second.read_u8()).await.is_err());
+                drop(first);
+            }
+            assert_eq!(second.read_u8().await.is_ok(), queue_excess);
+            listener.abort();
         }
     }
 
-    /// RB-52 (a hundredth of the times): a peer that is gone without a word.
     #[tokio::test]
-    async fn a_connection_without_a_sign_of_life_is_closed() {
-        assert!(KeepAlive::SHIPPED.interval + KeepAlive::SHIPPED.timeout < Duration::from_secs(60));
-        let hundredth = KeepAlive {
-            interval: KeepAlive::SHIPPED.interval / 100,
-            timeout: KeepAlive::SHIPPED.timeout / 100,
-        };
-        use tokio::io::AsyncWriteExt as _;
-        let (ours, mut theirs) = tokio::io::duplex(1 << 16);
-        theirs.write_all(PREFACE).await.expect("room");
-        theirs.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.expect("room for empty settings");
-        let began = std::time::Instant::now();
-        let peer = Peer { address: ([127, 0, 0, 1], 1).into(), port: Port::Client };
-        // It reads, so that nothing fails on its way, and never answers a ping.
-        let silent = async {
-            let mut read = Vec::new();
-            let _ = theirs.read_to_end(&mut read).await;
-            read
-        };
-        let stop = CancellationToken::new();
-        let serving = connection(Box::new(ours), (peer, hundredth), Routes::default(), stop);
-        let (read, ()) = tokio::join!(silent, serving);
-        let took = began.elapsed();
-        assert!(
-            read.windows(2).any(|kind_and_flags| kind_and_flags == [6, 0]),
-            "it was asked for a sign of life"
-        );
-        assert!((Duration::from_millis(400)..Duration::from_secs(5)).contains(&took), "{took:?}");
+    async fn only_the_complete_preface_is_accepted() {
+        let mut valid: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nrest";
+        assert!(read_preface(&mut valid).await);
+        assert_eq!(valid, b"rest", "bytes after the preface are not consumed");
+        for mut invalid in [&b""[..], b"P", b"GET / HTTP/1.1\r\n\r\n", &HTTP2_PREFACE[..23]] {
+            assert!(!read_preface(&mut invalid).await);
+        }
     }
 
     #[tokio::test]
-    async fn one_byte_and_silence_is_no_preface() {
-        let (mut ours, mut theirs) = tokio::io::duplex(64);
-        tokio::io::AsyncWriteExt::write_all(&mut theirs, b"P").await.expect("room");
-        let said = tokio::time::timeout(Duration::from_millis(50), says_preface(&mut ours)).await;
-        assert!(said.is_err(), "still waited for, until the time is over");
+    async fn connection_is_closed_when_pings_are_not_acknowledged() {
+        let mut limits = Limits::new(Port::Client, 1);
+        assert!(limits.ping_interval + limits.ping_timeout < Duration::from_secs(60));
+        limits.ping_interval /= 100;
+        limits.ping_timeout /= 100;
+        let (_listener, address) = start(limits).await;
+        let started = std::time::Instant::now();
+        let mut received = Vec::new();
+        let _ = connect(address).await.read_to_end(&mut received).await;
+        let elapsed = started.elapsed();
+        assert!(received.windows(2).any(|type_and_flags| type_and_flags == [6, 0]), "expected a PING frame");
+        assert!((Duration::from_millis(400)..Duration::from_secs(5)).contains(&elapsed), "{elapsed:?}");
+    }
+
+    #[tokio::test]
+    async fn partial_preface_stays_pending() {
+        let (mut server, mut client) = tokio::io::duplex(64);
+        client.write_all(b"P").await.expect("write");
+        let result = tokio::time::timeout(Duration::from_millis(50), read_preface(&mut server)).await;
+        assert!(result.is_err(), "read_preface must wait for the remaining bytes");
     }
 }

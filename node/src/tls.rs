@@ -1,6 +1,6 @@
-//! TLS on the client port (D24): which connections it takes, and with whose certificate.
+//! TLS settings and certificates for the client port.
 //!
-//! A certificate that this broker made for itself lies in `<data>/tls/private/generated.pem`:
+//! A self-signed certificate is stored in `<data>/tls/private/generated.pem`:
 //!
 //! ```text
 //! names: localhost,127.0.0.1,<host name>,<advertised host>
@@ -8,10 +8,10 @@
 //! -----BEGIN PRIVATE KEY----- … -----END PRIVATE KEY-----
 //! ```
 //!
-//! and, without the key, in `<data>/tls/certificate.pem` for clients that want to know whom they trust.
+//! A copy without the key is written to `<data>/tls/certificate.pem`, for clients that verify the server.
 //!
-//! What always holds: both are whole or absent (written beside, synced, renamed), only their owner may enter `private`,
-//! and the certificate names every host under which clients find this broker; for other names another one is made.
+//! Invariants: both files are replaced atomically, only the owner can access `private`, and the certificate
+//! covers every host name that clients use for this node. It is regenerated when those names change.
 
 use std::io::IoSlice;
 use std::os::unix::fs::PermissionsExt as _;
@@ -28,32 +28,31 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 
-/// The protocol that clients have to speak inside of TLS.
+/// The only protocol offered through ALPN.
 const ALPN: &[u8] = b"h2";
-/// How the key's part of a file begins.
-const KEY_BEGINS: &str = "-----BEGIN PRIVATE KEY-----";
-/// Certificates of one file; more is no chain of a server.
+const KEY_HEADER: &str = "-----BEGIN PRIVATE KEY-----";
+/// Maximum length of a certificate chain.
 const CHAIN_MAX: usize = 16;
 
-/// `[tls]`: the client port.
+/// `[tls]`: encryption on the client port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsSection {
-    /// `permissive` (default): plaintext and TLS on the same port, told apart by the first byte. `required`: TLS only, with a
-    /// certificate of yours. `off`: plaintext only.
+    /// Connections to accept. `permissive` (default): plaintext and TLS on the same port, detected from the
+    /// first byte. `required`: TLS only; needs `certificate` and `key`. `off`: plaintext only.
     pub mode: TlsMode,
-    /// PEM file with the certificate and those that lead to its root. Default: with `permissive`, one that this broker
-    /// makes for itself in `<data>/tls`.
+    /// Path of a PEM file with the server certificate, followed by its intermediates. If unset in
+    /// `permissive` mode, the broker generates a self-signed certificate in `<data>/tls`.
     pub certificate: Option<PathBuf>,
-    /// PEM file with the certificate's private key. Set together with `certificate`.
+    /// Path of a PEM file with the private key. Must be set together with `certificate`.
     pub key: Option<PathBuf>,
 }
 
-/// What the client port takes.
+/// The connections that the client port accepts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
-    /// Both.
+    /// Plaintext and TLS.
     #[default]
     Permissive,
     /// TLS only.
@@ -62,48 +61,48 @@ pub enum TlsMode {
     Off,
 }
 
-/// Why no certificate can be used. Nothing falls back to another one, or to plaintext (RB-120).
+/// No usable certificate is available. There is no fallback to another certificate or to plaintext.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read or written.
-    #[error("{setting}: cannot use {}: {source}", path.display())]
+    #[error("{setting}: failed to access {}: {source}", path.display())]
     File {
-        /// The setting that names it.
+        /// The setting that refers to the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file has invalid content.
     #[error("{setting}: {}: {problem}", path.display())]
     Content {
-        /// The setting that names it.
+        /// The setting that refers to the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// Description of the problem.
         problem: String,
     },
-    /// A certificate that was made cannot be written.
-    #[error("tls: cannot keep the certificate of this broker in {}: {source}", path.display())]
+    /// A generated certificate cannot be written.
+    #[error("tls: failed to write the generated certificate to {}: {source}", path.display())]
     Keep {
         /// The file.
         path: PathBuf,
-        /// What the file layer said.
+        /// The underlying error.
         source: Box<StoreError>,
     },
-    /// No certificate could be made.
-    #[error("tls: cannot make a certificate for {names}: {problem}")]
+    /// Generating a certificate failed.
+    #[error("tls: failed to generate a certificate for {names}: {problem}")]
     Generate {
-        /// For these hosts.
+        /// The requested host names, separated by commas.
         names: String,
-        /// What is wrong.
+        /// Description of the problem.
         problem: String,
     },
 }
 
-/// What a listener does with new connections.
+/// The TLS configuration of a listener.
 #[derive(Clone)]
 pub struct Security {
     mode: TlsMode,
@@ -117,53 +116,53 @@ impl std::fmt::Debug for Security {
 }
 
 impl Security {
-    /// Plaintext only.
+    /// Returns a configuration that accepts only plaintext.
     pub fn off() -> Self {
         Self { mode: TlsMode::Off, acceptor: None }
     }
 
-    /// By the settings; `hosts` are those under which clients reach this broker. A certificate that was made for itself is
-    /// durable when this returns.
-    pub fn of(
+    /// Loads the configured certificate, or durably generates one for `hosts`, the names that clients use for
+    /// this node.
+    pub fn new(
         section: &TlsSection,
         fs: &dyn FileSystem,
         data: &Path,
         hosts: &[String],
     ) -> Result<Self, TlsError> {
-        let loaded = match (section.mode, &section.certificate, &section.key) {
+        let identity = match (section.mode, &section.certificate, &section.key) {
             (TlsMode::Off, ..) => return Ok(Self::off()),
-            (_, Some(certificate), Some(key)) => Loaded::read(certificate, key)?,
-            // Without both files the settings allow `permissive` only.
-            _ => generated(fs, data, hosts)?,
+            (_, Some(certificate), Some(key)) => Identity::read(certificate, key)?,
+            // Validation allows missing files only in `permissive` mode.
+            _ => load_or_generate(fs, data, hosts)?,
         };
-        Ok(Self { mode: section.mode, acceptor: Some(TlsAcceptor::from(loaded.server_config()?)) })
+        Ok(Self { mode: section.mode, acceptor: Some(TlsAcceptor::from(identity.server_config()?)) })
     }
 
-    /// Whether a plaintext connection is served.
-    pub fn takes_plaintext(&self) -> bool {
+    /// Returns whether plaintext connections are accepted.
+    pub fn allows_plaintext(&self) -> bool {
         self.mode != TlsMode::Required
     }
 
-    /// The way to serve a TLS connection, if they are served.
+    /// Returns the TLS acceptor, or `None` if TLS is off.
     pub fn acceptor(&self) -> Option<&TlsAcceptor> {
         self.acceptor.as_ref()
     }
 }
 
-/// Certificates and key, with where they came from.
-struct Loaded {
+/// A certificate chain and its private key.
+struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     certificate_path: PathBuf,
 }
 
-impl Loaded {
+impl Identity {
     fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let chain = read_pem("tls.certificate", certificate, |text| {
             CertificateDer::pem_slice_iter(text).take(CHAIN_MAX + 1).collect::<Result<Vec<_>, _>>()
         })?;
         if chain.is_empty() || chain.len() > CHAIN_MAX {
-            let problem = format!("{} certificates; 1 to {CHAIN_MAX} allowed", chain.len());
+            let problem = format!("found {} certificates, expected 1 to {CHAIN_MAX}", chain.len());
             let (setting, path) = ("tls.certificate", certificate.to_owned());
             return Err(TlsError::Content { setting, path, problem });
         }
@@ -171,7 +170,7 @@ impl Loaded {
         Ok(Self { chain, key, certificate_path: certificate.to_owned() })
     }
 
-    /// Refuses a key that is not the certificate's.
+    /// Builds the rustls configuration. Fails if the key does not match the certificate.
     fn server_config(self) -> Result<Arc<ServerConfig>, TlsError> {
         let Self { chain, key, certificate_path: path } = self;
         let content = |problem: rustls::Error| TlsError::Content {
@@ -201,43 +200,43 @@ fn read_pem<T>(
     })
 }
 
-/// The certificate of this data folder, made when there is none for these hosts.
-fn generated(fs: &dyn FileSystem, data: &Path, hosts: &[String]) -> Result<Loaded, TlsError> {
+/// Loads the self-signed certificate, generating it first if it is missing or covers other hosts.
+fn load_or_generate(fs: &dyn FileSystem, data: &Path, hosts: &[String]) -> Result<Identity, TlsError> {
     let names = names(hosts);
-    let head = format!("names: {}\n", names.join(","));
+    let header = format!("names: {}\n", names.join(","));
     let (public, private) = (data.join("tls"), data.join("tls/private"));
     let path = private.join("generated.pem");
     let failed = |source| TlsError::File { setting: "tls", path: path.clone(), source };
-    let present = match std::fs::read_to_string(&path) {
+    let existing = match std::fs::read_to_string(&path) {
         Ok(text) => Some(text),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(failed(error)),
     };
-    let text = match present {
-        Some(text) if text.starts_with(&head) => text,
+    let text = match existing {
+        Some(text) if text.starts_with(&header) => text,
         _ => {
-            let text = format!("{head}{}", make(&names)?);
-            create_dir_durably(fs, &private).map_err(kept(&path))?;
+            let text = format!("{header}{}", generate(&names)?);
+            create_dir_durably(fs, &private).map_err(write_error(&path))?;
             std::fs::set_permissions(&private, std::fs::Permissions::from_mode(0o700)).map_err(failed)?;
-            replace(fs, &private, &path, text.as_bytes())?;
+            write_atomically(fs, &private, &path, text.as_bytes())?;
             text
         }
     };
-    let loaded = Loaded::read(&path, &path)?;
+    let identity = Identity::read(&path, &path)?;
     let certificate = public.join("certificate.pem");
-    let without_key = text[head.len()..].split(KEY_BEGINS).next().unwrap_or_default();
+    let without_key = text[header.len()..].split(KEY_HEADER).next().unwrap_or_default();
     if std::fs::read(&certificate).ok().as_deref() != Some(without_key.as_bytes()) {
-        replace(fs, &public, &certificate, without_key.as_bytes())?;
-        tracing::info!(path = %certificate.display(), names = head.trim_end(), "made a TLS certificate for the client port");
+        write_atomically(fs, &public, &certificate, without_key.as_bytes())?;
+        tracing::info!(path = %certificate.display(), names = %names.join(","), "generated a self-signed TLS certificate");
     }
-    Ok(loaded)
+    Ok(identity)
 }
 
-/// Everything that clients on this machine or elsewhere may call this broker.
+/// Returns all names that local or remote clients may use for this node.
 fn names(hosts: &[String]) -> Vec<String> {
     let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    for name in std::iter::once(&own).chain(hosts) {
+    let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    for name in std::iter::once(&host_name).chain(hosts) {
         if !name.is_empty() && !names.contains(name) {
             names.push(name.clone());
         }
@@ -245,8 +244,8 @@ fn names(hosts: &[String]) -> Vec<String> {
     names
 }
 
-/// Certificate and key as PEM.
-fn make(names: &[String]) -> Result<String, TlsError> {
+/// Generates a self-signed certificate and its key, in PEM format.
+fn generate(names: &[String]) -> Result<String, TlsError> {
     let failed =
         |error: rcgen::Error| TlsError::Generate { names: names.join(","), problem: error.to_string() };
     let mut params = CertificateParams::new(names).map_err(failed)?;
@@ -257,26 +256,31 @@ fn make(names: &[String]) -> Result<String, TlsError> {
     Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
 }
 
-/// Durable on return.
-fn replace(fs: &dyn FileSystem, folder: &Path, path: &Path, content: &[u8]) -> Result<(), TlsError> {
-    let written = || -> Result<(), StoreError> {
-        let beside = path.with_extension("tmp");
-        let file = fs.open(&beside, OpenMode::Create)?;
+/// Replaces `path` atomically and durably.
+fn write_atomically(
+    fs: &dyn FileSystem,
+    directory: &Path,
+    path: &Path,
+    content: &[u8],
+) -> Result<(), TlsError> {
+    let write = || -> Result<(), StoreError> {
+        let temporary = path.with_extension("tmp");
+        let file = fs.open(&temporary, OpenMode::Create)?;
         file.set_len(0)?;
         file.write_at(&[IoSlice::new(content)], 0)?;
         file.sync_all()?;
-        fs.rename(&beside, path)?;
-        fs.sync_dir(folder)
+        fs.rename(&temporary, path)?;
+        fs.sync_dir(directory)
     };
-    written().map_err(kept(path))
+    write().map_err(write_error(path))
 }
 
-fn kept(path: &Path) -> impl FnOnce(StoreError) -> TlsError {
+fn write_error(path: &Path) -> impl FnOnce(StoreError) -> TlsError {
     move |source| TlsError::Keep { path: path.to_owned(), source: Box::new(source) }
 }
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "tests prepare what the broker finds")]
+#[expect(clippy::disallowed_methods, reason = "tests write fixture files directly")]
 mod tests {
     use mq_store::OsFileSystem;
 
@@ -287,70 +291,69 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_made_once_and_again_only_for_other_hosts() {
-        let data = tempfile::tempdir().expect("a folder");
+    fn certificate_is_regenerated_only_when_hosts_change() {
+        let data = tempfile::tempdir().expect("directory");
         let path = data.path().join("tls/private/generated.pem");
-        let read = || std::fs::read_to_string(&path).expect("there");
-        Security::of(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("made");
+        let read = || std::fs::read_to_string(&path).expect("file exists");
+        Security::new(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("generate");
         let first = read();
         assert!(first.starts_with("names: localhost,127.0.0.1,"), "{first}");
         assert!(first.lines().next().is_some_and(|line| line.contains("broker-1.example,10.0.0.7")));
-        let folder = std::fs::metadata(path.parent().expect("a folder")).expect("there");
-        assert_eq!(folder.permissions().mode() & 0o777, 0o700);
-        let public = std::fs::read_to_string(data.path().join("tls/certificate.pem")).expect("there");
+        let directory = std::fs::metadata(path.parent().expect("directory")).expect("file exists");
+        assert_eq!(directory.permissions().mode() & 0o777, 0o700);
+        let public = std::fs::read_to_string(data.path().join("tls/certificate.pem")).expect("file exists");
         assert!(first.contains(&public) && public.contains("CERTIFICATE") && !public.contains("KEY"));
-        Security::of(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("kept");
+        Security::new(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("reload");
         assert_eq!(read(), first);
-        Security::of(&TlsSection::default(), &OsFileSystem, data.path(), &["other.example".into()])
-            .expect("made");
+        Security::new(&TlsSection::default(), &OsFileSystem, data.path(), &["other.example".into()])
+            .expect("generate");
         assert_ne!(read(), first);
     }
 
     #[test]
-    fn a_spoilt_file_is_named_and_not_replaced() {
-        let data = tempfile::tempdir().expect("a folder");
-        Security::of(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("made");
+    fn corrupt_file_is_reported_and_not_replaced() {
+        let data = tempfile::tempdir().expect("directory");
+        Security::new(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect("generate");
         let path = data.path().join("tls/private/generated.pem");
-        let head = std::fs::read_to_string(&path).expect("there");
-        let head = head.lines().next().expect("a line");
-        std::fs::write(&path, format!("{head}\nrubbish")).expect("written");
-        let error =
-            Security::of(&TlsSection::default(), &OsFileSystem, data.path(), &hosts()).expect_err("refused");
+        let header = std::fs::read_to_string(&path).expect("file exists");
+        let header = header.lines().next().expect("header line");
+        std::fs::write(&path, format!("{header}\ngarbage")).expect("write");
+        let error = Security::new(&TlsSection::default(), &OsFileSystem, data.path(), &hosts())
+            .expect_err("must be rejected");
         assert!(error.to_string().contains("generated.pem"), "{error}");
-        assert!(std::fs::read_to_string(&path).expect("there").contains("rubbish"));
+        assert!(std::fs::read_to_string(&path).expect("file exists").contains("garbage"));
     }
 
-    /// RB-120
     #[test]
-    fn missing_unreadable_or_mismatched_files_are_refused_by_name() {
-        let data = tempfile::tempdir().expect("a folder");
-        let at = |name: &str| data.path().join(name);
+    fn missing_empty_or_mismatched_files_are_rejected_by_name() {
+        let data = tempfile::tempdir().expect("directory");
+        let path_of = |name: &str| data.path().join(name);
         for name in ["a", "b"] {
-            let made = make(&["localhost".into()]).expect("made");
-            let (certificate, key) = made.split_at(made.find(KEY_BEGINS).expect("a key"));
-            std::fs::write(at(&format!("{name}.crt")), certificate).expect("written");
-            std::fs::write(at(&format!("{name}.key")), key).expect("written");
+            let pem = generate(&["localhost".into()]).expect("generate");
+            let (certificate, key) = pem.split_at(pem.find(KEY_HEADER).expect("a key"));
+            std::fs::write(path_of(&format!("{name}.crt")), certificate).expect("write");
+            std::fs::write(path_of(&format!("{name}.key")), key).expect("write");
         }
-        std::fs::write(at("empty"), "").expect("written");
-        let of = |certificate: &str, key: &str| {
+        std::fs::write(path_of("empty"), "").expect("write");
+        let load = |certificate: &str, key: &str| {
             let section = TlsSection {
                 mode: TlsMode::Required,
-                certificate: Some(at(certificate)),
-                key: Some(at(key)),
+                certificate: Some(path_of(certificate)),
+                key: Some(path_of(key)),
             };
-            Security::of(&section, &OsFileSystem, data.path(), &hosts())
+            Security::new(&section, &OsFileSystem, data.path(), &hosts())
         };
-        of("a.crt", "a.key").expect("they belong together");
-        for (certificate, key, named) in [
+        load("a.crt", "a.key").expect("matching pair");
+        for (certificate, key, expected) in [
             ("missing", "a.key", "missing"),
             ("a.crt", "missing", "missing"),
             ("empty", "a.key", "empty"),
             ("a.crt", "empty", "empty"),
             ("a.crt", "b.key", "a.crt"),
         ] {
-            let error = of(certificate, key).expect_err("refused").to_string();
-            assert!(error.contains(named) && error.contains("tls."), "{certificate} {key}: {error}");
+            let error = load(certificate, key).expect_err("must be rejected").to_string();
+            assert!(error.contains(expected) && error.contains("tls."), "{certificate} {key}: {error}");
         }
-        assert!(!at("tls").exists(), "nothing was made instead");
+        assert!(!path_of("tls").exists(), "no fallback certificate may be generated");
     }
 }

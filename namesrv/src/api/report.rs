@@ -62,15 +62,10 @@ pub(super) async fn forwarded_answer<T>(
 ) -> Result<T, NameError> {
     match tokio::time::timeout(call.left(), answer).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) if never_left(&status) => Err(NameError::NoLeader),
+        Ok(Err(status)) if mq_node::request_not_sent(&status) => Err(NameError::NoLeader),
         Ok(Err(_)) => Err(NameError::Unknown("the connection to the leader failed")),
         Err(_) => Err(NameError::Unknown("the leader did not answer in time")),
     }
-}
-
-fn never_left(status: &tonic::Status) -> bool {
-    let first = std::error::Error::source(status);
-    std::iter::successors(first, |error| error.source()).any(|error| error.is::<tonic::ConnectError>())
 }
 
 /// What this node knows of the group of a report.

@@ -1,13 +1,11 @@
 //! What the headers of a call say: who calls, until when, and how it may be served.
 
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+pub use mq_node::listener::{Connection as Link, Peer, Port};
 use mq_protocol::headers::{self, HeaderError, ProducerNumbers, parse_timeout};
 use mq_protocol::{names, v2};
-use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 
 use crate::produce::admit;
@@ -20,47 +18,6 @@ const LONGEST_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Longest text of a header that is kept, bytes.
 const TEXT_MAX: usize = 64;
-
-/// The listener that a connection came in on; put into the request's extensions by the listener.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Port {
-    /// Clients.
-    Client,
-    /// Nodes and administrators: only here a call can be a forwarded one.
-    Api,
-}
-
-/// Where a connection came from.
-#[derive(Debug, Clone, Copy)]
-pub struct Peer {
-    /// The other side's address.
-    pub address: SocketAddr,
-    /// Our listener.
-    pub port: Port,
-}
-
-/// Whether the connection of a call still stands; put into the request's extensions by the listener.
-#[derive(Debug, Clone, Default)]
-pub struct Link(Weak<Notify>);
-
-impl Link {
-    /// The link of a connection that lasts as long as `connected`, and ends when that is notified.
-    pub fn of(connected: &Arc<Notify>) -> Self {
-        Self(Arc::downgrade(connected))
-    }
-
-    /// Ends the connection, with all calls on it.
-    pub fn close(&self) {
-        if let Some(connected) = self.0.upgrade() {
-            connected.notify_one();
-        }
-    }
-
-    /// False once the connection is closed.
-    pub fn stands(&self) -> bool {
-        self.0.strong_count() > 0
-    }
-}
 
 /// Client implementations that need answers of their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

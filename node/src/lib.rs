@@ -1,0 +1,12 @@
+//! Networking and startup code shared by the broker and the name server.
+//!
+//! This crate knows nothing about messages, routes or Raft.
+
+mod channel_pool;
+mod compat;
+pub mod listener;
+pub mod startup;
+pub mod tls;
+
+pub use channel_pool::{ChannelPool, request_not_sent};
+pub use startup::Deps;
