@@ -359,7 +359,7 @@ impl Parts {
         let for_nodes = GrpcRoutes::new(messaging()).add_service(admin).add_service(members);
         [
             listener::serve(client, GrpcRoutes::new(messaging()), connections.client, security),
-            listener::serve(api, for_nodes, connections.api, Security::newf()),
+            listener::serve(api, for_nodes, connections.api, Security::off()),
         ]
     }
 }

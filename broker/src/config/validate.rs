@@ -39,7 +39,7 @@ impl Config {
         self.disk.validate()?;
         self.retention.validate(self.log.segment_size)?;
         validate_consume(&self.consume)?;
-        self.tls.validate()?;
+        validate_tls(&self.tls)?;
         self.limits.validate()
     }
 
@@ -110,25 +110,19 @@ impl LogSection {
     }
 }
 
-impl TlsSection {
-    fn validate(&self) -> Result<(), ConfigError> {
-        match (self.mode, &self.certificate, &self.key) {
-            (_, Some(_), None) => {
-                Err(wrong("tls.key", "is not set, but `tls.certificate` is; set both or none"))
-            }
-            (_, None, Some(_)) => {
-                Err(wrong("tls.certificate", "is not set, but `tls.key` is; set both or none"))
-            }
-            (TlsMode::Required, None, None) => Err(wrong(
-                "tls.certificate",
-                "is not set; with `tls.mode = \"required\"` it must be, with `tls.key`",
-            )),
-            (TlsMode::Off, Some(_), Some(_)) => {
-                Err(wrong("tls.certificate", "is set, but `tls.mode = \"off\"` uses no certificate"))
-            }
-            _ => Ok(()),
+fn validate_tls(tls: &TlsSection) -> Result<(), ConfigError> {
+    let (key, problem) = match (tls.mode, &tls.certificate, &tls.key) {
+        (_, Some(_), None) => ("tls.key", "is not set, but `tls.certificate` is; set both or neither"),
+        (_, None, Some(_)) => ("tls.certificate", "is not set, but `tls.key` is; set both or neither"),
+        (TlsMode::Required, None, None) => {
+            ("tls.certificate", "is not set; `tls.mode = \"required\"` needs it and `tls.key`")
         }
-    }
+        (TlsMode::Off, Some(_), Some(_)) => {
+            ("tls.certificate", "is set, but `tls.mode = \"off\"` uses no certificate")
+        }
+        _ => return Ok(()),
+    };
+    Err(wrong(key, problem))
 }
 
 impl DiskSection {

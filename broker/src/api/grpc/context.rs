@@ -1,5 +1,6 @@
 //! What the headers of a call say: who calls, until when, and how it may be served.
 
+use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
