@@ -1,4 +1,4 @@
-//! Settings of `mqbroker`: plain data, checked once by [`Config::validate`] before anything is opened.
+//! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
 
 mod validate;
 mod warnings;
@@ -12,35 +12,37 @@ pub use crate::consume::ConsumeSection;
 
 use crate::tls::TlsSection;
 
-/// All settings of one broker process.
+/// Settings of a broker. Durations and sizes are integers in the stated unit, or strings such as `"30s"` and
+/// `"64MiB"`.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Name of the cluster; the same on every name server and broker. Must be set.
+    /// Name of the cluster, identical on every name server and broker. Required.
     pub cluster: String,
-    /// Name of this node; one of the members of each of its broker groups. Must be set.
+    /// Name of this node. It must appear in the member list of each of its broker groups. Required.
     pub node: String,
-    /// Data folder; one process at a time. Must be set.
+    /// Data directory, locked by one process at a time. Required.
     pub data: PathBuf,
-    /// Store host of this node's messages, and an extra name in its self-signed certificate. Routes do not use it: they
-    /// carry the `client` address from the member list. Default: the host of that address.
+    /// Host name or IPv4 address recorded as the store host of this node's messages and added to its
+    /// self-signed certificate. Routes do not use it: they carry the `client` address from the member list.
+    /// Default: the host of that address.
     pub advertise: Option<String>,
-    /// Clients speak gRPC here. Default 0.0.0.0:8081.
+    /// Listen address for gRPC clients. Default 0.0.0.0:8081.
     pub client_listen: String,
-    /// Nodes and administrators speak gRPC here. Default 0.0.0.0:10911.
+    /// Listen address for gRPC requests from other nodes and `mqadmin`. Default 0.0.0.0:10911.
     pub api_listen: String,
-    /// Raft between brokers. Default 0.0.0.0:10912.
+    /// Listen address for Raft replication between brokers. Default 0.0.0.0:10912.
     pub raft_listen: String,
-    /// `/metrics`. Default 0.0.0.0:5557.
+    /// Listen address for the HTTP endpoint `/metrics`. Default 0.0.0.0:5557.
     pub metrics_listen: String,
-    /// `/livez` and `/readyz`. Default 0.0.0.0:8082.
+    /// Listen address for the HTTP probes `/livez` and `/readyz`. Default 0.0.0.0:8082.
     pub admin_listen: String,
-    /// Unknown topics are created at their first use (route query, send, receive). Default false.
+    /// Create unknown topics on first use (route query, send or receive). Default false.
     pub auto_create_topics: bool,
-    /// Unknown subscription groups are created at their first receive. Default false.
+    /// Create unknown consumer groups on their first receive. Default false.
     pub auto_create_groups: bool,
-    /// Groups whose folder is fresh take no part in forming themselves, but wait until this node is added to groups that
-    /// exist (`mqadmin addMember`). Ignored for groups that this node is a member of. Default false.
+    /// For a broker group without local data, wait to be added to the existing group with `mqadmin addMember`
+    /// instead of bootstrapping it. Ignored for groups that this node already belongs to. Default false.
     pub join: bool,
     /// The name servers.
     pub name: NameSection,
@@ -48,50 +50,55 @@ pub struct Config {
     pub broker: BrokerSection,
     /// Raft timers.
     pub timers: TimersSection,
-    /// Bounds; exceeding one is a named error at the caller.
+    /// Resource limits and timeouts.
     pub limits: Limits,
-    /// The CommitLog. Fixed for a group at its birth.
+    /// The CommitLog. Its layout is fixed when a group is created.
     pub log: LogSection,
-    /// Room on disk.
+    /// Disk usage watermarks.
     pub disk: DiskSection,
-    /// How long messages are kept.
+    /// Message retention.
     pub retention: RetentionSection,
     /// TLS on the client port.
     pub tls: TlsSection,
-    /// Deliveries that the server renews.
+    /// Automatic renewal of invisible durations.
     pub consume: ConsumeSection,
 }
 
-/// `[retention]`. The leader decides for its group; what it decides is a command in the log.
+/// `[retention]`: when CommitLog segments are deleted. Each group's leader decides and replicates the
+/// decision.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RetentionSection {
-    /// A CommitLog file may go when its last message is this old, in seconds of the group's due time, whether or not it was
-    /// consumed. Default 259,200 (72 h); 1 – 315,360,000 (10 years).
+    /// Age in seconds of a segment's last message after which the segment may be deleted, whether or not it
+    /// was consumed. Measured in the group's due time. Default 259,200 (72 h); range 1 to 315,360,000 (10
+    /// years).
     pub file_reserved_s: u64,
-    /// Hours of the day (UTC) at which files that are old enough go. Default `[4]`; each 0 – 23; empty = at any hour.
+    /// Hours of the day (UTC, 0 to 23) during which expired segments are deleted. An empty list means any
+    /// hour. Default `[4]`.
     pub delete_when: Vec<u8>,
-    /// Bytes of CommitLog per broker group, beyond which the oldest files go, whether or not they are consumed. Default 0 =
-    /// no bound; else at least three files.
+    /// Maximum size in bytes of each broker group's CommitLog. Above it the oldest segments are deleted,
+    /// whether or not they were consumed. Default 0 (unlimited); otherwise at least three times
+    /// `log.segment_size`.
     pub log_bytes_max: u64,
-    /// Pause between two looks in ms. Default 10,000; 100 – 600,000.
+    /// Interval between retention checks, in milliseconds. Default 10,000; range 100 to 600,000.
     pub clean_interval_ms: u64,
-    /// For this long a member that was seen keeps what it lacks from being given up, in seconds. Default 86,400 (24 h);
-    /// 0 – 2,592,000.
+    /// Time in seconds since a member was last seen during which the log entries that it still needs are not
+    /// purged. Default 86,400 (24 h); range 0 to 2,592,000 (30 days).
     pub wait_for_member_s: u64,
-    /// What a disk at `disk.clean_forcibly_percent` costs. Default `refuse`: only files of which every consumer group has
-    /// settled everything; sends are refused at `disk.refuse_percent`. `delete`: the oldest files.
+    /// Policy once disk usage reaches `disk.clean_forcibly_percent`. `refuse` (default): delete only segments
+    /// that every consumer group has fully consumed, and reject sends at `disk.refuse_percent`. `delete`:
+    /// delete the oldest segments, consumed or not.
     pub when_full: WhenFull,
 }
 
-/// What goes first when the disk is full.
+/// The retention policy for a nearly full disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WhenFull {
-    /// New messages: sends are refused.
+    /// Keep unconsumed messages and reject new sends.
     #[default]
     Refuse,
-    /// The oldest messages, consumed or not.
+    /// Delete the oldest messages, consumed or not.
     Delete,
 }
 
@@ -108,20 +115,22 @@ impl Default for RetentionSection {
     }
 }
 
-/// `[disk]`. Shares are of what this process could use of the data folder's file system.
+/// `[disk]`: usage watermarks, as percentages of the space that this process could use on the data
+/// directory's file system.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiskSection {
-    /// From this use on files that are old enough go at any hour. Default 75; 1 – 99.
+    /// Disk usage in percent from which expired segments are deleted at any hour, ignoring
+    /// `retention.delete_when`. Default 75; range 1 to 99.
     pub clean_percent: u64,
-    /// From this use on the oldest files go although they are not old enough; see `retention.when_full`. Default 85;
-    /// 1 – 99.
+    /// Disk usage in percent from which the oldest segments are deleted before they expire, subject to
+    /// `retention.when_full`. Default 85; range 1 to 99.
     pub clean_forcibly_percent: u64,
-    /// Sends are refused as busy while the file system is used to this share or more. Default 90; 1 – 99.
+    /// Disk usage in percent from which sends are rejected as busy. Default 90; range 1 to 99.
     pub refuse_percent: u64,
-    /// Bytes that are kept (in `<data>/headroom`) for the moment when the file system is full, so that acks, deletions and
-    /// checkpoints go on. With less than a quarter of it left (4 MiB at least) nothing is taken in any more. Default 64 MiB;
-    /// 0 – 16 GiB.
+    /// Bytes reserved in `<data>/headroom` so that acks, deletions and checkpoints continue on a full file
+    /// system. When less than a quarter of the reserve (at least 4 MiB) remains, no further writes are
+    /// accepted. Default 64 MiB; range 0 to 16 GiB.
     pub headroom_bytes: u64,
 }
 
@@ -131,11 +140,12 @@ impl Default for DiskSection {
     }
 }
 
-/// `[name]`.
+/// `[name]`: the name servers to register with.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NameSection {
-    /// API addresses (`host:9876`) of the name servers. Default: none; the brokers then answer routes alone.
+    /// API addresses (`host:9876`) of the name servers. Default: none, in which case brokers serve routes on
+    /// their own.
     /// An entry may itself be a list separated by `;` or `,`, like RocketMQ's `namesrvAddr`.
     #[serde(deserialize_with = "address_lists")]
     pub members: Vec<String>,
@@ -150,22 +160,22 @@ fn address_lists<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
     Ok(Vec::<String>::deserialize(deserializer)?.into_iter().flat_map(split).collect())
 }
 
-/// `[broker]`.
+/// `[broker]`: the broker groups on this node.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct BrokerSection {
-    /// `[[broker.group]]`, at least one.
+    /// One `[[broker.group]]` table per broker group. At least one is required.
     pub group: Vec<GroupSection>,
 }
 
-/// One broker group: one Raft group, one CommitLog.
+/// A broker group: one Raft group with its own CommitLog.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupSection {
     /// Name of the broker group, as clients see it in routes (`brokerName`).
     pub name: String,
-    /// Its members in the order that gives them their ids 1…n; the same list on each of them. With `join`, at least this
-    /// node itself.
+    /// The group's 1 to 9 members. Their order assigns the ids 1 to n, so the list must be identical on every
+    /// member. With `join`, it needs to contain only this node.
     pub members: Vec<MemberSection>,
 }
 
@@ -179,21 +189,21 @@ pub struct MemberSection {
     pub raft: String,
     /// `host:port` of its API listener.
     pub api: String,
-    /// `host:port` of its client listener; what routes show.
+    /// `host:port` of its client listener, which clients receive in routes.
     pub client: String,
 }
 
-/// `[log]`.
+/// `[log]`: the CommitLog.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// Bytes of one CommitLog file. Default 1 GiB; 64 KiB – 8 GiB, a multiple of 4,096 and at least
-    /// twice the frame limit.
+    /// Size of a CommitLog segment in bytes: a multiple of 4,096 and at least twice `log.frame_limit`.
+    /// Default 1 GiB; range 64 KiB to 8 GiB.
     pub segment_size: u64,
-    /// Most bytes of one frame. Default 8 MiB; 16 KiB – 8 MiB.
+    /// Maximum size of a frame (one Raft log entry) in bytes. Default 8 MiB; range 16 KiB to 8 MiB.
     pub frame_limit: u32,
-    /// Bytes a second that snapshots for members that are behind may take, per broker group. Default 64 MiB; 64 KiB –
-    /// 16 GiB.
+    /// Rate limit per broker group for sending snapshots to lagging members, in bytes per second. Default 64
+    /// MiB; range 64 KiB to 16 GiB.
     pub snapshot_bytes_per_second: u64,
 }
 
@@ -203,70 +213,76 @@ impl Default for LogSection {
     }
 }
 
-/// `[limits]`. Shipped values are those of the design; each is enforced with a named error.
+/// `[limits]`: resource limits and timeouts.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Largest body in bytes as sent. Default 4 MiB; 1 – 4 MiB.
+    /// Maximum size of a message body as sent, in bytes. Default 4 MiB; range 1 byte to 4 MiB.
     pub body_bytes_max: u32,
-    /// Most bytes of user properties, tag and keys together. Default 16 KiB; 1 – 32,000.
+    /// Maximum combined size of a message's user properties, tag and keys, in bytes. Default 16 KiB; range 1
+    /// to 32,000.
     pub properties_bytes_max: u32,
-    /// Most user properties of one message. Default 128; 1 – 1,024.
+    /// Maximum number of user properties per message. Default 128; range 1 to 1,024.
     pub properties_count_max: u32,
-    /// Most messages in one receive answer. Default 32; 1 – 32.
+    /// Maximum number of messages in a receive response. Default 32; range 1 to 32.
     pub receive_batch_max: u32,
-    /// Longest poll of a receive in ms. Default 20,000; 100 – 60,000.
+    /// Maximum long-polling time of a receive, in milliseconds. Default 20,000; range 100 to 60,000.
     pub poll_ms_max: u64,
-    /// Shortest invisible time of a receive without automatic renewal in ms. Default 10,000.
+    /// Minimum invisible duration of a receive without automatic renewal, in milliseconds. Default 10,000;
+    /// range 1 to `limits.invisible_ms_max`.
     pub invisible_ms_min: u64,
-    /// Longest invisible time in ms. Default 12 h.
+    /// Maximum invisible duration in milliseconds. Default 12 h; range 1 s to 7 days.
     pub invisible_ms_max: u64,
-    /// Bytes of sends that wait for their commit, per broker group; beyond that, or beyond what the group gets through in
-    /// about a second, sends are refused as busy. Default 64 MiB; 1 MiB – 4 GiB, at least twice the largest body.
+    /// Maximum bytes of sends awaiting commit, per broker group. Sends are rejected as busy above this limit,
+    /// or above about one second of the group's throughput. Default 64 MiB; range 1 MiB to 4 GiB, and at
+    /// least twice `limits.body_bytes_max`.
     pub in_flight_bytes_max: u64,
-    /// Bytes of the log per broker group that the disk does not have yet; beyond that calls are refused as busy. Default
-    /// 32 MiB; 1 MiB – 4 GiB.
+    /// Maximum bytes of log not yet flushed to disk, per broker group. Above it requests are rejected as
+    /// busy. Default 32 MiB; range 1 MiB to 4 GiB.
     pub unflushed_bytes_max: u64,
-    /// Committed entries per broker group that wait for apply; beyond that calls are refused as busy. Their bytes count to
-    /// `in_flight_bytes_max`. Default 256; 16 – 65,536.
+    /// Maximum number of committed but unapplied entries, per broker group. Above it requests are rejected as
+    /// busy. Their bytes count toward `limits.in_flight_bytes_max`. Default 256; range 16 to 65,536.
     pub apply_lag_max: u64,
-    /// Bytes per broker group and follower that are sent and not acknowledged, unless one entry alone is longer. Default 8
-    /// MiB; 1 MiB – 1 GiB.
+    /// Maximum unacknowledged bytes in flight to each follower, per broker group. A single larger entry is
+    /// still sent. Default 8 MiB; range 1 MiB to 1 GiB.
     pub follower_bytes_max: u64,
-    /// ConsumeQueue files per broker group that are held open; others are opened when they are needed. Default 256; 16 –
-    /// 65,536.
+    /// Number of ConsumeQueue files kept open per broker group. Others are opened on demand. Default 256;
+    /// range 16 to 65,536.
     pub queue_files_max: u32,
-    /// CommitLog segments per broker group that are held open; others are opened when they are read. Default 256; 16 –
-    /// 65,536.
+    /// Number of CommitLog segments kept open per broker group. Others are opened on demand. Default 256;
+    /// range 16 to 65,536.
     pub segment_files_max: u32,
-    /// Files and sockets of the process, all together. What the files need is set aside, connections get the rest; a process
-    /// that may open too few does not start. Default 0: as many as the system allows; else at least 512.
+    /// Maximum number of file descriptors for the process. Files are reserved first and connections get the
+    /// rest; the broker does not start if too few remain. Default 0 (the system's limit); otherwise at least
+    /// 512.
     pub open_files_max: u64,
-    /// Receives that wait for a message, per process. Default 20,000.
+    /// Maximum number of long-polling receives per process. Default 20,000; range 1 to 1,000,000.
     pub waiting_receives_max: u32,
-    /// Bytes of answers to receives and pulls that clients have not read yet, per process; beyond them further ones are refused.
-    /// Default 256 MiB; 32 MiB – 64 GiB.
+    /// Maximum bytes of receive and pull responses that clients have not read yet, per process. Above it
+    /// further receives and pulls are rejected. Default 256 MiB; range 32 MiB to 64 GiB.
     pub unread_bytes_max: u64,
-    /// Connections to the client listener; the API listener takes a quarter as many (16 at least). Default 10,000.
+    /// Maximum number of connections to the client port. The API port accepts a quarter as many, but at least
+    /// 16. Default 10,000; range 1 to 1,000,000.
     pub connections_max: u32,
-    /// Clients that are remembered (soft state). Default 20,000.
+    /// Maximum number of clients tracked in memory. Default 20,000; range 1 to 1,000,000.
     pub clients_max: u32,
-    /// Longest wait for a leader within one call in ms; then a retryable error. Default 1,800; 0 – 10,000.
+    /// Maximum time a request waits for a leader before it fails with a retryable error, in milliseconds.
+    /// Default 1,800; range 0 to 10,000.
     pub leader_wait_ms_max: u64,
-    /// Longest wait for one commit in ms; then the outcome is unknown. Default 1,900; 100 – 60,000.
+    /// Maximum time a request waits for its commit before the outcome is reported as unknown, in
+    /// milliseconds. Default 1,900; range 100 to 60,000.
     pub commit_wait_ms_max: u64,
-    /// How far ahead the delivery time of a message may lie, in ms. Default 3,456,000,000 (40 days); 1,000 –
-    /// 315,360,000,000 (10 years).
+    /// Maximum delay of a message's delivery time, in milliseconds. Default 40 days; range 1 s to 3,650 days.
     pub delay_ms_max: u64,
-    /// A producer is asked for the outcome of a transaction so long after its message was stored, in ms, unless the message
-    /// says otherwise. Default 6,000; 100 – 3,600,000.
+    /// Time from storing a half message to its first transaction check, in milliseconds, unless the message
+    /// overrides it. Default 6,000; range 100 to 3,600,000.
     pub transaction_check_after_ms: u64,
-    /// Pause between two such checks in ms. Default 30,000; 100 – 3,600,000.
+    /// Interval between checks of a transaction, in milliseconds. Default 30,000; range 100 to 3,600,000.
     pub transaction_check_interval_ms: u64,
-    /// Checks, after which a transaction is given up. Default 15; 1 – 1,000.
+    /// Number of checks after which an unresolved transaction expires. Default 15; range 1 to 1,000.
     pub transaction_checks_max: u32,
-    /// Age at which a transaction is given up although there were not so many producers to ask, in ms. Default 259,200,000
-    /// (72 h); 1,000 – 31,536,000,000 (a year).
+    /// Age in milliseconds at which an unresolved transaction expires even if it was not checked that often
+    /// because no producer was connected. Default 72 h; range 1 s to 365 days.
     pub transaction_age_ms_max: u64,
 }
 
@@ -330,12 +346,12 @@ impl Default for Config {
     }
 }
 
-/// A setting that cannot be used.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("setting `{key}`: {problem}")]
 pub struct ConfigError {
-    /// Which one.
+    /// The dotted key.
     pub key: String,
-    /// What is wrong with it, with its value and the allowed range.
+    /// Description of the problem, including the value and the allowed range.
     pub problem: String,
 }

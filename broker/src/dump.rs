@@ -1,4 +1,4 @@
-//! What the log and the state of a broker group hold, in words, for `mqbroker dump`.
+//! Decodes a broker group's log items and state rows for `mqbroker dump`.
 
 use mq_protocol::cluster::{
     AckCommand, ChangeInvisibleCommand, CheckTransactionCommand, ClientGoneCommand, CommitOffsetCommand,
@@ -14,13 +14,13 @@ use prost::Message;
 
 use crate::state::{FAMILIES, describe_row};
 
-/// Body bytes that are shown unless all are asked for.
-const PREVIEW: usize = 64;
+/// Length of the body prefix that is printed by default.
+const PREVIEW_BYTES: usize = 64;
 
-/// Knows the items and the state of a broker group.
+/// Describes the log items and state rows of a broker group.
 #[derive(Clone, Copy, Debug)]
 pub struct Messages {
-    /// Whole bodies, not only their beginnings.
+    /// Whether to print complete message bodies instead of a prefix.
     pub bodies: bool,
 }
 
@@ -31,19 +31,19 @@ impl Describe for Messages {
 
     fn item(&self, item: &ItemView, line: Line) -> Line {
         let line = line.with("kind", command::kind_name(item.kind)).with("version", u32::from(item.version));
-        match item.kind {
-            command::MESSAGE => match self.message(item) {
-                Ok(fields) => Line { fields: [line.fields, fields].concat(), ..line },
-                Err(problem) => line.with("problem", problem).with("bytes", hex(&item.body)),
-            },
-            command::PLACE => match pointer(item) {
-                Ok(fields) => Line { fields: [line.fields, fields].concat(), ..line },
-                Err(problem) => line.with("problem", problem).with("bytes", hex(&item.body)),
-            },
-            kind => match command_text(kind, item) {
-                Some(text) => line.with("command", text),
-                None => line.with("bytes", hex(&item.body)),
-            },
+        let fields = match item.kind {
+            command::MESSAGE => self.message(item),
+            command::PLACE => pointer(item),
+            kind => {
+                return match command_text(kind, item) {
+                    Some(text) => line.with("command", text),
+                    None => line.with("bytes", hex(&item.body)),
+                };
+            }
+        };
+        match fields {
+            Ok(fields) => Line { fields: [line.fields, fields].concat(), ..line },
+            Err(problem) => line.with("problem", problem).with("bytes", hex(&item.body)),
         }
     }
 
@@ -57,7 +57,7 @@ impl Messages {
         let message = MessageItem::parse(&item.body, item.flags).map_err(|error| error.to_string())?;
         let record = Record::parse(&message.record).map_err(|error| error.to_string())?;
         let properties = Properties::parse(record.properties).map_err(|error| error.to_string())?;
-        let shown = if self.bodies { record.body.len() } else { record.body.len().min(PREVIEW) };
+        let body_len = if self.bodies { record.body.len() } else { record.body.len().min(PREVIEW_BYTES) };
         let pairs: Vec<String> = properties.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let topic = record.topic.to_owned();
         Ok(vec![
@@ -70,7 +70,7 @@ impl Messages {
             ("release", format!("{:?}", message.trailer.release).into()),
             ("properties", pairs.join(" ").into()),
             ("body_bytes", (record.body.len() as u64).into()),
-            ("body", String::from_utf8_lossy(&record.body[..shown]).into_owned().into()),
+            ("body", String::from_utf8_lossy(&record.body[..body_len]).into_owned().into()),
         ])
     }
 }

@@ -116,7 +116,7 @@ impl Lifecycle {
         self.shutdown_requested().await;
         let exit = self.shutdown.exit();
         if exit == Exit::Disk {
-            process::leave_hanging_disk(exit);
+            process::exit_immediately(exit);
         }
         process::stop_within(timeout, &mut self.signals, stop).await;
         self.tasks.shutdown().stop();

@@ -1,6 +1,6 @@
-//! `/metrics` and the probes, for machines that watch this one.
+//! HTTP endpoints for metrics and health probes.
 //!
-//! Bounded: so many connections, each for so long, so that a scraper that hangs holds nothing.
+//! The number and lifetime of connections are limited, so a hung scraper cannot hold resources.
 
 use std::fmt;
 use std::io;
@@ -23,75 +23,75 @@ use crate::metrics::{CONTENT_TYPE, Metrics};
 use crate::sockets::{Connection, Listener, Sockets};
 use crate::tasks::{OnError, Tasks};
 
-/// Connections of one listener at a time; further ones wait in the system's queue.
+/// Maximum connections per listener. Further ones wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 64;
-/// A connection is closed after this time, whatever it is doing.
-const CONNECTION_LIFE: Duration = Duration::from_secs(120);
+/// A connection is closed after this time even if it is active.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(120);
 
-/// Whether the process can do its work.
+/// The result of a readiness check.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Readiness {
-    /// True: send requests here.
+    /// Whether the process can serve requests.
     pub ready: bool,
-    /// Why or why not: shown as `reason`.
+    /// Details, reported as `reason`.
     pub reason: serde_json::Value,
 }
 
 impl Readiness {
-    /// Everything is fine.
+    /// Returns a positive result.
     #[must_use]
     pub fn ready() -> Self {
         Self { ready: true, reason: serde_json::Value::Null }
     }
 
-    /// Not now, and why.
+    /// Returns a negative result with its reason.
     #[must_use]
     pub fn not_ready(reason: impl Into<serde_json::Value>) -> Self {
         Self { ready: false, reason: reason.into() }
     }
 }
 
-/// Answers `/readyz`. Called at each request; must not block.
+/// The check behind `/readyz`. It runs on every request and must not block.
 pub type ReadinessCheck = Arc<dyn Fn() -> Readiness + Send + Sync>;
 
-/// `/metrics`.
+/// Returns the `/metrics` route.
 pub fn metrics_routes(metrics: Metrics) -> Router {
-    Router::new().route("/metrics", get(async move || show_metrics(&metrics)))
+    Router::new().route("/metrics", get(async move || metrics_response(&metrics)))
 }
 
-/// `/livez` (200 while the process can answer at all) and `/readyz` (200 or 503, with `{"ready":…,"reason":…}`).
+/// Returns the routes `/livez` (always 200) and `/readyz` (200 or 503, with `{"ready":…,"reason":…}`).
 pub fn probe_routes(check: ReadinessCheck) -> Router {
     Router::new()
         .route("/livez", get(async || Json(serde_json::json!({ "live": true }))))
-        .route("/readyz", get(async move || show_readiness(check())))
+        .route("/readyz", get(async move || readiness_response(check())))
 }
 
-fn show_metrics(metrics: &Metrics) -> Response {
+fn metrics_response(metrics: &Metrics) -> Response {
     match metrics.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(fmt::Error) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-fn show_readiness(readiness: Readiness) -> Response {
+fn readiness_response(readiness: Readiness) -> Response {
     let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = serde_json::json!({ "ready": readiness.ready, "reason": readiness.reason });
     (status, Json(body)).into_response()
 }
 
-/// An address that cannot be listened on.
+/// A listen address could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("setting `{setting}`: cannot listen on {address}: {source}")]
 pub struct BindError {
-    /// Setting that names the address.
+    /// The setting that configures the address.
     pub setting: &'static str,
     /// The address.
     pub address: String,
-    /// Why: mostly that another process listens there.
+    /// The underlying error, usually "address in use".
     pub source: io::Error,
 }
 
-/// Listens on `address`, which the setting of this name gave.
+/// Binds `address`. `setting` is the key that configured it, for the error message.
 pub async fn bind(setting: &'static str, address: &str) -> Result<TcpListener, BindError> {
     TcpListener::bind(address).await.map_err(|source| BindError {
         setting,
@@ -100,20 +100,20 @@ pub async fn bind(setting: &'static str, address: &str) -> Result<TcpListener, B
     })
 }
 
-/// Serves routes until the tasks are asked to end.
+/// Serves `routes` until `tasks` is shut down.
 pub fn serve(tasks: &Tasks, name: &'static str, listener: TcpListener, routes: Router) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let listener = Sockets::new().listener(listener);
-    run(tasks, name, BoundedListener { listener, permits, life: CONNECTION_LIFE }, routes);
+    run(tasks, name, BoundedListener { listener, permits, lifetime: CONNECTION_LIFETIME }, routes);
 }
 
 fn run(tasks: &Tasks, name: &'static str, listener: BoundedListener, routes: Router) {
     let token = tasks.token();
     tasks.spawn(name, OnError::StopProcess, async move {
-        // Open connections are cut: nothing here is worth a wait.
+        // No graceful shutdown: these requests are not worth waiting for.
         let server = axum::serve(listener, routes).into_future();
         tokio::select! {
-            ended = server => ended,
+            result = server => result,
             () = token.cancelled() => Ok(()),
         }
     });
@@ -122,7 +122,7 @@ fn run(tasks: &Tasks, name: &'static str, listener: BoundedListener, routes: Rou
 struct BoundedListener {
     listener: Listener,
     permits: Arc<Semaphore>,
-    life: Duration,
+    lifetime: Duration,
 }
 
 impl axum::serve::Listener for BoundedListener {
@@ -131,11 +131,14 @@ impl axum::serve::Listener for BoundedListener {
 
     async fn accept(&mut self) -> (BoundedStream, SocketAddr) {
         let Ok(permit) = self.permits.clone().acquire_owned().await else {
-            // Never: the semaphore is never closed.
+            // Unreachable: the semaphore is never closed.
             return std::future::pending().await;
         };
         let (stream, peer) = self.listener.accept().await;
-        (BoundedStream { stream, end: Box::pin(tokio::time::sleep(self.life)), _permit: permit }, peer)
+        (
+            BoundedStream { stream, deadline: Box::pin(tokio::time::sleep(self.lifetime)), _permit: permit },
+            peer,
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -143,16 +146,16 @@ impl axum::serve::Listener for BoundedListener {
     }
 }
 
-/// A connection that gives its permit back when it ends, and ends in time.
+/// A connection that holds a permit and fails after its deadline.
 struct BoundedStream {
     stream: Connection,
-    end: Pin<Box<Sleep>>,
+    deadline: Pin<Box<Sleep>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl BoundedStream {
-    fn check_end(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        match self.end.as_mut().poll(context) {
+    fn check_deadline(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        match self.deadline.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
             Poll::Pending => Ok(()),
         }
@@ -165,7 +168,7 @@ impl AsyncRead for BoundedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_end(context)?;
+        self.check_deadline(context)?;
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -176,7 +179,7 @@ impl AsyncWrite for BoundedStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_end(context)?;
+        self.check_deadline(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -199,13 +202,13 @@ mod tests {
     use super::*;
     use crate::shutdown::Shutdown;
 
-    async fn ask(address: SocketAddr, path: &str) -> String {
+    async fn http_get(address: SocketAddr, path: &str) -> String {
         let mut stream = TcpStream::connect(address).await.expect("listens");
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.expect("writes");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("answers");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("read response");
+        response
     }
 
     async fn start(tasks: &Tasks, routes: Router) -> SocketAddr {
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn probes_say_why_not() {
+    async fn readiness_probe_reports_the_reason() {
         let tasks = Tasks::new(Shutdown::new());
         let leader = Arc::new(AtomicBool::new(false));
         let seen = leader.clone();
@@ -226,16 +229,16 @@ mod tests {
         });
         let address = start(&tasks, probe_routes(check)).await;
 
-        let alive = ask(address, "/livez").await;
+        let alive = http_get(address, "/livez").await;
         assert!(alive.starts_with("HTTP/1.1 200 ") && alive.ends_with("{\"live\":true}"), "{alive}");
-        let waiting = ask(address, "/readyz").await;
+        let waiting = http_get(address, "/readyz").await;
         assert!(waiting.starts_with("HTTP/1.1 503 "), "{waiting}");
         assert!(waiting.ends_with("{\"ready\":false,\"reason\":{\"broker-a\":\"no leader\"}}"), "{waiting}");
         leader.store(true, Ordering::SeqCst);
-        let ready = ask(address, "/readyz").await;
+        let ready = http_get(address, "/readyz").await;
         assert!(ready.starts_with("HTTP/1.1 200 ") && ready.contains("\"ready\":true"), "{ready}");
         assert!(
-            ask(address, "/metrics").await.starts_with("HTTP/1.1 404 "),
+            http_get(address, "/metrics").await.starts_with("HTTP/1.1 404 "),
             "metrics have their own listener"
         );
 
@@ -248,9 +251,9 @@ mod tests {
     async fn metrics_are_openmetrics_text() {
         let tasks = Tasks::new(Shutdown::new());
         let address = start(&tasks, metrics_routes(Metrics::new("test", "1"))).await;
-        let answer = ask(address, "/metrics").await;
-        assert!(answer.starts_with("HTTP/1.1 200 ") && answer.contains(CONTENT_TYPE), "{answer}");
-        assert!(answer.ends_with("# EOF\n"), "{answer}");
+        let response = http_get(address, "/metrics").await;
+        assert!(response.starts_with("HTTP/1.1 200 ") && response.contains(CONTENT_TYPE), "{response}");
+        assert!(response.ends_with("# EOF\n"), "{response}");
         tasks.shutdown().stop();
     }
 
@@ -266,19 +269,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_connections_do_not_lock_others_out_for_ever() {
+    async fn idle_connections_do_not_block_others_forever() {
         let tasks = Tasks::new(Shutdown::new());
         let listener = bind("metrics_listen", "127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let life = Duration::from_millis(200);
+        let lifetime = Duration::from_millis(200);
         let listener = Sockets::new().listener(listener);
-        let bounded = BoundedListener { listener, permits: Arc::new(Semaphore::new(1)), life };
+        let bounded = BoundedListener { listener, permits: Arc::new(Semaphore::new(1)), lifetime };
         run(&tasks, "metrics", bounded, metrics_routes(Metrics::new("test", "1")));
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let _idle = TcpStream::connect(address).await.expect("listens");
-        let answer = ask(address, "/metrics").await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-        assert!(began.elapsed() >= life, "the second waited for the end of the first");
+        let response = http_get(address, "/metrics").await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        assert!(started.elapsed() >= lifetime, "the second connection waits for the first to expire");
         tasks.shutdown().stop();
     }
 }

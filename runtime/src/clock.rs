@@ -1,34 +1,34 @@
-//! The one clock. Whoever needs the time is handed a [`Clock`].
+//! Time sources. Code that needs the time takes a [`Clock`], so that tests can control it.
 
 use std::fmt::Debug;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Tells the time.
+/// A source of time.
 ///
-/// An implementation guarantees: `monotonic_ms` never falls and is the same scale for all holders in a process;
-/// `wall_ms` may jump in either direction.
+/// `monotonic_ms` never decreases and has the same origin throughout a process. `wall_ms` may jump in either
+/// direction.
 pub trait Clock: Send + Sync + Debug {
-    /// Unix time in ms.
+    /// Returns the Unix time in milliseconds.
     fn wall_ms(&self) -> u64;
-    /// Time since the process started, ms. Not comparable between processes.
+    /// Returns the milliseconds since the process started. Not comparable between processes.
     fn monotonic_ms(&self) -> u64;
 }
 
-/// The machine's clock.
+/// The operating system's clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
 impl SystemClock {
-    /// The machine's clock.
+    /// Returns the clock. The first use in a process sets the monotonic origin.
     #[must_use]
     pub fn new() -> Self {
         start();
         Self
     }
 
-    /// Unix time in ms, for what only shows a time and decides nothing by it.
+    /// Returns the Unix time in milliseconds. For display only: decisions must use a [`Clock`].
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "this is the clock")]
     pub fn wall_now_ms() -> u64 {
@@ -52,7 +52,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that moves when it is told to. For tests and simulation.
+/// A clock that is advanced explicitly, for tests and simulation.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     wall: AtomicU64,
@@ -60,19 +60,19 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// Shows this wall clock; the monotonic one begins at 0.
+    /// Creates a clock with the given wall time and a monotonic time of 0.
     #[must_use]
     pub fn new(wall_ms: u64) -> Self {
         Self { wall: AtomicU64::new(wall_ms), monotonic: AtomicU64::new(0) }
     }
 
-    /// Moves both.
+    /// Advances both wall and monotonic time.
     pub fn advance(&self, ms: u64) {
         self.wall.fetch_add(ms, Ordering::SeqCst);
         self.monotonic.fetch_add(ms, Ordering::SeqCst);
     }
 
-    /// Steps the wall clock alone, as an operator or NTP does.
+    /// Steps only the wall clock, as an operator or NTP would.
     pub fn set_wall(&self, wall_ms: u64) {
         self.wall.store(wall_ms, Ordering::SeqCst);
     }
@@ -93,13 +93,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn system_clock_is_of_this_century_and_does_not_fall() {
+    fn system_clock_is_plausible_and_monotonic() {
         let clock = SystemClock::new();
         assert!(clock.wall_ms() > 1_700_000_000_000);
         let first = clock.monotonic_ms();
         std::thread::sleep(std::time::Duration::from_millis(5));
         assert!(clock.monotonic_ms() >= first + 5);
-        assert!(SystemClock.monotonic_ms() >= first, "one scale for all holders");
+        assert!(SystemClock.monotonic_ms() >= first, "all instances share one origin");
     }
 
     #[test]

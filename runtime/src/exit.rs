@@ -2,25 +2,25 @@
 
 use std::process::ExitCode;
 
-/// Why a server process ends.
+/// The reason a server process exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// Asked to.
+    /// A requested shutdown.
     Done,
-    /// Something failed that has no code of its own.
+    /// A failure without a more specific code.
     Failed,
-    /// Wrong use, or settings that cannot be used.
+    /// Invalid arguments or settings.
     Config,
-    /// A write or a sync failed; restart after looking at the disk.
+    /// A write or sync failed. Check the disk before restarting.
     Disk,
-    /// Damaged data, or a replica that differs.
+    /// Corrupt data or a diverged replica.
     Damage,
-    /// The data folder belongs to another cluster, group or node, or was emptied.
+    /// The data directory belongs to another cluster, group or node, or was wiped.
     Identity,
 }
 
 impl Exit {
-    /// The number.
+    /// Returns the process exit code.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {

@@ -11,7 +11,7 @@ pub fn split_list(list: &str) -> Vec<String> {
     list.split([',', ';']).map(str::trim).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
 }
 
-/// Whether `host` has the syntax of a host name or an IP address. It is not resolved.
+/// Returns whether `host` is syntactically a host name or an IP address, without resolving it.
 #[must_use]
 pub fn is_host(host: &str) -> bool {
     let is_name = |name: &str| {

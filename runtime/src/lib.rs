@@ -1,19 +1,28 @@
-//! What makes a process a good citizen: clock, randomness, settings, logs, metrics, probes, tasks, the way out.
+//! Process-level utilities: time, randomness, tasks and shutdown. The default feature `server` adds settings,
+//! logging, metrics, probes and socket management.
 //!
-//! Knows nothing of messages, files of the store, or Raft. Clock and randomness are values that are handed down, so
-//! that a simulation can hand down its own.
+//! This crate knows nothing about messages, storage or Raft. Clocks and random generators are passed as values, so
+//! that a simulation can substitute its own.
 
 pub mod addresses;
-pub mod admin_http;
 pub mod clock;
-pub mod config_file;
 pub mod exit;
 pub mod host_port;
-pub mod metrics;
-pub mod open_files;
-pub mod process;
 pub mod random;
 pub mod shutdown;
-pub mod sockets;
 pub mod tasks;
+
+#[cfg(feature = "server")]
+pub mod admin_http;
+#[cfg(feature = "server")]
+pub mod config_file;
+#[cfg(feature = "server")]
+pub mod metrics;
+#[cfg(feature = "server")]
+pub mod open_files;
+#[cfg(feature = "server")]
+pub mod process;
+#[cfg(feature = "server")]
+pub mod sockets;
+#[cfg(feature = "server")]
 pub mod telemetry;

@@ -1,4 +1,4 @@
-//! The process's metrics: registered once, read by `/metrics`.
+//! The process's metrics registry, served at `/metrics`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use prometheus_client::registry::Registry;
 /// Media type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics of the process; clones share them.
+/// A shared metrics registry.
 ///
-/// A crate registers what it measures once, at its start, and keeps the metric itself: counting takes no lock here.
-/// Values that are cheaper to ask for than to keep are collectors (`Registry::register_collector`).
+/// Each crate registers its metrics once at startup and keeps the handles, so updates do not take this lock.
+/// Values that are cheaper to compute on demand use `Registry::register_collector`.
 #[derive(Clone)]
 pub struct Metrics {
     registry: Arc<Mutex<Registry>>,
@@ -27,21 +27,21 @@ impl fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Nothing but the build's version: `mq_build_info{program="…",version="…"} 1`.
+    /// Creates a registry that contains only `mq_build_info{program="…",version="…"} 1`.
     #[must_use]
     pub fn new(program: &str, version: &str) -> Self {
         let mut registry = Registry::default();
         let labels = vec![("program", program.to_owned()), ("version", version.to_owned())];
-        registry.register("mq_build", "What is running", Info::new(labels));
+        registry.register("mq_build", "Program name and version", Info::new(labels));
         Self { registry: Arc::new(Mutex::new(registry)) }
     }
 
-    /// Registers metrics. A name that is registered twice is shown twice: the caller sees to it that it is not.
+    /// Registers metrics. The caller must keep names unique: duplicates are exported twice.
     pub fn register<R>(&self, register: impl FnOnce(&mut Registry) -> R) -> R {
         register(&mut self.registry.lock())
     }
 
-    /// All metrics as OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry.lock())?;
@@ -56,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registered_values_are_shown() {
+    fn registered_metrics_are_exported() {
         let metrics = Metrics::new("mqbroker", "0.1.0");
         let sent: Counter = Counter::default();
-        metrics.register(|registry| registry.register("mq_sends", "Sends answered OK", sent.clone()));
+        metrics.register(|registry| registry.register("mq_sends", "Successful sends", sent.clone()));
         sent.inc_by(3);
-        let text = metrics.clone().encode().expect("a string takes everything");
+        let text = metrics.clone().encode().expect("encode");
         assert!(text.contains("mq_sends_total 3\n"), "{text}");
         assert!(text.contains("mq_build_info{program=\"mqbroker\",version=\"0.1.0\"} 1\n"), "{text}");
         assert!(text.ends_with("# EOF\n"), "{text}");

@@ -1,4 +1,4 @@
-//! The frame of a server's process: what stands around its start and its stop, whatever the server is.
+//! Startup errors and exit paths of a server process.
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -10,33 +10,33 @@ use crate::exit::Exit;
 use crate::shutdown::Signals;
 use crate::telemetry::TelemetryError;
 
-/// A server's own reason not to start.
+/// A server-specific startup error.
 pub trait StartFailure: Error {
-    /// The exit code that goes with it.
+    /// Returns the exit code for this error.
     fn exit(&self) -> Exit;
 }
 
-/// Why a process ends before it runs.
+/// The reason a process failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NotStarted<E: StartFailure> {
-    /// Settings that cannot be read or used.
+    /// The settings are unreadable or invalid.
     #[error("{0}")]
     Settings(Box<ConfigError>),
-    /// The log lines cannot be set up.
+    /// Logging could not be set up.
     #[error(transparent)]
     Telemetry(#[from] TelemetryError),
-    /// A port is in use.
+    /// A listen address could not be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The server itself.
+    /// The server failed to start.
     #[error("{0}")]
     Start(E),
-    /// The system refuses something.
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     System {
-        /// What.
+        /// The operation that failed.
         what: &'static str,
-        /// Its words.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
@@ -48,7 +48,7 @@ impl<E: StartFailure> From<ConfigError> for NotStarted<E> {
 }
 
 impl<E: StartFailure> NotStarted<E> {
-    /// The exit code that goes with it.
+    /// Returns the exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
             Self::Settings(_) | Self::Telemetry(_) | Self::Bind(_) => Exit::Config,
@@ -58,12 +58,12 @@ impl<E: StartFailure> NotStarted<E> {
     }
 }
 
-/// Runs a server's `main`: an error goes to the error stream, and both ways out have their code.
+/// Runs a server's `main`, prints any startup error to stderr, and returns the exit code.
 pub fn run<E: StartFailure>(main: impl FnOnce() -> Result<Exit, NotStarted<E>>) -> ExitCode {
-    // The allocator asks for huge pages, half of which would stay empty in a process this small.
+    // The allocator requests huge pages, half of which would stay unused in a process this small.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        eprintln!("huge pages stay on: {error}");
+        eprintln!("warning: failed to disable transparent huge pages: {error}");
     }
     match main() {
         Ok(exit) => exit.into(),
@@ -74,22 +74,28 @@ pub fn run<E: StartFailure>(main: impl FnOnce() -> Result<Exit, NotStarted<E>>) 
     }
 }
 
-/// The end of a process whose disk fails or hangs: nothing waits for that disk any more, destructors included. A restart
-/// recovers from the log. The process may stay until the disk answers, so its sockets are ended before.
-pub fn leave_hanging_disk(exit: Exit) -> ! {
-    crate::sockets::end_all();
+/// Exits after a disk failure without running destructors; a restart recovers from the log. The process can
+/// linger until hung I/O returns, so its sockets are shut down first.
+pub fn exit_immediately(exit: Exit) -> ! {
+    crate::sockets::shutdown_all();
     std::process::exit(exit.code().into())
 }
 
-/// Waits for an orderly stop, but not longer than `limit`, nor after another signal: ending as it is loses nothing.
-pub async fn stop_within(limit: Duration, signals: &mut Signals, stop: impl Future<Output = ()>) {
+#[doc(hidden)]
+#[deprecated(note = "use `exit_immediately`")]
+pub fn leave_hanging_disk(exit: Exit) -> ! {
+    exit_immediately(exit)
+}
+
+/// Runs `stop` until it completes, `timeout` elapses or another signal arrives. Exiting early loses no data.
+pub async fn stop_within(timeout: Duration, signals: &mut Signals, stop: impl Future<Output = ()>) {
     tokio::select! {
-        ended = tokio::time::timeout(limit, stop) => {
-            if ended.is_err() {
-                tracing::warn!("did not stop in {limit:?}; ending as it is");
+        result = tokio::time::timeout(timeout, stop) => {
+            if result.is_err() {
+                tracing::warn!(?timeout, "graceful shutdown timed out; exiting");
             }
         }
-        name = signals.next() => tracing::warn!("{name} again, stopping at once"),
+        signal = signals.next() => tracing::warn!(signal, "received a signal during shutdown; exiting"),
     }
 }
 
@@ -108,10 +114,10 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_has_its_code() {
+    fn errors_map_to_exit_codes() {
         assert_eq!(NotStarted::Start(Wiped).exit(), Exit::Identity);
         let source = std::io::Error::other("x");
-        assert_eq!(NotStarted::<Wiped>::System { what: "no folder", source }.exit(), Exit::Failed);
+        assert_eq!(NotStarted::<Wiped>::System { what: "test", source }.exit(), Exit::Failed);
         assert_eq!(NotStarted::Start(Wiped).to_string(), "wiped");
     }
 }

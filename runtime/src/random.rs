@@ -1,4 +1,4 @@
-//! The one source of randomness. Whoever needs a random number is handed a [`Random`].
+//! Random numbers. Code that needs them takes a [`Random`], so that tests can seed it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -6,65 +6,62 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
-/// A source of random numbers; clones share it.
+/// A random number generator. Clones share its state.
 #[derive(Debug, Clone)]
 pub struct Random {
     source: Arc<Mutex<StdRng>>,
 }
 
 impl Random {
-    /// Seeded by the operating system.
+    /// Creates a generator seeded by the operating system.
     #[must_use]
     pub fn from_os() -> Self {
         Self { source: Arc::new(Mutex::new(StdRng::from_os_rng())) }
     }
 
-    /// Gives the same numbers each time. For tests and simulation.
+    /// Creates a deterministic generator, for tests and simulation.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
         Self { source: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))) }
     }
 
-    /// A number.
+    /// Returns a random number.
     #[must_use]
     pub fn u64(&self) -> u64 {
         self.source.lock().next_u64()
     }
 
-    /// A number below `bound`; 0 if there is none.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     #[must_use]
     pub fn below(&self, bound: u64) -> u64 {
-        // The product's upper half is even enough: the bounds here are far below 2^64.
+        // Multiply and shift. The bias is negligible for bounds far below 2^64.
         let scaled = (u128::from(self.u64()) * u128::from(bound)) >> 64;
         u64::try_from(scaled).unwrap_or(0)
     }
 
-    /// A random UUID (version 4) as text.
+    /// Returns a hyphenated version 4 UUID.
     #[must_use]
     pub fn uuid(&self) -> String {
         let mut bytes = [0; 16];
         self.source.lock().fill_bytes(&mut bytes);
-        bytes[6] = bytes[6] & 0x0F | 0x40;
-        bytes[8] = bytes[8] & 0x3F | 0x80;
-        let hex = format!("{:032x}", u128::from_be_bytes(bytes));
-        [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+        uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
     }
 }
 
-/// The process's own source, for what needs no repetition from a seed.
+/// Returns the process-wide generator, for values that need not be reproducible.
 #[must_use]
 pub fn process() -> &'static Random {
     static PROCESS: OnceLock<Random> = OnceLock::new();
     PROCESS.get_or_init(Random::from_os)
 }
 
-/// A number of the process's own source.
+/// Returns a random number from the process-wide generator.
 #[must_use]
 pub fn u64() -> u64 {
     process().u64()
 }
 
-/// A UUID of the process's own source.
+/// Returns a UUID from the process-wide generator.
 #[must_use]
 pub fn uuid() -> String {
     process().uuid()
@@ -75,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_and_another_differs() {
+    fn output_is_determined_by_the_seed() {
         let numbers = |seed| {
             let random = Random::seeded(seed);
             [random.u64(), random.u64(), random.clone().u64(), random.below(1_000)]
@@ -99,6 +96,14 @@ mod tests {
         assert_ne!(uuid(), uuid());
     }
 
+    #[test]
+    fn uuid_is_the_generator_output_with_version_and_variant_bits() {
+        let mut bytes = [0; 16];
+        StdRng::seed_from_u64(1).fill_bytes(&mut bytes);
+        bytes[6] = bytes[6] & 0x0F | 0x40;
+        bytes[8] = bytes[8] & 0x3F | 0x80;
+        assert_eq!(Random::seeded(1).uuid().replace('-', ""), format!("{:032x}", u128::from_be_bytes(bytes)));
+    }
     #[test]
     fn below_stays_below_and_reaches_both_ends() {
         let random = Random::seeded(3);

@@ -1,4 +1,4 @@
-//! The way out of a process: a signal or a failure, and who hears of it.
+//! Shutdown coordination, triggered by a signal or a fatal error.
 
 use std::sync::Arc;
 
@@ -8,41 +8,41 @@ use tokio_util::sync::CancellationToken;
 
 use crate::exit::Exit;
 
-/// Asks everybody to stop, once, and remembers why. Clones share it.
+/// A one-shot shutdown request and its cause. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
     token: CancellationToken,
     failure: Arc<Mutex<Option<Failure>>>,
 }
 
-/// Why a process stops by itself.
+/// The fatal error that caused a shutdown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// Exit code.
     pub exit: Exit,
-    /// For people.
+    /// Human-readable description.
     pub reason: String,
 }
 
 impl Shutdown {
-    /// Nobody has asked yet.
+    /// Creates a handle with no shutdown requested.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Fires when the process is to stop. Children end with it.
+    /// Returns a token that is cancelled on shutdown.
     #[must_use]
     pub fn token(&self) -> CancellationToken {
         self.token.clone()
     }
 
-    /// Asks everybody to stop.
+    /// Requests a shutdown.
     pub fn stop(&self) {
         self.token.cancel();
     }
 
-    /// Asks everybody to stop because something failed. The first failure decides the exit code.
+    /// Requests a shutdown because of a fatal error. The first failure determines the exit code.
     pub fn fail(&self, exit: Exit, reason: impl Into<String>) {
         let reason = reason.into();
         tracing::error!(code = exit.code(), "stopping: {reason}");
@@ -50,19 +50,19 @@ impl Shutdown {
         self.token.cancel();
     }
 
-    /// The failure, if one was the reason.
+    /// Returns the first failure, if any.
     #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         self.failure.lock().clone()
     }
 
-    /// Exit code of the process.
+    /// Returns the exit code for the process.
     #[must_use]
     pub fn exit(&self) -> Exit {
         self.failure.lock().as_ref().map_or(Exit::Done, |failure| failure.exit)
     }
 
-    /// Waits until somebody asks to stop: a signal, [`Self::stop`] or [`Self::fail`].
+    /// Waits for a signal, [`Self::stop`] or [`Self::fail`].
     pub async fn wait(&self, signals: &mut Signals) {
         tokio::select! {
             () = self.token.cancelled() => {}
@@ -74,7 +74,7 @@ impl Shutdown {
     }
 }
 
-/// SIGTERM and SIGINT. From its making on they no longer end the process by themselves.
+/// Handlers for SIGTERM and SIGINT. Once they are installed, these signals no longer terminate the process.
 #[derive(Debug)]
 pub struct Signals {
     terminate: Signal,
@@ -82,12 +82,12 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Takes them over.
+    /// Installs the handlers.
     pub fn new() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// The next one. A second one while the process stops means: stop at once.
+    /// Waits for the next signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -115,7 +115,7 @@ mod tests {
 
     #[tokio::test]
     async fn sigterm_ends_the_wait_and_not_the_process() {
-        let mut signals = Signals::new().expect("signals can be taken over");
+        let mut signals = Signals::new().expect("install handlers");
         let shutdown = Shutdown::new();
         let process = rustix::process::getpid();
         rustix::process::kill_process(process, rustix::process::Signal::TERM).expect("own process");
@@ -127,9 +127,9 @@ mod tests {
 
     #[tokio::test]
     async fn failure_ends_the_wait() {
-        let mut signals = Signals::new().expect("signals can be taken over");
+        let mut signals = Signals::new().expect("install handlers");
         let shutdown = Shutdown::new();
-        shutdown.fail(Exit::Identity, "another cluster's folder");
+        shutdown.fail(Exit::Identity, "directory of another cluster");
         shutdown.wait(&mut signals).await;
         assert_eq!(shutdown.exit().code(), 72);
     }

@@ -1,11 +1,11 @@
-//! The sockets that this process listens on and those it has accepted, so that it can leave the network at once.
+//! A registry of the process's listening and accepted sockets, so that it can close them all at once.
 //!
-//! A process that ends while one of its threads hangs in a call to a disk keeps its descriptors until that call returns,
-//! and with them its sockets: others would go on to connect to it and to wait for it. `shutdown(2)` ends a socket whoever
-//! holds its descriptor.
+//! A process that exits while a thread is blocked on a disk keeps its descriptors until that system call
+//! returns, and peers would keep connecting and waiting. `shutdown(2)` closes a socket regardless of who
+//! holds the descriptor.
 //!
-//! What always holds: a socket stands in the list exactly as long as it is open, so the list is bounded by what bounds
-//! connections; what is accepted after the end is ended at once.
+//! Invariants: a socket is registered exactly while it is open, so connection limits also bound the registry.
+//! A socket that is registered after the shutdown is shut down immediately.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -15,182 +15,191 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::timeout::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::Shutdown;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Sleep;
+use tokio::timeout::Sleep;
 
-/// Pause after an accept that failed, mostly because the process has too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, usually caused by running out of descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 type Descriptor = Weak<dyn AsFd + Send + Sync>;
 
-/// Of the whole process.
-static OPEN: Mutex<Open> = Mutex::new(Open { next: 0, all: BTreeMap::new() });
-static ENDED: AtomicBool = AtomicBool::new(false);
+static REGISTRY: Mutex<Registry> = Mutex::new(Registry { next_id: 0, sockets: BTreeMap::new() });
+static ALL_CLOSED: AtomicBool = AtomicBool::new(false);
 
-struct Open {
-    next: u64,
-    all: BTreeMap<u64, (Descriptor, Sockets)>,
+struct Registry {
+    next_id: u64,
+    sockets: BTreeMap<u64, (Descriptor, Sockets)>,
 }
 
-/// Ends every socket of the process, for good.
-pub fn end_all() {
-    let open = OPEN.lock();
-    ENDED.store(true, Ordering::Release);
-    for (descriptor, _) in open.all.values() {
-        end(descriptor);
+/// Permanently shuts down every socket of the process.
+pub fn shutdown_all() {
+    let registry = REGISTRY.lock();
+    ALL_CLOSED.store(true, Ordering::Release);
+    for (descriptor, _) in registry.sockets.values() {
+        shutdown(descriptor);
     }
 }
 
-fn end(descriptor: &Descriptor) {
+#[doc(hidden)]
+#[deprecated(note = "use `shutdown_all`")]
+pub fn end_all() {
+    shutdown_all();
+}
+fn shutdown(descriptor: &Descriptor) {
     let Some(socket) = descriptor.upgrade() else { return };
-    // One that is not connected any more has nothing to end.
+    // Fails if the socket is already disconnected, which is fine.
     rustix::net::shutdown(socket.as_fd(), Shutdown::Both).ok();
 }
 
-/// Sockets that are ended together. Clones are the same ones.
+/// A set of sockets that are shut down together. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub struct Sockets {
-    ended: Arc<AtomicBool>,
+    closed: Arc<AtomicBool>,
 }
 
 impl Sockets {
-    /// None yet.
+    /// Creates an empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Ends them, and all that come later.
+    /// Shuts down all current and future sockets of this set.
     pub fn end(&self) {
-        let open = OPEN.lock();
-        self.ended.store(true, Ordering::Release);
-        for (descriptor, of) in open.all.values() {
-            if Arc::ptr_eq(&of.ended, &self.ended) {
-                end(descriptor);
+        let registry = REGISTRY.lock();
+        self.closed.store(true, Ordering::Release);
+        for (descriptor, owner) in registry.sockets.values() {
+            if Arc::ptr_eq(&owner.closed, &self.closed) {
+                shutdown(descriptor);
             }
         }
     }
 
-    fn ended(&self) -> bool {
-        self.ended.load(Ordering::Acquire) || ENDED.load(Ordering::Acquire)
+    fn closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire) || ALL_CLOSED.load(Ordering::Acquire)
     }
 
-    fn enter(&self, descriptor: Descriptor) -> Entry {
-        let mut open = OPEN.lock();
-        if self.ended() {
-            end(&descriptor);
+    fn register(&self, descriptor: Descriptor) -> Registration {
+        let mut registry = REGISTRY.lock();
+        if self.closed() {
+            shutdown(&descriptor);
         }
-        let number = open.next;
-        open.next += 1;
-        open.all.insert(number, (descriptor, self.clone()));
-        Entry(number)
+        let id = registry.next_id;
+        registry.next_id += 1;
+        registry.sockets.insert(id, (descriptor, self.clone()));
+        Registration(id)
     }
 
-    /// Takes a listener into the list.
+    /// Registers a listener.
     #[must_use]
     pub fn listener(&self, listener: TcpListener) -> Listener {
         let listener = Arc::new(listener);
         let shared: Arc<dyn AsFd + Send + Sync> = listener.clone();
-        let _entry = self.enter(Arc::downgrade(&shared));
-        Listener { listener, sockets: self.clone(), _entry }
+        let _registration = self.register(Arc::downgrade(&shared));
+        Listener { listener, sockets: self.clone(), _registration }
     }
 
-    /// Takes a connection into the list.
+    /// Registers a connection.
     #[must_use]
     pub fn connection(&self, stream: TcpStream) -> Connection {
         let stream = Arc::new(stream);
         let shared: Arc<dyn AsFd + Send + Sync> = stream.clone();
-        let _entry = self.enter(Arc::downgrade(&shared));
-        Connection { stream, opening: None, _entry }
+        let _registration = self.register(Arc::downgrade(&shared));
+        Connection { stream, handshake: None, _registration }
     }
 }
 
-/// A place in the list.
+/// Removes a socket from the registry when dropped.
 #[derive(Debug)]
-struct Entry(u64);
+struct Registration(u64);
 
-impl Drop for Entry {
+impl Drop for Registration {
     fn drop(&mut self) {
-        OPEN.lock().all.remove(&self.0);
+        REGISTRY.lock().sockets.remove(&self.0);
     }
 }
 
-/// A listener in the list.
+/// A registered listener.
 #[derive(Debug)]
 pub struct Listener {
     listener: Arc<TcpListener>,
     sockets: Sockets,
-    _entry: Entry,
+    _registration: Registration,
 }
 
 impl Listener {
-    /// The next connection, as soon as there is one. After the end none comes.
+    /// Waits for the next connection. Never completes after a shutdown.
     pub async fn accept(&self) -> (Connection, SocketAddr) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, peer)) => {
-                    // Small answers must not wait for the peer's delayed acknowledgement.
+                    // Small responses must not wait for the peer's delayed ACK.
                     if stream.set_nodelay(true).is_ok() {
                         return (self.sockets.connection(stream), peer);
                     }
                 }
-                Err(_) if self.sockets.ended() => std::future::pending().await,
+                Err(_) if self.sockets.closed() => std::future::pending().await,
                 Err(error) => {
-                    tracing::warn!(%error, "connection not accepted");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tracing::warn!(%error, "failed to accept a connection");
+                    tokio::timeout::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Returns the bound address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 }
 
-/// An accepted connection in the list.
+/// A registered connection.
 #[derive(Debug)]
 pub struct Connection {
     stream: Arc<TcpStream>,
-    opening: Option<Opening>,
-    _entry: Entry,
+    handshake: Option<Handshake>,
+    _registration: Registration,
 }
 
-/// So much has to come in time.
+/// The bytes that the peer must still send before the deadline.
 #[derive(Debug)]
-struct Opening {
-    missing: usize,
-    end: Pin<Box<Sleep>>,
+struct Handshake {
+    remaining: usize,
+    deadline: Pin<Box<Sleep>>,
 }
 
 impl Connection {
-    /// Fails when the peer has not sent `bytes` within `time`: who says nothing keeps no place from others.
+    /// Makes reads fail unless the peer sends `bytes` within `timeout`, so that a silent peer cannot hold a
+    /// connection slot.
     #[must_use]
-    pub fn with_opening(mut self, bytes: usize, time: Duration) -> Self {
-        self.opening = Some(Opening { missing: bytes, end: Box::pin(tokio::time::sleep(time)) });
+    pub fn with_handshake_timeout(mut self, bytes: usize, timeout: Duration) -> Self {
+        self.handshake =
+            Some(Handshake { remaining: bytes, deadline: Box::pin(tokio::timeout::sleep(timeout)) });
         self
     }
 
-    /// The stream, for what does not move bytes.
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_handshake_timeout`")]
+    pub fn with_opening(self, bytes: usize, timeout: Duration) -> Self {
+        self.with_handshake_timeout(bytes, timeout)
+    }
+
+    /// Returns the underlying stream. Do not read or write through it.
     #[must_use]
     pub fn stream(&self) -> &TcpStream {
         &self.stream
     }
 
-    fn heard(&mut self, bytes: usize) {
-        if let Some(opening) = &mut self.opening {
-            opening.missing = opening.missing.saturating_sub(bytes);
-            if opening.missing == 0 {
-                self.opening = None;
+    fn record_read(&mut self, bytes: usize) {
+        if let Some(handshake) = &mut self.handshake {
+            handshake.remaining = handshake.remaining.saturating_sub(bytes);
+            if handshake.remaining == 0 {
+                self.handshake = None;
             }
         }
     }
@@ -202,8 +211,8 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(opening) = &mut self.opening
-            && opening.end.as_mut().poll(context).is_ready()
+        if let Some(handshake) = &mut self.handshake
+            && handshake.deadline.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -213,7 +222,7 @@ impl AsyncRead for Connection {
             match self.stream.try_read_buf(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 read => {
-                    self.heard(buffer.filled().len() - before);
+                    self.record_read(buffer.filled().len() - before);
                     return Poll::Ready(read.map(drop));
                 }
             }
@@ -265,7 +274,7 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::timeout::Instant;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -278,81 +287,85 @@ mod tests {
     }
 
     async fn pair(listener: &Listener, address: SocketAddr) -> (Connection, TcpStream) {
-        let theirs = TcpStream::connect(address).await.expect("listens");
-        (listener.accept().await.0, theirs)
+        let client = TcpStream::connect(address).await.expect("listens");
+        (listener.accept().await.0, client)
     }
 
     #[tokio::test]
-    async fn ended_sockets_are_gone_for_others_although_they_are_still_held_here() {
+    async fn shutdown_closes_sockets_whose_descriptors_are_still_held() {
         let (sockets, other) = (Sockets::new(), Sockets::new());
         let (listener, address) = listening(&sockets).await;
-        let (_ours, mut theirs) = pair(&listener, address).await;
-        let waiting = TcpStream::connect(address).await.expect("in the system's queue");
+        let (_ours, mut client) = pair(&listener, address).await;
+        let waiting = TcpStream::connect(address).await.expect("queued in the backlog");
         let (second, second_address) = listening(&other).await;
         sockets.end();
         let mut byte = [0];
-        let end = tokio::time::timeout(Duration::from_secs(5), theirs.read(&mut byte)).await;
-        assert_eq!(end.expect("it ends").expect("in order"), 0);
-        let refused = TcpStream::connect(address).await.expect_err("nobody listens");
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        let end = tokio::timeout::timeout(Duration::from_secs(5), client.read(&mut byte)).await;
+        assert_eq!(end.expect("closed in time").expect("clean EOF"), 0);
+        let error = TcpStream::connect(address).await.expect_err("listener is closed");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         drop(waiting);
-        assert!(tokio::time::timeout(Duration::from_millis(200), listener.accept()).await.is_err());
-        let late = TcpStream::connect(second_address).await.expect("the other ones live");
+        assert!(tokio::timeout::timeout(Duration::from_millis(200), listener.accept()).await.is_err());
+        let late = TcpStream::connect(second_address).await.expect("the other set is unaffected");
         let (stream, _) = second.listener.accept().await.expect("accepts");
-        let mut late_here = sockets.connection(stream);
-        assert_eq!(late_here.read(&mut byte).await.expect("in order"), 0, "what comes later is ended, too");
+        let mut late_accepted = sockets.connection(stream);
+        assert_eq!(
+            late_accepted.read(&mut byte).await.expect("clean EOF"),
+            0,
+            "later sockets are shut down too"
+        );
         drop(late);
     }
 
     #[tokio::test]
-    async fn bytes_pass_and_the_list_holds_what_is_open_only() {
+    async fn data_is_transferred_and_only_open_sockets_are_registered() {
         let sockets = Sockets::new();
-        let held = || {
-            let open = OPEN.lock();
-            open.all.values().filter(|(_, of)| Arc::ptr_eq(&of.ended, &sockets.ended)).count()
+        let registered = || {
+            let registry = REGISTRY.lock();
+            registry.sockets.values().filter(|(_, owner)| Arc::ptr_eq(&owner.closed, &sockets.closed)).count()
         };
         let (listener, address) = listening(&sockets).await;
-        let (mut ours, mut theirs) = pair(&listener, address).await;
-        assert_eq!(held(), 2);
+        let (mut server, mut client) = pair(&listener, address).await;
+        assert_eq!(registered(), 2);
         let sent: Vec<u8> = (0..1 << 20).map(|at: u32| at as u8).collect();
-        let (mut got, mut echoed) = (vec![0; sent.len()], vec![0; sent.len()]);
-        let here = async {
-            ours.read_exact(&mut got).await.expect("reads");
-            ours.write_all(&got).await.expect("writes");
-            ours.shutdown().await.expect("ends");
+        let (mut received, mut echoed) = (vec![0; sent.len()], vec![0; sent.len()]);
+        let server_side = async {
+            server.read_exact(&mut received).await.expect("reads");
+            server.write_all(&received).await.expect("writes");
+            server.shutdown().await.expect("ends");
         };
-        let there = async {
-            let (mut reading, mut writing) = theirs.split();
-            tokio::join!(async { writing.write_all(&sent).await.expect("writes") }, async {
-                reading.read_exact(&mut echoed).await.expect("reads")
+        let client_side = async {
+            let (mut reader, mut writer) = client.split();
+            tokio::join!(async { writer.write_all(&sent).await.expect("writes") }, async {
+                reader.read_exact(&mut echoed).await.expect("reads")
             });
-            assert_eq!(reading.read(&mut [0]).await.expect("in order"), 0);
+            assert_eq!(reader.read(&mut [0]).await.expect("clean EOF"), 0);
         };
-        tokio::join!(here, there);
+        tokio::join!(server_side, client_side);
         assert!(echoed == sent);
-        drop(ours);
-        assert_eq!(held(), 1);
+        drop(server);
+        assert_eq!(registered(), 1);
         drop(listener);
-        assert_eq!(held(), 0);
+        assert_eq!(registered(), 0);
     }
 
     #[tokio::test]
-    async fn who_says_too_little_in_time_is_let_go() {
+    async fn handshake_times_out_when_too_few_bytes_arrive() {
         let (listener, address) = listening(&Sockets::new()).await;
-        let time = Duration::from_millis(100);
-        let (ours, mut theirs) = pair(&listener, address).await;
-        let mut ours = ours.with_opening(3, time);
-        theirs.write_all(b"ab").await.expect("writes");
-        let (mut bytes, begun) = ([0; 8], Instant::now());
-        assert_eq!(ours.read(&mut bytes).await.expect("reads"), 2);
-        let late = ours.read(&mut bytes).await.expect_err("the third byte does not come");
+        let timeout = Duration::from_millis(100);
+        let (server, mut client) = pair(&listener, address).await;
+        let mut server = server.with_handshake_timeout(3, timeout);
+        client.write_all(b"ab").await.expect("writes");
+        let (mut bytes, started) = ([0; 8], Instant::now());
+        assert_eq!(server.read(&mut bytes).await.expect("reads"), 2);
+        let late = server.read(&mut bytes).await.expect_err("the third byte does not come");
         assert_eq!(late.kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= time / 2);
-        let (ours, mut theirs) = pair(&listener, address).await;
-        let mut ours = ours.with_opening(3, time);
-        theirs.write_all(b"abc").await.expect("writes");
-        assert_eq!(ours.read(&mut bytes).await.expect("reads"), 3);
-        let quiet = tokio::time::timeout(2 * time, ours.read(&mut bytes)).await;
-        assert!(quiet.is_err(), "from then on silence is no matter of this");
+        assert!(started.elapsed() >= timeout / 2);
+        let (server, mut client) = pair(&listener, address).await;
+        let mut server = server.with_handshake_timeout(3, timeout);
+        client.write_all(b"abc").await.expect("writes");
+        assert_eq!(server.read(&mut bytes).await.expect("reads"), 3);
+        let quiet = tokio::timeout::timeout(2 * timeout, server.read(&mut bytes)).await;
+        assert!(quiet.is_err(), "the timeout no longer applies after the handshake");
     }
 }

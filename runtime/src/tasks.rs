@@ -1,4 +1,4 @@
-//! Every task has a name and an owner. The only place that starts one.
+//! Named tasks with an owner. All tasks are spawned through this module.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -15,18 +15,18 @@ use tokio_util::task::TaskTracker;
 use crate::exit::Exit;
 use crate::shutdown::Shutdown;
 
-/// What an error or a panic of a task means.
+/// How to handle a task's error or panic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnError {
-    /// The process cannot go on without it.
+    /// Shut the process down.
     StopProcess,
-    /// One line in the log; everything else goes on.
+    /// Log a warning and continue.
     Log,
 }
 
-/// What a task may end with.
+/// The return type of a task.
 pub trait Outcome: Send + 'static {
-    /// The error, for people.
+    /// Returns the error message if the task failed.
     fn error(self) -> Option<String>;
 }
 
@@ -42,7 +42,7 @@ impl<E: Display + Send + 'static> Outcome for Result<(), E> {
     }
 }
 
-/// Tasks of one owner: they hear of the shutdown, and the owner can wait for them. Clones share them.
+/// A set of tasks that share a shutdown signal and can be awaited together. Clones share the set.
 #[derive(Debug, Clone)]
 pub struct Tasks {
     tracker: TaskTracker,
@@ -50,25 +50,25 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// None yet.
+    /// Creates an empty set.
     #[must_use]
     pub fn new(shutdown: Shutdown) -> Self {
         Self { tracker: TaskTracker::new(), shutdown }
     }
 
-    /// Fires when the tasks are to end.
+    /// Returns a token that is cancelled when the tasks should stop.
     #[must_use]
     pub fn token(&self) -> CancellationToken {
         self.shutdown.token()
     }
 
-    /// The shutdown that a failing task asks for.
+    /// Returns the shutdown handle that a failing task triggers.
     #[must_use]
     pub fn shutdown(&self) -> &Shutdown {
         &self.shutdown
     }
 
-    /// Starts a task on the current runtime.
+    /// Spawns a task on the current runtime.
     pub fn spawn<F>(&self, name: &'static str, on_error: OnError, task: F) -> JoinHandle<()>
     where
         F: Future<Output: Outcome> + Send + 'static,
@@ -76,7 +76,7 @@ impl Tasks {
         self.spawn_on(&Handle::current(), name, on_error, task)
     }
 
-    /// Starts a task on another runtime.
+    /// Spawns a task on the given runtime.
     pub fn spawn_on<F>(
         &self,
         runtime: &Handle,
@@ -88,31 +88,31 @@ impl Tasks {
         F: Future<Output: Outcome> + Send + 'static,
     {
         let shutdown = self.shutdown.clone();
-        let watched = async move {
+        let supervised = async move {
             let Some(problem) = run(task).await else { return };
             match on_error {
                 OnError::StopProcess => shutdown.fail(Exit::Failed, format!("task `{name}`: {problem}")),
                 OnError::Log => tracing::warn!("task `{name}`: {problem}"),
             }
         };
-        runtime.spawn(self.tracker.track_future(watched))
+        runtime.spawn(self.tracker.track_future(supervised))
     }
 
-    /// Waits until all tasks have ended; false if some still run after `deadline`.
-    pub async fn wait(&self, deadline: Duration) -> bool {
+    /// Waits for all tasks to finish. Returns false on timeout.
+    pub async fn wait(&self, timeout: Duration) -> bool {
         self.tracker.close();
-        tokio::time::timeout(deadline, self.tracker.wait()).await.is_ok()
+        tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok()
     }
 
-    /// How many run.
+    /// Returns the number of running tasks.
     #[must_use]
     pub fn running(&self) -> usize {
         self.tracker.len()
     }
 }
 
-/// Starts a task that belongs to nobody's shutdown: its owner ends it through what it reads from, or by the handle.
-/// A panic is one line in the log.
+/// Spawns a task that is not tied to a shutdown; its owner stops it by closing its input or through the
+/// handle. A panic is logged.
 #[expect(clippy::disallowed_methods, reason = "this is where tasks are started")]
 pub fn spawn<F>(name: &'static str, task: F) -> JoinHandle<()>
 where
@@ -125,7 +125,7 @@ where
     })
 }
 
-/// Runs a task to its end; what went wrong, if something did.
+/// Runs a task and returns its error or panic message, if any.
 async fn run<F>(task: F) -> Option<String>
 where
     F: Future<Output: Outcome> + Send,
@@ -144,7 +144,7 @@ impl<T> Future for CatchPanic<'_, T> {
     type Output = Result<T, Box<dyn Any + Send>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // A future that panicked is not polled again: its state is nobody's business any more.
+        // Unwind safety does not matter: a future that panicked is never polled again.
         match std::panic::catch_unwind(AssertUnwindSafe(|| self.task.as_mut().poll(context))) {
             Ok(Poll::Pending) => Poll::Pending,
             Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
@@ -155,62 +155,62 @@ impl<T> Future for CatchPanic<'_, T> {
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     #[tokio::test]
-    async fn error_of_a_needed_task_stops_the_process() {
+    async fn error_in_a_critical_task_stops_the_process() {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("writer", OnError::StopProcess, async { Err::<(), _>("disk is gone") });
-        assert!(tasks.wait(SOON).await);
+        assert!(tasks.wait(TIMEOUT).await);
         let failure = tasks.shutdown().failure().expect("a failure");
         assert_eq!((failure.exit, &*failure.reason), (Exit::Failed, "task `writer`: disk is gone"));
         assert!(tasks.token().is_cancelled());
     }
 
     #[tokio::test]
-    async fn panic_of_a_needed_task_stops_the_process() {
+    async fn panic_in_a_critical_task_stops_the_process() {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("writer", OnError::StopProcess, async {
             tokio::task::yield_now().await;
             assert!(std::hint::black_box(false), "wrong {}", "turn");
         });
-        assert!(tasks.wait(SOON).await);
+        assert!(tasks.wait(TIMEOUT).await);
         let reason = tasks.shutdown().failure().expect("a failure").reason;
         assert_eq!(reason, "task `writer`: panicked: wrong turn");
     }
 
     #[tokio::test]
-    async fn other_tasks_fail_alone() {
+    async fn other_task_failures_are_only_logged() {
         let tasks = Tasks::new(Shutdown::new());
-        tasks.spawn("report", OnError::Log, async { Err::<(), _>("nobody listens") });
+        tasks.spawn("report", OnError::Log, async { Err::<(), _>("no listener") });
         tasks.spawn("report", OnError::Log, async { assert!(std::hint::black_box(false), "once") });
         tasks.spawn("report", OnError::StopProcess, async {});
-        assert!(tasks.wait(SOON).await);
+        assert!(tasks.wait(TIMEOUT).await);
         assert_eq!((tasks.shutdown().failure(), tasks.running()), (None, 0));
         assert!(!tasks.token().is_cancelled());
     }
 
     #[tokio::test]
-    async fn wait_says_that_a_task_still_runs() {
+    async fn wait_times_out_while_a_task_runs() {
         let tasks = Tasks::new(Shutdown::new());
         let token = tasks.token();
         tasks.spawn("server", OnError::Log, async move { token.cancelled().await });
         assert!(!tasks.wait(Duration::from_millis(20)).await);
         assert_eq!(tasks.running(), 1);
         tasks.shutdown().stop();
-        assert!(tasks.wait(SOON).await);
+        assert!(tasks.wait(TIMEOUT).await);
     }
 
     #[tokio::test]
-    async fn a_task_of_its_own_survives_its_panic_as_a_log_line() {
-        spawn("lonely", async { assert!(std::hint::black_box(false), "unseen") })
+    async fn panic_in_a_detached_task_is_caught() {
+        spawn("detached", async { assert!(std::hint::black_box(false), "expected panic") })
             .await
             .expect("the panic does not reach the handle");
     }

@@ -1,51 +1,51 @@
-//! Log lines: to stderr, one per event.
+//! Logging to stderr, one line per event.
 
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// Shape of a log line.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object.
+    /// One JSON object per line.
     Json,
 }
 
-/// Environment variable that overrides the filter of the settings, in the syntax of `tracing-subscriber`
+/// Environment variable that overrides the default log filter, in `tracing-subscriber` syntax
 /// (`info,mq_raft=debug`).
 pub const FILTER_VARIABLE: &str = "MQ_LOG";
 
-/// A filter that cannot be read, or a second call.
+/// Logging could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The filter's text.
+    /// The filter is invalid.
     #[error("log filter `{filter}`: {reason}")]
     Filter {
-        /// As given.
+        /// The filter as given.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         reason: String,
     },
-    /// Log lines already go somewhere.
-    #[error("log lines already have a destination")]
+    /// [`init`] was called twice.
+    #[error("logging is already initialized")]
     Twice,
 }
 
-/// Sends log lines to stderr from now on. `default_filter` counts where the environment names none.
+/// Starts logging to stderr. `default_filter` applies unless [`FILTER_VARIABLE`] is set.
 pub fn init(default_filter: &str, format: LogFormat) -> Result<(), TelemetryError> {
     let from_environment = std::env::var_os(FILTER_VARIABLE)
         .map(|filter| filter.to_string_lossy().into_owned())
         .filter(|filter| !filter.is_empty());
-    for word in from_environment.iter().flat_map(|filter| filter.split(',')) {
+    for directive in from_environment.iter().flat_map(|filter| filter.split(',')) {
         // A mistyped level is a valid filter that disables all logging, so this cannot go through the logger.
-        if !word.contains(['=', '_', ':', '[']) && word.trim().parse::<LevelFilter>().is_err() {
+        if !directive.contains(['=', '_', ':', '[']) && directive.trim().parse::<LevelFilter>().is_err() {
             eprintln!(
-                "warning: {FILTER_VARIABLE}: {word:?} is read as a module name; the levels are off, error, warn, \
+                "warning: {FILTER_VARIABLE}: {directive:?} is read as a module name; the levels are off, error, warn, \
                  info, debug and trace"
             );
         }
@@ -55,11 +55,11 @@ pub fn init(default_filter: &str, format: LogFormat) -> Result<(), TelemetryErro
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
-    let set = match format {
+    let result = match format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
-    set.map_err(|_| TelemetryError::Twice)
+    result.map_err(|_| TelemetryError::Twice)
 }
 
 fn filter(filter: &str) -> Result<EnvFilter, TelemetryError> {
@@ -73,15 +73,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_filter_is_named() {
+    fn invalid_filter_is_named() {
         filter("info,mq_raft=debug").expect("a filter");
         let error = filter("mq_raft=loud").expect_err("no such level");
         assert!(error.to_string().starts_with("log filter `mq_raft=loud`: "), "{error}");
     }
 
     #[test]
-    fn second_start_is_refused() {
-        init("off", LogFormat::Json).expect("the first one");
+    fn second_init_fails() {
+        init("off", LogFormat::Json).expect("first init");
         assert!(matches!(init("off", LogFormat::Text), Err(TelemetryError::Twice)));
     }
 }

@@ -1,4 +1,4 @@
-//! What settings must be, checked before anything is opened.
+//! Validation of the broker's settings.
 
 use std::net::ToSocketAddrs;
 
@@ -9,20 +9,20 @@ use super::{
 };
 use crate::tls::{TlsMode, TlsSection};
 
-fn wrong(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
+fn invalid(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
     ConfigError { key: key.into(), problem: problem.into() }
 }
 
 impl Config {
-    /// Checks everything that can be checked without opening anything.
+    /// Checks every setting that can be checked without opening files or ports.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check_name("cluster", &self.cluster)?;
         check_name("node", &self.node)?;
         if self.data.as_os_str().is_empty() {
-            return Err(wrong("data", "is not set; name the data folder"));
+            return Err(invalid("data", "is not set; specify the data directory"));
         }
         if self.advertise.as_ref().is_some_and(|host| host.is_empty() || host.contains(':')) {
-            return Err(wrong("advertise", "must be a host name or an IPv4 address, without a port"));
+            return Err(invalid("advertise", "must be a host name or an IPv4 address, without a port"));
         }
         for (key, address) in [
             ("client_listen", &self.client_listen),
@@ -46,10 +46,10 @@ impl Config {
     /// One usable address is enough to register, so a malformed host next to it only causes a warning.
     fn validate_name_servers(&self) -> Result<(), ConfigError> {
         let any_usable = self.name.members.iter().any(|member| host_port::check(member).is_ok());
-        for (at, member) in self.name.members.iter().enumerate() {
+        for (index, member) in self.name.members.iter().enumerate() {
             let has_port = member.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
             if !(any_usable && has_port) {
-                check_address(&format!("name.members[{at}]"), member)?;
+                check_address(&format!("name.members[{index}]"), member)?;
             }
         }
         Ok(())
@@ -57,34 +57,34 @@ impl Config {
 
     fn validate_groups(&self) -> Result<(), ConfigError> {
         if self.broker.group.is_empty() {
-            return Err(wrong("broker.group", "is empty; a broker is a member of at least one group"));
+            return Err(invalid("broker.group", "is empty; a broker must belong to at least one group"));
         }
-        for (at, group) in self.broker.group.iter().enumerate() {
-            let key = format!("broker.group[{at}]");
+        for (index, group) in self.broker.group.iter().enumerate() {
+            let key = format!("broker.group[{index}]");
             check_name(&format!("{key}.name"), &group.name)?;
-            if self.broker.group[..at].iter().any(|other| other.name == group.name) {
-                return Err(wrong(format!("{key}.name"), format!("`{}` is listed twice", group.name)));
+            if self.broker.group[..index].iter().any(|other| other.name == group.name) {
+                return Err(invalid(format!("{key}.name"), format!("`{}` is listed twice", group.name)));
             }
             if group.members.len() > 9 {
-                return Err(wrong(
+                return Err(invalid(
                     format!("{key}.members"),
-                    format!("{} members; 1 to 9 allowed", group.members.len()),
+                    format!("found {} members, expected 1 to 9", group.members.len()),
                 ));
             }
-            for (at, member) in group.members.iter().enumerate() {
-                let key = format!("{key}.members[{at}]");
+            for (index, member) in group.members.iter().enumerate() {
+                let key = format!("{key}.members[{index}]");
                 check_name(&format!("{key}.node"), &member.node)?;
                 check_address(&format!("{key}.raft"), &member.raft)?;
                 check_address(&format!("{key}.api"), &member.api)?;
                 check_address(&format!("{key}.client"), &member.client)?;
-                if group.members[..at].iter().any(|other| other.node == member.node) {
-                    return Err(wrong(format!("{key}.node"), format!("`{}` is listed twice", member.node)));
+                if group.members[..index].iter().any(|other| other.node == member.node) {
+                    return Err(invalid(format!("{key}.node"), format!("`{}` is listed twice", member.node)));
                 }
             }
             if !group.members.iter().any(|member| member.node == self.node) {
                 let listed: Vec<_> = group.members.iter().map(|member| member.node.as_str()).collect();
                 let problem = format!("this node `{}` is not among [{}]", self.node, listed.join(", "));
-                return Err(wrong(format!("{key}.members"), problem));
+                return Err(invalid(format!("{key}.members"), problem));
             }
         }
         Ok(())
@@ -97,14 +97,15 @@ impl LogSection {
         in_range("log.snapshot_bytes_per_second", self.snapshot_bytes_per_second, 64 << 10, 16 << 30)?;
         in_range("log.segment_size", self.segment_size, 64 << 10, 8 << 30)?;
         if !self.segment_size.is_multiple_of(4_096) {
-            return Err(wrong(
+            return Err(invalid(
                 "log.segment_size",
                 format!("{} is not a multiple of 4096", self.segment_size),
             ));
         }
         if self.segment_size < 2 * u64::from(self.frame_limit) {
-            let problem = format!("{} is less than two frames of {}", self.segment_size, self.frame_limit);
-            return Err(wrong("log.segment_size", problem));
+            let problem =
+                format!("{} is less than twice log.frame_limit ({})", self.segment_size, self.frame_limit);
+            return Err(invalid("log.segment_size", problem));
         }
         Ok(())
     }
@@ -122,7 +123,7 @@ fn validate_tls(tls: &TlsSection) -> Result<(), ConfigError> {
         }
         _ => return Ok(()),
     };
-    Err(wrong(key, problem))
+    Err(invalid(key, problem))
 }
 
 impl DiskSection {
@@ -204,42 +205,41 @@ impl Limits {
         in_range("limits.transaction_checks_max", self.transaction_checks_max.into(), 1, 1_000)?;
         in_range("limits.transaction_age_ms_max", self.transaction_age_ms_max, 1_000, 31_536_000_000)?;
         if self.in_flight_bytes_max < 2 * u64::from(self.body_bytes_max) {
-            let problem =
-                format!("{} is less than two bodies of {}", self.in_flight_bytes_max, self.body_bytes_max);
-            return Err(wrong("limits.in_flight_bytes_max", problem));
+            let problem = format!(
+                "{} is less than twice limits.body_bytes_max ({})",
+                self.in_flight_bytes_max, self.body_bytes_max
+            );
+            return Err(invalid("limits.in_flight_bytes_max", problem));
         }
         Ok(())
     }
 }
 
 fn in_range(key: &str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
-    if (min..=max).contains(&value) {
-        return Ok(());
-    }
-    Err(wrong(key, format!("{value} is out of range; allowed are {min} to {max}")))
+    mq_runtime::config_file::in_range(value, min, max).map_err(|problem| invalid(key, problem))
 }
 
-/// Names of clusters, nodes and broker groups become folder names and parts of tokens.
+/// Checks a cluster, node or broker group name. These are used in directory names and tokens.
 fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
     if name.is_empty() {
-        return Err(wrong(key, "is not set"));
+        return Err(invalid(key, "is not set"));
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.len() > 64 || !name.chars().all(allowed) || name.starts_with('.') {
-        let rule = "1 to 64 letters, digits, `-`, `_` and `.`, not beginning with `.`";
-        return Err(wrong(key, format!("`{name}` is no valid name: {rule}")));
+        let rule = "expected 1 to 64 letters, digits, `-`, `_` and `.`, not beginning with `.`";
+        return Err(invalid(key, format!("`{name}` is not a valid name: {rule}")));
     }
     Ok(())
 }
 
 fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
-    host_port::check(address).map_err(|problem| wrong(key, problem))
+    host_port::check(address).map_err(|problem| invalid(key, problem))
 }
 
 fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {
     match address.to_socket_addrs().ok().and_then(|mut found| found.next()) {
         Some(_) => Ok(()),
-        None => Err(wrong(key, format!("`{address}` is not an address of this machine (host:port)"))),
+        None => Err(invalid(key, format!("`{address}` cannot be resolved as a listen address (host:port)"))),
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
     use crate::config::{BrokerSection, GroupSection, MemberSection};
 
-    fn valid() -> Config {
+    fn valid_config() -> Config {
         let member = |n: u16| MemberSection {
             node: format!("b{n}"),
             raft: format!("127.0.0.1:{}", 10912 + n),
@@ -266,31 +266,31 @@ mod tests {
     }
 
     fn problem(change: impl FnOnce(&mut Config)) -> String {
-        let mut config = valid();
+        let mut config = valid_config();
         change(&mut config);
-        config.validate().expect_err("must be refused").to_string()
+        config.validate().expect_err("must be rejected").to_string()
     }
 
     #[test]
-    fn shipped_values_are_valid() {
-        assert_eq!(valid().validate(), Ok(()));
+    fn defaults_are_valid() {
+        assert_eq!(valid_config().validate(), Ok(()));
     }
 
     #[test]
     fn errors_name_key_value_and_range() {
         let text = problem(|c| c.limits.body_bytes_max = 0);
-        assert_eq!(text, "setting `limits.body_bytes_max`: 0 is out of range; allowed are 1 to 4194304");
+        assert_eq!(text, "setting `limits.body_bytes_max`: 0 is out of range; expected 1 to 4194304");
         assert!(problem(|c| c.node = "b9".into()).contains("`b9` is not among [b1, b2, b3]"));
-        assert!(problem(|c| c.cluster = "../x".into()).contains("`../x` is no valid name"));
+        assert!(problem(|c| c.cluster = "../x".into()).contains("`../x` is not a valid name"));
         assert!(problem(|c| c.api_listen = "nowhere".into()).contains("`nowhere`"));
         assert!(problem(|c| c.broker.group[0].members[1].raft = "b1".into()).contains("members[1].raft"));
         assert!(problem(|c| c.broker.group.clear()).contains("broker.group"));
-        assert!(problem(|c| c.log.segment_size = 1 << 20).contains("less than two frames"));
+        assert!(problem(|c| c.log.segment_size = 1 << 20).contains("less than twice log.frame_limit"));
         let text = problem(|c| c.disk.refuse_percent = 250);
-        assert_eq!(text, "setting `disk.refuse_percent`: 250 is out of range; allowed are 1 to 99");
+        assert_eq!(text, "setting `disk.refuse_percent`: 250 is out of range; expected 1 to 99");
         assert!(problem(|c| c.retention.delete_when = vec![4, 24]).contains("retention.delete_when`: 24"));
         assert!(problem(|c| c.retention.file_reserved_s = 0).contains("retention.file_reserved_s`: 0"));
-        assert!(problem(|c| c.retention.log_bytes_max = 1 << 30).contains("allowed are 3221225472 to"));
+        assert!(problem(|c| c.retention.log_bytes_max = 1 << 30).contains("expected 3221225472 to"));
         let certificate = || Some("a.pem".into());
         assert!(problem(|c| c.tls.certificate = certificate()).contains("tls.key`: is not set"));
         assert!(problem(|c| c.tls.mode = TlsMode::Required).contains("tls.certificate`: is not set"));

@@ -6,7 +6,8 @@ use super::{Config, DiskSection, GroupSection};
 use crate::Broker;
 
 impl Config {
-    /// Warnings to log at startup. `namesrv_addr` is the value of `NAMESRV_ADDR`, empty if it is unset.
+    /// Returns the warnings to log at startup. `namesrv_addr` is the value of `NAMESRV_ADDR`, or empty if it
+    /// is unset.
     #[must_use]
     pub fn warnings(&self, namesrv_addr: &str) -> Vec<String> {
         let malformed = self.name.members.iter().filter_map(|member| host_port::check(member).err());

@@ -1,50 +1,51 @@
-//! Settings that cannot be used.
+//! Errors from loading settings.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::place::Excerpt;
+use super::excerpt::Excerpt;
 
-/// Why settings cannot be used. Its text is several lines for people: message, place, line, carets.
+/// An error in the settings. It displays as a message followed by the offending line, like a compiler
+/// diagnostic.
 #[derive(Debug, Clone)]
 pub enum ConfigError {
     /// The file cannot be read.
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: Arc<io::Error>,
     },
     /// `--set` without `=`.
     Set {
-        /// As given.
+        /// The argument as given.
         given: String,
     },
     /// A key that does not exist.
     UnknownKey {
-        /// The key, dotted.
+        /// The dotted key.
         key: String,
         /// The key that was probably meant.
         nearest: Option<String>,
-        /// Where it stands.
+        /// The key's location.
         place: Excerpt,
     },
-    /// A value of the wrong type, a missing key, or no TOML at all.
+    /// A value of the wrong type, a missing key, or invalid TOML.
     Malformed {
-        /// What is wrong.
+        /// Description of the problem.
         problem: String,
-        /// Where; none when something is missing altogether.
+        /// The location, or `None` if something is missing.
         place: Option<Excerpt>,
     },
-    /// A value that the settings' own check refuses.
+    /// A value that failed validation.
     Rejected {
-        /// The key, dotted.
+        /// The dotted key.
         key: String,
-        /// What is wrong with the value.
+        /// Description of the problem.
         problem: String,
-        /// Where the value comes from; none when it is a default.
+        /// The value's location, or `None` for a default value.
         place: Option<Excerpt>,
     },
 }

@@ -1,7 +1,7 @@
-//! File, environment and flags as one document that remembers where each value came from.
+//! Merges the file, the environment and `--set` into one document that tracks the origin of each value.
 //!
-//! Every source has a range of positions of its own: the file begins at 0, the others follow. TOML values carry the
-//! positions they were read at, so the position in an error says which source it is about.
+//! Each source occupies its own range of byte positions, starting with the file at 0. TOML values carry their
+//! spans, so the span of an error identifies its source.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -11,10 +11,11 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::error::ConfigError;
-use super::place::Excerpt;
+use super::excerpt::Excerpt;
 use super::schema::Key;
+use super::units::Unit;
 
-/// Up to so many changed characters a key counts as misspelt rather than as invented.
+/// Maximum edit distance for a "did you mean" suggestion.
 pub const TYPOS_MAX: usize = 3;
 /// Keys that identify a file as RocketMQ's Java properties.
 const ROCKETMQ_KEYS: [&str; 5] = ["brokerClusterName", "brokerName", "brokerId", "namesrvAddr", "listenPort"];
@@ -22,7 +23,7 @@ const ROCKETMQ_KEYS: [&str; 5] = ["brokerClusterName", "brokerName", "brokerId",
 #[derive(Debug)]
 pub struct Document {
     file: Source,
-    /// In order of rising precedence.
+    /// In order of increasing precedence.
     overrides: Vec<Override>,
     /// Dotted keys of the settings' type.
     keys: Vec<String>,
@@ -31,7 +32,7 @@ pub struct Document {
 #[derive(Debug)]
 struct Source {
     origin: String,
-    /// As a person would write it.
+    /// The text as the user wrote it.
     text: String,
     /// Position of its first byte.
     start: usize,
@@ -42,8 +43,8 @@ struct Source {
 struct Override {
     source: Source,
     key: Key,
-    /// Where in the text the value begins.
-    value_at: usize,
+    /// Offset of the value within the source's text.
+    value_offset: usize,
 }
 
 impl Source {
@@ -77,54 +78,76 @@ impl Document {
                 document.push(format!("environment {name}"), value.clone(), 0, key.clone());
             }
         }
-        for given in set {
-            let (name, _) = given.split_once('=').ok_or_else(|| ConfigError::Set { given: given.clone() })?;
+        for argument in set {
+            let (name, _) =
+                argument.split_once('=').ok_or_else(|| ConfigError::Set { given: argument.clone() })?;
             let found = keys.iter().find(|key| key.dotted() == name.trim());
             let Some(key) = found else {
-                let place = Excerpt::new("--set", given, &(0..name.len()));
+                let place = Excerpt::new("--set", argument, &(0..name.len()));
                 let nearest = document.nearest(name.trim(), "");
                 return Err(ConfigError::UnknownKey { key: name.trim().to_owned(), nearest, place });
             };
-            document.push("--set".to_owned(), given.clone(), name.len() + 1, key.clone());
+            document.push("--set".to_owned(), argument.clone(), name.len() + 1, key.clone());
         }
         Ok(document)
     }
 
-    fn push(&mut self, origin: String, text: String, value_at: usize, key: Key) {
+    fn push(&mut self, origin: String, text: String, value_offset: usize, key: Key) {
         let start = self.overrides.last().map_or(self.file.end(), |last| last.source.end());
-        self.overrides.push(Override { source: Source { origin, text, start }, key, value_at });
+        self.overrides.push(Override { source: Source { origin, text, start }, key, value_offset });
     }
 
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         self.reject_java_properties()?;
         let mut root = DeTable::parse(&self.file.text).map_err(|error| self.explain(&error))?;
-        // A value of TOML is read at the end of so much white space that its positions are those of its source.
+        // Overrides are padded with spaces so that the parser's spans match their positions in the document.
         let padded: Vec<String> = self.overrides.iter().map(Override::padded).collect();
-        for (over, padded) in self.overrides.iter().zip(&padded) {
-            let value = over.value(padded).map_err(|error| self.explain(&error))?;
-            insert(root.get_mut(), &over.key.path, value);
+        for (entry, padded) in self.overrides.iter().zip(&padded) {
+            let value = entry.value(padded).map_err(|error| self.explain(&error))?;
+            insert(root.get_mut(), &entry.key.path, value);
+        }
+        let numbers = self.convert_units(root.get_ref())?;
+        // Rebound so that it may borrow from `numbers`.
+        let mut root = root;
+        for (path, number) in &numbers {
+            let value = DeValue::parse(number.get_ref()).map_err(|error| self.explain(&error))?;
+            insert(root.get_mut(), path, Spanned::new(number.span(), value.into_inner()));
         }
         T::deserialize(Deserializer::from(root)).map_err(|error| self.explain(&error))
+    }
+
+    /// Returns the path and integer value of each duration or size that is given as a string.
+    fn convert_units(&self, root: &DeTable<'_>) -> Result<Vec<(Vec<String>, Spanned<String>)>, ConfigError> {
+        let convert = |key: &String| {
+            let (unit, value) = (Unit::from_key(key)?, find(root, key)?);
+            let text = value.get_ref().as_str()?;
+            let path = key.split('.').map(str::to_owned).collect();
+            let number = unit.parse(text).map_err(|problem| self.reject(key, problem));
+            Some(number.map(|number| (path, Spanned::new(value.span(), number.to_string()))))
+        };
+        self.keys.iter().filter_map(convert).collect()
     }
 
     fn reject_java_properties(&self) -> Result<(), ConfigError> {
         let mut keys = self.file.text.lines().filter_map(|line| Some(line.split_once('=')?.0.trim()));
         let Some(key) = keys.find(|key| ROCKETMQ_KEYS.contains(key)) else { return Ok(()) };
         let problem = format!(
-            "{}: `{key}` is a RocketMQ property; RaftMQ reads TOML with its own keys (see docs/input.md)",
+            "{}: `{key}` is a RocketMQ property; RaftMQ reads TOML with its own keys (see docs/operations/deploy.md)",
             self.file.origin
         );
         Err(ConfigError::Malformed { problem, place: None })
     }
 
-    /// The error of serde or of the TOML parser, with its place.
+    /// Converts a serde or TOML error and attaches its location.
     fn explain(&self, error: &toml::de::Error) -> ConfigError {
         let place = error.span().map(|span| self.excerpt(&span)).filter(|place| !place.text.is_empty());
         let unknown = error.message().strip_prefix("unknown field `").and_then(|rest| rest.split_once('`'));
         match (unknown, place) {
-            (Some((name, others)), Some(place)) => {
-                ConfigError::UnknownKey { key: name.to_owned(), nearest: self.nearest(name, others), place }
-            }
+            (Some((name, message_tail)), Some(place)) => ConfigError::UnknownKey {
+                key: name.to_owned(),
+                nearest: self.nearest(name, message_tail),
+                place,
+            },
             (_, place) => {
                 let message = error.message().trim();
                 ConfigError::Malformed { problem: format!("{message}{}", syntax_hint(message)), place }
@@ -133,13 +156,13 @@ impl Document {
     }
 
     fn excerpt(&self, span: &Range<usize>) -> Excerpt {
-        let over = self.overrides.iter().rfind(|over| over.source.start <= span.start);
-        over.map_or(&self.file, |over| &over.source).excerpt(span)
+        let entry = self.overrides.iter().rfind(|entry| entry.source.start <= span.start);
+        entry.map_or(&self.file, |entry| &entry.source).excerpt(span)
     }
 
-    /// The key that a misspelt one probably means: of those that serde names in `others`, else of all.
-    fn nearest(&self, name: &str, others: &str) -> Option<String> {
-        let siblings: Vec<&str> = others.split('`').skip(1).step_by(2).collect();
+    /// Suggests a key for a misspelled `name`, preferring the siblings that serde lists in `message_tail`.
+    fn nearest(&self, name: &str, message_tail: &str) -> Option<String> {
+        let siblings: Vec<&str> = message_tail.split('`').skip(1).step_by(2).collect();
         let all: Vec<&str> = self.keys.iter().map(String::as_str).collect();
         let best = |candidates: &[&str]| {
             let distance = |candidate: &&&str| strsim::damerau_levenshtein(name, candidate);
@@ -156,29 +179,29 @@ impl Document {
         ConfigError::Rejected { key: key.to_owned(), problem, place: self.place(key) }
     }
 
-    /// Where the value of a key comes from: a flag or variable that set it or a table around it, else the longest
-    /// part of the key that stands in the file.
+    /// Locates the value of `key`: in the last override of it or of an enclosing key, or else at the longest
+    /// prefix of the key that is present in the file.
     fn place(&self, key: &str) -> Option<Excerpt> {
-        let covers = |over: &&Override| {
-            let dotted = over.key.dotted();
+        let covers = |entry: &&Override| {
+            let dotted = entry.key.dotted();
             key.strip_prefix(dotted.as_str())
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
         };
-        if let Some(over) = self.overrides.iter().rev().find(covers) {
-            let start = over.source.start + over.value_at;
-            return Some(over.source.excerpt(&(start..over.source.end() - 1)));
+        if let Some(entry) = self.overrides.iter().rev().find(covers) {
+            let start = entry.source.start + entry.value_offset;
+            return Some(entry.source.excerpt(&(start..entry.source.end() - 1)));
         }
         let root = DeTable::parse(&self.file.text).ok()?;
-        let span = find(root.get_ref(), key)?;
-        Some(self.file.excerpt(&span))
+        let prefixes = key.rmatch_indices(['.', '[']).map(|(end, _)| &key[..end]);
+        let value = std::iter::once(key).chain(prefixes).find_map(|key| find(root.get_ref(), key))?;
+        Some(self.file.excerpt(&value.span()))
     }
 }
 
-/// How to write a value that the parser rejected with `message`.
+/// Returns advice on writing a value that the parser rejected with `message`.
 fn syntax_hint(message: &str) -> &'static str {
-    let expects_number = ["u8", "u32", "u64"].iter().any(|kind| message.ends_with(kind));
-    if expects_number || message.contains("must be quoted") {
-        "; durations and sizes are whole numbers without a suffix, in the setting's unit (_s, _ms or bytes)"
+    if message.contains("must be quoted") {
+        "; quote durations and sizes that have a unit, such as \"30s\" or \"64MiB\""
     } else if message.ends_with("expected a sequence") {
         "; write a TOML list, such as [4, 5] or [\"a\", \"b\"]"
     } else {
@@ -189,15 +212,15 @@ fn syntax_hint(message: &str) -> &'static str {
 impl Override {
     fn padded(&self) -> String {
         const ASSIGN: &str = "v=";
-        let pad = (self.source.start + self.value_at).saturating_sub(ASSIGN.len());
-        format!("{}{ASSIGN}{}", " ".repeat(pad), &self.source.text[self.value_at..])
+        let pad = (self.source.start + self.value_offset).saturating_sub(ASSIGN.len());
+        format!("{}{ASSIGN}{}", " ".repeat(pad), &self.source.text[self.value_offset..])
     }
 
-    /// A text as it is, or in quotes; everything else as TOML. A bare word such as `72h` is
-    /// passed on as a string, so that the error names the expected type.
+    /// Parses the value as TOML, except for an unquoted value of a string setting. Anything else that is not
+    /// TOML, such as `72h`, also becomes a string.
     fn value<'a>(&'a self, padded: &'a str) -> Result<Spanned<DeValue<'a>>, toml::de::Error> {
-        let raw = self.source.text[self.value_at..].trim();
-        let start = self.source.start + self.value_at;
+        let raw = self.source.text[self.value_offset..].trim();
+        let start = self.source.start + self.value_offset;
         let span = start..self.source.end() - 1;
         if self.key.text && !raw.starts_with(['"', '\'']) {
             return Ok(Spanned::new(span, DeValue::String(Cow::Borrowed(raw))));
@@ -211,8 +234,8 @@ impl Override {
     }
 }
 
-/// Puts a value at a path; tables on the way are made. What stands in the way is replaced: the type check that
-/// follows says what is wrong.
+/// Inserts a value, creating the tables on its path. Conflicting values are replaced, and deserialization
+/// reports any resulting type error.
 fn insert<'a>(table: &mut DeTable<'a>, path: &[String], value: Spanned<DeValue<'a>>) {
     let [name, rest @ ..] = path else { return };
     let key = || Spanned::new(value.span(), Cow::Owned(name.clone()));
@@ -230,24 +253,15 @@ fn insert<'a>(table: &mut DeTable<'a>, path: &[String], value: Spanned<DeValue<'
     }
 }
 
-/// Positions of the value of a dotted key, or of the last part of it that is there.
-fn find(root: &DeTable<'_>, key: &str) -> Option<Range<usize>> {
-    let parts = key.split(['.', '[']).map(|part| part.trim_end_matches(']'));
-    let mut span = None;
-    let mut here: Option<&DeValue<'_>> = None;
-    for part in parts {
-        let table = match here {
-            None => Some(root),
-            Some(value) => value.as_table(),
-        };
-        let next = match (table, here.and_then(DeValue::as_array)) {
-            (Some(table), _) => table.iter().find(|(name, _)| name.get_ref() == part).map(|(_, value)| value),
-            (None, Some(list)) => part.parse::<usize>().ok().and_then(|at| list.get(at)),
-            (None, None) => None,
-        };
-        let Some(next) = next else { break };
-        span = Some(next.span());
-        here = Some(next.get_ref());
-    }
-    span
+/// Returns the value of a dotted key, which may contain list indices.
+fn find<'a, 'i>(root: &'a DeTable<'i>, key: &str) -> Option<&'a Spanned<DeValue<'i>>> {
+    let field = |table: &'a DeTable<'i>, part: &str| {
+        table.iter().find(|(name, _)| name.get_ref() == part).map(|(_, value)| value)
+    };
+    let mut parts = key.split(['.', '[']).map(|part| part.trim_end_matches(']'));
+    let first = field(root, parts.next()?)?;
+    parts.try_fold(first, |value, part| match value.get_ref().as_table() {
+        Some(table) => field(table, part),
+        None => value.get_ref().as_array()?.get(part.parse::<usize>().ok()?),
+    })
 }

@@ -1,17 +1,20 @@
-//! Settings: one TOML file, then the environment, then `--set`; what comes later wins.
+//! Loads settings from a TOML file, the environment and `--set`, in increasing order of precedence.
 //!
-//! * A key has the same meaning in all three: `limits.poll_ms_max`, `MQ_LIMITS_POLL_MS_MAX`, `--set
-//!   limits.poll_ms_max=…`. Which keys exist is asked from the settings' type itself (`schema.rs`).
-//! * A key that does not exist, in the file or in `--set`, is an error with its place and the nearest key. The type
-//!   must say `#[serde(deny_unknown_fields)]` on every level.
-//! * Of the environment only the names of existing keys are read; others that begin with `MQ_` are reported as
-//!   [`Loaded::unknown_environment`], because container platforms put such names there by themselves.
-//! * Whatever else is wrong with a value, the error names where it came from.
+//! - A key can be given in any source: `limits.poll_ms_max`, `MQ_LIMITS_POLL_MS_MAX`, `--set
+//!   limits.poll_ms_max=…`. The keys are discovered from the settings type.
+//! - An unknown key in the file or in `--set` is an error that suggests the nearest key. The type must have
+//!   `#[serde(deny_unknown_fields)]` at every level.
+//! - Unknown `MQ_` variables are only reported, in [`Loaded::unknown_environment`], because container
+//!   platforms inject such names.
+//! - Durations and sizes are integers in the key's unit, or strings such as `"30s"` and `"64MiB"`. The unit
+//!   follows from the words of the key: `ms`, `s`, or `bytes` or `size`.
+//! - Every error about a value names its source.
 
 mod error;
+mod excerpt;
 mod merge;
-mod place;
 mod schema;
+mod units;
 
 use std::path::{Path, PathBuf};
 
@@ -22,13 +25,13 @@ pub use schema::Key;
 
 use merge::Document;
 
-/// Prefix of all environment names.
+/// Prefix of all environment variables.
 pub const ENVIRONMENT_PREFIX: &str = "MQ_";
 
-/// Where settings come from.
+/// The sources of settings.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The file; none means that everything is given otherwise.
+    /// The TOML file, if any.
     pub file: Option<PathBuf>,
     /// Environment variables: name and value.
     pub environment: Vec<(String, String)>,
@@ -37,7 +40,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// A file, the process's environment, and what `--set` gave.
+    /// Combines a file and the `--set` arguments with the process's environment.
     #[must_use]
     pub fn new(file: Option<PathBuf>, set: Vec<String>) -> Self {
         let environment = std::env::vars_os()
@@ -47,7 +50,7 @@ impl Sources {
         Self { file, environment, set }
     }
 
-    /// Reads, lays one over the other, and makes the settings.
+    /// Reads and merges the sources, then deserializes the settings.
     pub fn load<T: DeserializeOwned>(&self) -> Result<Loaded<T>, ConfigError> {
         let text = match &self.file {
             Some(path) => read_text(path)?,
@@ -81,19 +84,19 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// Settings that have the right shape.
+/// Settings that were deserialized successfully.
 #[derive(Debug)]
 pub struct Loaded<T> {
-    /// The settings. Their values are not checked against each other yet.
+    /// The settings, not yet validated.
     pub settings: T,
-    /// Environment names that begin with `MQ_` and mean nothing here; worth a warning.
+    /// Environment variables that start with `MQ_` but are not settings.
     pub unknown_environment: Vec<String>,
     document: Document,
     keys: Vec<Key>,
 }
 
 impl<T> Loaded<T> {
-    /// One warning per entry of [`Self::unknown_environment`], with the variable that was probably meant.
+    /// Returns a warning for each entry of [`Self::unknown_environment`], suggesting a similar name.
     #[must_use]
     pub fn environment_warnings(&self) -> Vec<String> {
         let warning = |name: &String| {
@@ -108,22 +111,21 @@ impl<T> Loaded<T> {
         self.unknown_environment.iter().map(warning).collect()
     }
 
-    /// An error about a value, with the place it came from: the file's line, the variable, the flag. `key` is dotted
-    /// and may count list entries: `broker.group[0].members[1].raft`.
+    /// Returns a validation error that points to the value's source. `key` is dotted and may index lists:
+    /// `broker.group[0].members[1].raft`.
     #[must_use]
     pub fn reject(&self, key: &str, problem: impl Into<String>) -> ConfigError {
         self.document.reject(key, problem.into())
     }
 }
 
-/// A value against its range. The text names the value and the range: `0 is out of range; allowed are 1 to 10`.
+/// Checks that `value` is within `min..=max`. The error names the value and the range.
 pub fn in_range<N: PartialOrd + std::fmt::Display>(value: N, min: N, max: N) -> Result<(), String> {
     if min <= value && value <= max {
         return Ok(());
     }
-    Err(format!("{value} is out of range; allowed are {min} to {max}"))
+    Err(format!("{value} is out of range; expected {min} to {max}"))
 }
 
 #[cfg(test)]
-#[path = "tests.rs"]
 mod tests;

@@ -1,7 +1,7 @@
-//! Which keys a settings type has: asked from the type's own `Deserialize`, so no list can fall behind it.
+//! Discovers the keys of a settings type from its `Deserialize` impl, so that there is no list to maintain.
 //!
-//! A probe plays the deserializer. At a struct it notes the names of the fields and offers one of them, so that the
-//! struct asks for that field's value; after that it fails. One run per field finds the whole tree.
+//! [`Probe`] acts as the deserializer. It follows a path of struct fields, records the shape that the type
+//! requests at the end of the path, and fails. One run per field discovers the whole tree.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,40 +9,40 @@ use std::rc::Rc;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, Visitor};
 
-/// Deeper settings are not looked at.
+/// Nesting depth at which discovery stops.
 const DEPTH_MAX: usize = 8;
 
-/// One key that has a value of its own.
+/// The key of a setting that is not a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Key {
-    /// Its path; joined by dots, the key.
+    /// The enclosing tables, followed by the field name.
     pub path: Vec<String>,
-    /// Its value is a text: what the environment and `--set` give is taken as it is, not as TOML.
+    /// Whether the value is a string, in which case overrides are taken literally instead of parsed as TOML.
     pub text: bool,
 }
 
 impl Key {
-    /// The dotted key.
+    /// Returns the dotted key.
     #[must_use]
     pub fn dotted(&self) -> String {
         self.path.join(".")
     }
 
-    /// Its environment name.
+    /// Returns the name of the key's environment variable.
     #[must_use]
     pub fn variable(&self) -> String {
         format!("{}{}", super::ENVIRONMENT_PREFIX, self.path.join("_").to_uppercase().replace('-', "_"))
     }
 }
 
-/// All keys of a type, tables left out.
+/// Returns all keys of `T`, excluding tables.
 pub fn keys<T: DeserializeOwned>() -> Vec<Key> {
     let mut found = Vec::new();
-    let mut open: Vec<Vec<&'static str>> = vec![Vec::new()];
-    while let Some(path) = open.pop() {
-        match ask::<T>(&path) {
+    let mut pending: Vec<Vec<&'static str>> = vec![Vec::new()];
+    while let Some(path) = pending.pop() {
+        match shape_at::<T>(&path) {
             Shape::Struct(fields) if path.len() < DEPTH_MAX => {
-                open.extend(fields.iter().rev().map(|field| [&path[..], &[*field]].concat()));
+                pending.extend(fields.iter().rev().map(|field| [&path[..], &[*field]].concat()));
             }
             shape => found.push(Key {
                 path: path.iter().map(|part| (*part).to_owned()).collect(),
@@ -61,10 +61,10 @@ enum Shape {
     Other,
 }
 
-/// What the type wants at a path.
-fn ask<T: DeserializeOwned>(path: &[&'static str]) -> Shape {
+/// Returns the shape that `T` expects at `path`.
+fn shape_at<T: DeserializeOwned>(path: &[&'static str]) -> Shape {
     let shape = Rc::new(RefCell::new(Shape::Other));
-    // It always fails: the probe never has a value to give.
+    // Always fails, because the probe produces no values.
     let _ = T::deserialize(Probe { path, shape: shape.clone() });
     *shape.borrow()
 }
@@ -75,7 +75,7 @@ struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    fn note<V>(self, shape: Shape) -> Result<V, Stop> {
+    fn record<V>(self, shape: Shape) -> Result<V, Stop> {
         if self.path.is_empty() {
             *self.shape.borrow_mut() = shape;
         }
@@ -93,10 +93,10 @@ impl de::Error for Stop {
     }
 }
 
-macro_rules! note {
+macro_rules! record {
     ($shape:expr => $($name:ident)*) => {
         $(fn $name<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-            self.note($shape)
+            self.record($shape)
         })*
     };
 }
@@ -104,8 +104,8 @@ macro_rules! note {
 impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = Stop;
 
-    note!(Shape::Text => deserialize_char deserialize_str deserialize_string deserialize_identifier);
-    note!(Shape::Other => deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32
+    record!(Shape::Text => deserialize_char deserialize_str deserialize_string deserialize_identifier);
+    record!(Shape::Other => deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32
         deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32
         deserialize_f64 deserialize_bytes deserialize_byte_buf deserialize_unit deserialize_seq deserialize_map
         deserialize_ignored_any deserialize_i128 deserialize_u128);
@@ -123,11 +123,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, _: V) -> Result<V::Value, Stop> {
-        self.note(Shape::Other)
+        self.record(Shape::Other)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, Stop> {
-        self.note(Shape::Other)
+        self.record(Shape::Other)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -136,7 +136,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         _: usize,
         _: V,
     ) -> Result<V::Value, Stop> {
-        self.note(Shape::Other)
+        self.record(Shape::Other)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -145,7 +145,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         _: &'static [&'static str],
         _: V,
     ) -> Result<V::Value, Stop> {
-        self.note(Shape::Text)
+        self.record(Shape::Text)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -155,7 +155,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, Stop> {
         match self.path {
-            [] => self.note(Shape::Struct(fields)),
+            [] => self.record(Shape::Struct(fields)),
             [field, path @ ..] => {
                 visitor.visit_map(OneField { field, rest: Probe { path, shape: self.shape } })
             }

@@ -59,17 +59,17 @@ name = \"broker-a\"
 
 struct Case {
     sources: Sources,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 fn case(file: &str, environment: &[(&str, &str)], set: &[&str]) -> Case {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("mq.toml");
+    let directory = tempfile::tempdir().expect("temp dir");
+    let path = directory.path().join("mq.toml");
     let mut out = std::fs::OpenOptions::new().create_new(true).write(true).open(&path).expect("a new file");
     std::io::Write::write_all(&mut out, file.as_bytes()).expect("a few bytes");
     let environment = environment.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
     let set = set.iter().map(|given| (*given).to_owned()).collect();
-    Case { sources: Sources { file: Some(path), environment, set }, folder }
+    Case { sources: Sources { file: Some(path), environment, set }, directory }
 }
 
 impl Case {
@@ -77,14 +77,14 @@ impl Case {
         self.sources.load().unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The error's text with the folder's name taken out.
+    /// Returns the error message without the temporary directory's path.
     fn error(&self) -> String {
-        let error = self.sources.load::<Settings>().expect_err("must be refused");
+        let error = self.sources.load::<Settings>().expect_err("must be rejected");
         self.text(&error)
     }
 
     fn text(&self, error: &ConfigError) -> String {
-        error.to_string().replace(&format!("{}/", self.folder.path().display()), "")
+        error.to_string().replace(&format!("{}/", self.directory.path().display()), "")
     }
 }
 
@@ -217,12 +217,12 @@ fn missing_key_and_broken_file_are_named() {
 fn rejected_value_shows_where_it_comes_from() {
     let from_file = case(FILE, &[("MQ_NODE", "!")], &[]);
     let problem = in_range(5, 100, 60_000).expect_err("too small");
-    assert_eq!(problem, "5 is out of range; allowed are 100 to 60000");
+    assert_eq!(problem, "5 is out of range; expected 100 to 60000");
     let error = from_file.load().reject("limits.poll_ms_max", problem);
     assert_eq!(
         from_file.text(&error),
         "\
-setting `limits.poll_ms_max`: 5 is out of range; allowed are 100 to 60000
+setting `limits.poll_ms_max`: 5 is out of range; expected 100 to 60000
  --> mq.toml:5:15
   |
 5 | poll_ms_max = 5
@@ -240,11 +240,33 @@ setting `limits.poll_ms_max`: 5 is out of range; allowed are 100 to 60000
 }
 
 #[test]
-fn foreign_variables_are_reported_and_not_refused() {
+fn unknown_variables_are_reported_but_not_rejected() {
     let loaded = case(FILE, &[("MQ_BROKER_PORT", "tcp://10.0.0.1:80"), ("MQ_LOG", "debug")], &[]).load();
     assert_eq!(loaded.unknown_environment, ["MQ_BROKER_PORT"]);
 }
 
+#[test]
+fn durations_with_a_unit_are_accepted_from_every_source() {
+    let poll_ms = |case: Case| case.load().settings.limits.poll_ms_max;
+    assert_eq!(poll_ms(case(&FILE.replace("= 5", "= \"30s\""), &[], &[])), 30_000);
+    assert_eq!(poll_ms(case(FILE, &[("MQ_LIMITS_POLL_MS_MAX", "1m 500ms")], &[])), 60_500);
+    for value in ["2h", "\"2h\"", "7200000", "7_200_000"] {
+        assert_eq!(poll_ms(case(FILE, &[], &[&format!("limits.poll_ms_max={value}")])), 7_200_000);
+    }
+    assert_eq!(poll_ms(case(&FILE.replace("= 5", "= \"bad\""), &[], &["limits.poll_ms_max=1s"])), 1_000);
+}
+
+#[test]
+fn invalid_duration_names_key_value_and_source() {
+    let error = case(&FILE.replace("= 5", "= \"1500us\""), &[], &[]).error();
+    let message = "setting `limits.poll_ms_max`: \"1500us\" is not a whole number of milliseconds\n";
+    assert!(error.starts_with(message) && error.contains("--> mq.toml:5:15\n"), "{error}");
+    let error = case(FILE, &[("MQ_LIMITS_POLL_MS_MAX", "64MiB")], &[]).error();
+    assert!(error.starts_with("setting `limits.poll_ms_max`: \"64MiB\" is not a duration"), "{error}");
+    assert!(error.contains("--> environment MQ_LIMITS_POLL_MS_MAX:1:1\n"), "{error}");
+    let error = case(&FILE.replace("= 5", "= 30s"), &[], &[]).error();
+    assert!(error.contains("such as \"30s\"") && error.contains("poll_ms_max = 30s"), "{error}");
+}
 #[test]
 fn every_key_of_the_type_is_known() {
     let keys: Vec<_> =

@@ -1,12 +1,12 @@
-//! Where in a text something stands, and how that is shown.
+//! Source locations for error messages.
 
 use std::fmt;
 use std::ops::Range;
 
-/// A piece of one line of a text.
+/// A span within one line of a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Excerpt {
-    /// Name of the text: a file, a variable, a flag.
+    /// The source's name: a file, an environment variable or a flag.
     pub origin: String,
     /// 1-based.
     pub line: usize,
@@ -14,12 +14,12 @@ pub struct Excerpt {
     pub column: usize,
     /// The whole line.
     pub text: String,
-    /// Length of the piece, in characters; at least 1.
+    /// Length of the span in characters, at least 1.
     pub width: usize,
 }
 
 impl Excerpt {
-    /// The piece of `text` that `span` covers, as far as its first line goes.
+    /// Creates the excerpt of `text` at `span`, clipped to the span's first line.
     pub fn new(origin: &str, text: &str, span: &Range<usize>) -> Self {
         let start = text.floor_char_boundary(span.start.min(text.len()));
         let end = text.floor_char_boundary(span.end.clamp(start, text.len()));
@@ -34,17 +34,17 @@ impl Excerpt {
         }
     }
 
-    /// Writes place, line and carets, with `hint` behind the carets.
+    /// Writes the location, the line and a row of carets followed by `hint`.
     pub fn draw(&self, f: &mut fmt::Formatter<'_>, hint: Option<&str>) -> fmt::Result {
         let number = self.line.to_string();
         let gutter = " ".repeat(number.len());
-        // Tabs stay, so that the carets stand where the eye sees the text.
-        let lead: String =
+        // Keep tabs so that the carets line up with the text.
+        let indent: String =
             self.text.chars().take(self.column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
         writeln!(f, "{gutter}--> {}:{}:{}", self.origin, self.line, self.column)?;
         writeln!(f, "{gutter} |")?;
         writeln!(f, "{number} | {}", self.text)?;
-        write!(f, "{gutter} | {lead}{}", "^".repeat(self.width))?;
+        write!(f, "{gutter} | {indent}{}", "^".repeat(self.width))?;
         match hint {
             Some(hint) => write!(f, " {hint}"),
             None => Ok(()),
