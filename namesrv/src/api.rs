@@ -1,12 +1,12 @@
-//! What others ask of a name server: the registry, settings, and route queries of the RocketMQ service, on one port.
+//! The name server's gRPC services: the registry, the key-value store and RocketMQ route queries.
 
-mod answer;
-pub mod call;
+pub mod context;
 mod kv;
 mod kv_watch;
 mod registry;
 mod registry_admin;
 mod report;
+mod response;
 mod rocketmq;
 mod status;
 
@@ -26,10 +26,10 @@ use tonic::service::Routes;
 
 use crate::node::Node;
 
-/// Largest request: a full report's part.
+/// Maximum request size, which fits one part of a full report.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Places for watchers of settings.
+/// Returns the semaphore that limits concurrent key-value watches.
 pub(crate) fn watchers() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(kv_watch::WATCHERS_MAX))
 }

@@ -1,27 +1,27 @@
-//! What the name group's log holds: kinds of items, and their bytes.
+//! The commands in the name servers' log, and their encoding.
 //!
-//! The number stands in the header of every persisted item: it is never changed and never reused. The body is the
-//! protobuf message of `proto/cluster/v1/name_command.proto` that is named here.
+//! A kind number is stored in every item's header, so it must never change or be reused. The body is the
+//! named protobuf message from `proto/cluster/v1/name_command.proto`.
 
 use mq_protocol::cluster::{NameDigestMark, NameForget, NameKv, NameLost, NameReport};
 use mq_protocol::feature_level;
 use mq_store::{EncodedItem, ItemView};
 use prost::Message;
 
-/// `NameReport`: what a broker group's leader says of its group.
+/// `NameReport`: a broker group's leader reports its members and topics.
 pub const REPORT: u8 = 1;
-/// `NameLost`: a broker group was not heard of for the time-out.
+/// `NameLost`: a broker group's heartbeats timed out.
 pub const LOST: u8 = 2;
-/// `NameKv`: a setting is put or deleted.
+/// `NameKv`: a key is written or deleted.
 pub const KV: u8 = 3;
 /// `NameForget`: the registration of a broker group is deleted.
 pub const FORGET: u8 = 4;
-/// `NameDigestMark`: every member takes digests here.
+/// `NameDigestMark`: every member computes digests at this log position.
 pub const DIGEST_MARK: u8 = 30;
 
 const VERSION: u16 = 1;
 
-/// The feature level that introduced this kind and version; `None` if this build does not know them.
+/// Returns the feature level that introduced a kind and version, or `None` if this build does not know them.
 #[must_use]
 pub fn required_level(kind: u8, version: u16) -> Option<u32> {
     match (kind, version) {
@@ -40,14 +40,14 @@ pub enum Command {
     Lost(NameLost),
     /// Deletion of a broker group's registration.
     Forget(NameForget),
-    /// Change of a setting.
+    /// Write or deletion of a key.
     Kv(NameKv),
-    /// Digests are wanted.
+    /// Request to compute digests.
     DigestMark(NameDigestMark),
 }
 
 impl Command {
-    /// The item that carries it.
+    /// Encodes the command as a log item.
     #[must_use]
     pub fn encode(&self) -> EncodedItem {
         let (kind, body) = match self {
@@ -60,7 +60,7 @@ impl Command {
         EncodedItem::new(kind, 0, VERSION, &[&body])
     }
 
-    /// Reads an item of the log; `None` for a kind, a version or bytes that this program does not know.
+    /// Decodes a log item. Returns `None` for an unknown kind or version, or a malformed body.
     #[must_use]
     pub fn decode(item: &ItemView) -> Option<Self> {
         if item.version != VERSION {
@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    fn through_a_frame(item: &EncodedItem) -> Option<Command> {
+    fn round_trip(item: &EncodedItem) -> Option<Command> {
         let mut body = BodyBuilder::new();
         body.push(item);
         let body = body.finish();
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_come_back_from_a_frame() {
+    fn commands_round_trip_through_a_frame() {
         let report = NameReport { broker_group: "broker-a".into(), term: 7, ..NameReport::default() };
         for command in [
             Command::Report(report),
@@ -100,14 +100,14 @@ mod tests {
             Command::DigestMark(NameDigestMark { mark: 9 }),
             Command::Kv(NameKv { namespace: "ns".into(), key: "k".into(), value: None, expected: Some(0) }),
         ] {
-            assert_eq!(through_a_frame(&command.encode()), Some(command));
+            assert_eq!(round_trip(&command.encode()), Some(command));
         }
     }
 
     #[test]
-    fn an_unknown_kind_or_version_is_no_command() {
-        assert_eq!(through_a_frame(&EncodedItem::new(99, 0, VERSION, &[])), None);
-        assert_eq!(through_a_frame(&EncodedItem::new(REPORT, 0, VERSION + 1, &[])), None);
-        assert_eq!(through_a_frame(&EncodedItem::new(REPORT, 0, VERSION, &[&[0xff; 3]])), None);
+    fn unknown_or_malformed_items_are_not_decoded() {
+        assert_eq!(round_trip(&EncodedItem::new(99, 0, VERSION, &[])), None);
+        assert_eq!(round_trip(&EncodedItem::new(REPORT, 0, VERSION + 1, &[])), None);
+        assert_eq!(round_trip(&EncodedItem::new(REPORT, 0, VERSION, &[&[0xff; 3]])), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Settings of `mqnamesrv`: plain data, checked once by [`Config::validate`] before anything is opened.
+//! Settings of `mqnamesrv`. [`Config::validate`] checks them before anything is opened.
 
 use std::path::PathBuf;
 
@@ -7,44 +7,45 @@ pub use mq_raft::{TimerProfile, TimersSection};
 use mq_runtime::config_file::in_range;
 use serde::Deserialize;
 
-/// Name of the one Raft group of the name servers; also of its folder.
+/// Name of the name servers' Raft group and of its directory.
 pub const GROUP: &str = "name";
 
-/// All settings of one name server.
+/// Settings of a name server. Durations and sizes are integers in the stated unit, or strings such as `"30s"`
+/// and `"64MiB"`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Name of the cluster; the same on every name server and broker. Must be set.
+    /// Name of the cluster, identical on every name server and broker. Required.
     pub cluster: String,
-    /// Name of this node; one of `name.members`. Must be set.
+    /// Name of this node. It must appear in `name.members`. Required.
     pub node: String,
-    /// Data folder; one process at a time. Must be set.
+    /// Data directory, locked by one process at a time. Required.
     pub data: PathBuf,
-    /// Brokers, administrators and clients speak gRPC here. Default 0.0.0.0:9876.
+    /// Listen address for gRPC requests from brokers, clients and `mqadmin`. Default 0.0.0.0:9876.
     pub api_listen: String,
-    /// Raft between name servers. Default 0.0.0.0:9878.
+    /// Listen address for Raft replication between name servers. Default 0.0.0.0:9878.
     pub raft_listen: String,
-    /// `/metrics`, `/livez` and `/readyz`. Default 0.0.0.0:9879.
+    /// Listen address for the HTTP endpoints `/metrics`, `/livez` and `/readyz`. Default 0.0.0.0:9879.
     pub metrics_listen: String,
-    /// With a fresh data folder: take no part in forming the name group, but wait to be added to one that exists
-    /// (`mqadmin addMember`). Ignored once this node is a member. Default false.
+    /// On an empty data directory, wait to be added to the existing name servers with `mqadmin addMember`
+    /// instead of bootstrapping a new group. Ignored once this node is a member. Default false.
     pub join: bool,
     /// The name servers.
     pub name: NameSection,
     /// Raft timers.
     pub timers: TimersSection,
-    /// Bounds; exceeding one is a named error at the caller.
+    /// Resource limits and timeouts.
     pub limits: Limits,
-    /// The Raft log. Fixed for the group at its birth.
+    /// The Raft log. Its layout is fixed when the group is created.
     pub log: LogSection,
 }
 
-/// `[name]`.
+/// `[name]`: the members of the name servers' Raft group.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NameSection {
-    /// All name servers in the order that gives them their ids 1…n; the same list on each of them. With `join`, at least
-    /// this node itself.
+    /// All name servers. Their order assigns the ids 1 to n, so the list must be identical on every member.
+    /// With `join`, it needs to contain only this node.
     pub members: Vec<MemberSection>,
 }
 
@@ -60,21 +61,24 @@ pub struct MemberSection {
     pub api: String,
 }
 
-/// `[limits]`.
+/// `[limits]`: resource limits and timeouts.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// A broker group that is not heard of for this many ms is shown as lost. Default 10,000; 1,000 – 600,000.
+    /// Time without a heartbeat after which a broker group is marked lost, in milliseconds. Default 10,000;
+    /// range 1,000 to 600,000.
     pub lost_after_ms: u64,
-    /// Without contact to the leader and its majority for this many ms, routes are refused. Default 30,000; 1,000 –
-    /// 600,000.
+    /// Time without contact with the leader and a quorum after which this node rejects route queries, in
+    /// milliseconds. Default 30,000; range 1,000 to 600,000.
     pub route_age_ms_max: u64,
-    /// Connections to the API at a time, as far as the process may open so many files. Default 10,000; 1 – 100,000.
+    /// Maximum number of connections to the API port, reduced if the open-file limit is too low. Default
+    /// 10,000; range 1 to 100,000.
     pub connections_max: u32,
-    /// Longest wait for a leader within one call in ms; then a retryable error. Default 400; 0 – 10,000.
+    /// Maximum time a request waits for a leader before it fails with a retryable error, in milliseconds.
+    /// Default 400; range 0 to 10,000.
     pub leader_wait_ms: u64,
-    /// With fewer bytes free on the data folder's file system changes are refused; with less than half of them no entries of a
-    /// leader are taken either. Default 16 MiB; 0 = never.
+    /// Minimum free space on the data directory's file system, in bytes. Below it writes are rejected; below
+    /// half of it this node also rejects log entries from the leader. Default 16 MiB; 0 disables the check.
     pub free_bytes_min: u64,
 }
 
@@ -90,17 +94,20 @@ impl Default for Limits {
     }
 }
 
-/// `[log]`.
+/// `[log]`: the Raft log.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// Bytes of one segment. Default 64 MiB; 64 KiB – 1 GiB, a multiple of 4,096 and at least twice the frame limit.
+    /// Size of a log segment in bytes: a multiple of 4,096 and at least twice `log.frame_limit`. Default 64
+    /// MiB; range 64 KiB to 1 GiB.
     pub segment_size: u64,
-    /// Most bytes of one frame. Default 4 MiB; 16 KiB – 8 MiB.
+    /// Maximum size of a frame (one Raft log entry) in bytes. Default 4 MiB; range 16 KiB to 8 MiB.
     pub frame_limit: u32,
-    /// Bytes a second that snapshots for members that are behind may take. Default 64 MiB; 64 KiB – 16 GiB.
+    /// Rate limit for sending snapshots to lagging members, in bytes per second. Default 64 MiB; range 64 KiB
+    /// to 16 GiB.
     pub snapshot_bytes_per_second: u64,
-    /// Beyond these bytes the oldest segments go: what they said is in the state. Default 1 GiB; at least four segments.
+    /// Log size in bytes above which the oldest segments are purged, once a checkpoint covers them. Default 1
+    /// GiB; at least four times `log.segment_size`.
     pub bytes_max: u64,
 }
 
@@ -133,26 +140,23 @@ impl Default for Config {
     }
 }
 
-/// A setting that cannot be used, by its dotted key.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unusable {
-    /// The key.
+pub struct InvalidSetting {
+    /// The dotted key.
     pub key: String,
-    /// What is wrong with its value.
+    /// Description of the problem.
     pub problem: String,
 }
 
-fn unusable(key: impl Into<String>, problem: impl Into<String>) -> Result<(), Unusable> {
-    Err(Unusable { key: key.into(), problem: problem.into() })
+fn invalid(key: impl Into<String>, problem: impl Into<String>) -> Result<(), InvalidSetting> {
+    Err(InvalidSetting { key: key.into(), problem: problem.into() })
 }
 
 impl Config {
-    /// Checks every value.
-    ///
-    /// # Errors
-    /// The first one that cannot be used.
-    pub fn validate(&self) -> Result<(), Unusable> {
-        // Taken apart completely, so that a setting without a check does not compile.
+    /// Checks every setting and returns the first error.
+    pub fn validate(&self) -> Result<(), InvalidSetting> {
+        // Destructured exhaustively, so that adding a setting without a check fails to compile.
         let Self {
             cluster,
             node,
@@ -169,11 +173,11 @@ impl Config {
         for (key, value) in [("cluster", cluster), ("node", node)] {
             if value.is_empty() || value.len() > 64 || !value.chars().all(is_name_char) {
                 let rule = "1 to 64 of the characters a-z A-Z 0-9 . _ -";
-                unusable(key, format!("must be set to {rule}; it is {value:?}"))?;
+                invalid(key, format!("invalid name {value:?}: expected {rule}"))?;
             }
         }
         if data.as_os_str().is_empty() {
-            unusable("data", "must be set to the data folder")?;
+            invalid("data", "must be set to the data directory")?;
         }
         for (key, value) in
             [("api_listen", api_listen), ("raft_listen", raft_listen), ("metrics_listen", metrics_listen)]
@@ -185,11 +189,11 @@ impl Config {
         log.validate()
     }
 
-    /// The Raft group of the name servers as this node takes part in it.
+    /// Returns this node's configuration of the Raft group.
     #[must_use]
     pub fn group(&self) -> GroupConfig {
-        let member = |(place, member): (usize, &MemberSection)| MemberConfig {
-            id: place as u64 + 1,
+        let member = |(index, member): (usize, &MemberSection)| MemberConfig {
+            id: index as u64 + 1,
             node: member.node.clone(),
             raft_address: member.raft.clone(),
             api_address: member.api.clone(),
@@ -216,33 +220,33 @@ impl Config {
 }
 
 impl NameSection {
-    fn validate(&self, node: &str) -> Result<(), Unusable> {
+    fn validate(&self, node: &str) -> Result<(), InvalidSetting> {
         if self.members.is_empty() {
-            unusable("name.members", "must list all name servers")?;
+            invalid("name.members", "must list all name servers")?;
         }
-        for (place, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             let MemberSection { node, raft, api } = member;
-            let key = |part: &str| format!("name.members[{place}].{part}");
-            if self.members[..place].iter().any(|other| other.node == *node) {
-                unusable(key("node"), format!("{node:?} is listed twice"))?;
+            let key = |part: &str| format!("name.members[{index}].{part}");
+            if self.members[..index].iter().any(|other| other.node == *node) {
+                invalid(key("node"), format!("{node:?} is listed twice"))?;
             }
             check_address(&key("raft"), raft)?;
             check_address(&key("api"), api)?;
         }
         if !self.members.iter().any(|member| member.node == node) {
             let names: Vec<&str> = self.members.iter().map(|member| member.node.as_str()).collect();
-            unusable("node", format!("{node:?} is not one of name.members [{}]", names.join(", ")))?;
+            invalid("node", format!("{node:?} is not one of name.members [{}]", names.join(", ")))?;
         }
         Ok(())
     }
 }
 
 impl Limits {
-    fn validate(&self) -> Result<(), Unusable> {
+    fn validate(&self) -> Result<(), InvalidSetting> {
         let Self { lost_after_ms, route_age_ms_max, connections_max, leader_wait_ms, free_bytes_min: _ } =
             *self;
         let check = |key: &str, checked: Result<(), String>| {
-            checked.map_err(|problem| Unusable { key: format!("limits.{key}"), problem })
+            checked.map_err(|problem| InvalidSetting { key: format!("limits.{key}"), problem })
         };
         check("lost_after_ms", in_range(lost_after_ms, 1_000, 600_000))?;
         check("route_age_ms_max", in_range(route_age_ms_max, 1_000, 600_000))?;
@@ -252,20 +256,20 @@ impl Limits {
 }
 
 impl LogSection {
-    fn validate(&self) -> Result<(), Unusable> {
+    fn validate(&self) -> Result<(), InvalidSetting> {
         let Self { segment_size, frame_limit, snapshot_bytes_per_second, bytes_max } = *self;
         let check = |key: &str, checked: Result<(), String>| {
-            checked.map_err(|problem| Unusable { key: format!("log.{key}"), problem })
+            checked.map_err(|problem| InvalidSetting { key: format!("log.{key}"), problem })
         };
         check("segment_size", in_range(segment_size, 64 << 10, 1 << 30))?;
         check("frame_limit", in_range(frame_limit, 16 << 10, 8 << 20))?;
         check("snapshot_bytes_per_second", in_range(snapshot_bytes_per_second, 64 << 10, 16 << 30))?;
         if !segment_size.is_multiple_of(4_096) || segment_size < 2 * u64::from(frame_limit) {
             let rule = format!("a multiple of 4096 and at least twice log.frame_limit ({frame_limit})");
-            unusable("log.segment_size", format!("{segment_size} must be {rule}"))?;
+            invalid("log.segment_size", format!("{segment_size} must be {rule}"))?;
         }
         if bytes_max / 4 < segment_size {
-            unusable(
+            invalid(
                 "log.bytes_max",
                 format!("{bytes_max} must be at least 4 times log.segment_size ({segment_size})"),
             )?;
@@ -278,16 +282,16 @@ fn is_name_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || matches!(char, '.' | '_' | '-')
 }
 
-/// `host:port`; whether it can be reached shows only when it is used.
-fn check_address(key: &str, address: &str) -> Result<(), Unusable> {
-    mq_runtime::host_port::check(address).or_else(|problem| unusable(key, problem))
+/// Checks the syntax of `host:port`, without resolving it.
+fn check_address(key: &str, address: &str) -> Result<(), InvalidSetting> {
+    mq_runtime::host_port::check(address).or_else(|problem| invalid(key, problem))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn good() -> Config {
+    fn valid_config() -> Config {
         let member = |n: u16| MemberSection {
             node: format!("n{n}"),
             raft: format!("127.0.0.1:{}", 9_878 + n),
@@ -303,14 +307,14 @@ mod tests {
     }
 
     fn rejected(change: impl FnOnce(&mut Config)) -> String {
-        let mut config = good();
+        let mut config = valid_config();
         change(&mut config);
-        config.validate().expect_err("not usable").key
+        config.validate().expect_err("must be rejected").key
     }
 
     #[test]
     fn each_bad_value_is_named() {
-        assert_eq!(good().validate(), Ok(()));
+        assert_eq!(valid_config().validate(), Ok(()));
         assert_eq!(rejected(|c| c.cluster.clear()), "cluster");
         assert_eq!(rejected(|c| c.node = "a b".into()), "node");
         assert_eq!(rejected(|c| c.node = "n9".into()), "node");
@@ -327,7 +331,7 @@ mod tests {
 
     #[test]
     fn members_get_their_ids_in_list_order() {
-        let group = good().group();
+        let group = valid_config().group();
         assert_eq!(group.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!((group.node_name.as_str(), group.dir), ("n2", PathBuf::from("/data/name")));
     }

@@ -1,13 +1,14 @@
-//! When this node was last in contact with the name group's leader and its majority.
+//! Tracks this node's last contact with the leader and its quorum.
 //!
-//! A node that is cut off goes on answering routes from its last state for a while, then refuses them, so that clients
-//! ask somebody else (D21). Contact is proven by a read barrier, not by what this node believes of the leader.
+//! A partitioned node serves routes from its last state for a limited time, then rejects queries so that
+//! clients try another server. Only a successful read barrier counts as contact; this node's own view of the
+//! leader does not.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const NEVER: u64 = u64::MAX;
 
-/// The last proof of contact.
+/// The time of the last successful read barrier.
 #[derive(Debug)]
 pub struct Contact {
     limit_ms: u64,
@@ -15,19 +16,17 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Routes are refused when the last proof is older than `limit_ms`.
-    #[must_use]
+    /// Creates a tracker whose contact expires after `limit_ms`.
     pub fn new(limit_ms: u64) -> Self {
         Self { limit_ms, last_ms: AtomicU64::new(NEVER) }
     }
 
-    /// A barrier that began at `began_ms` succeeded.
-    pub fn proven(&self, began_ms: u64) {
-        self.last_ms.store(began_ms, Ordering::Release);
+    /// Records a successful barrier that started at `started_ms`.
+    pub fn record(&self, started_ms: u64) {
+        self.last_ms.store(started_ms, Ordering::Release);
     }
 
-    /// Milliseconds since the last proof; `None` = never.
-    #[must_use]
+    /// Returns the milliseconds since the last contact, or `None` if there was none.
     pub fn age_ms(&self, now_ms: u64) -> Option<u64> {
         match self.last_ms.load(Ordering::Acquire) {
             NEVER => None,
@@ -35,8 +34,7 @@ impl Contact {
         }
     }
 
-    /// Whether routes may be answered from the local state.
-    #[must_use]
+    /// Returns whether the local state is recent enough to serve.
     pub fn is_fresh(&self, now_ms: u64) -> bool {
         self.age_ms(now_ms).is_some_and(|age| age < self.limit_ms)
     }
@@ -49,9 +47,9 @@ mod tests {
     #[test]
     fn contact_ages() {
         let contact = Contact::new(100);
-        assert!(!contact.is_fresh(0), "never proven");
+        assert!(!contact.is_fresh(0), "no contact yet");
         assert_eq!(contact.age_ms(5), None);
-        contact.proven(10);
+        contact.record(10);
         assert!(contact.is_fresh(109));
         assert!(!contact.is_fresh(110));
     }

@@ -1,5 +1,5 @@
-//! Room on the file system of the data folder, which a broker may share: changes are refused before a write fails, and
-//! routes are answered all the same.
+//! Monitors free space on the data directory's file system, which a broker may share. When space is low,
+//! writes are rejected before they can fail, and routes are still served.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,57 +9,57 @@ use std::time::{Duration, Instant};
 use mq_raft::{NoRoom, RaftGroup, Room};
 use tokio_util::sync::CancellationToken;
 
-/// Pause between two looks at the file system.
-const EVERY: Duration = Duration::from_millis(250);
-/// A node without room tries this often to hand over to one with room.
-const LEADS_FULL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a leader that is low on space tries to transfer leadership.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Bytes that are free, and those that must be.
+/// The measured and the required free space, in bytes.
 #[derive(Debug)]
-pub struct DiskRoom {
+pub struct DiskSpace {
     available: AtomicU64,
     free_bytes_min: u64,
 }
 
-impl DiskRoom {
-    /// Nothing is measured yet: there is room.
+impl DiskSpace {
+    /// Creates a monitor that assumes enough space until the first measurement.
     pub fn new(free_bytes_min: u64) -> Self {
         Self { available: AtomicU64::new(u64::MAX), free_bytes_min }
     }
 
-    /// A file system that does not answer keeps its last value.
+    /// Measures free space, keeping the previous value on error.
     fn measure(&self, data: &Path) {
-        let Ok(found) = rustix::fs::statvfs(data) else { return };
-        let (available, limit) = (found.f_bavail.saturating_mul(found.f_frsize), self.free_bytes_min);
+        let Ok(stats) = rustix::fs::statvfs(data) else { return };
+        let (available, limit) = (stats.f_bavail.saturating_mul(stats.f_frsize), self.free_bytes_min);
         match (self.available.swap(available, Ordering::Relaxed) < limit, available < limit) {
-            (false, true) => tracing::error!(available, limit, "disk nearly full: changes are refused"),
-            (true, false) => tracing::info!(available, limit, "disk has room again: changes go on"),
+            (false, true) => tracing::error!(available, limit, "disk nearly full: rejecting writes"),
+            (true, false) => tracing::info!(available, limit, "disk space recovered: accepting writes"),
             _ => {}
         }
     }
 
-    /// Measures again and again, on a thread that may wait, until stopped. A leader without room hands over.
+    /// Measures periodically on a blocking thread until stopped. A leader that is low on space transfers
+    /// leadership.
     pub async fn watch(self: Arc<Self>, raft: RaftGroup, data: PathBuf, stop: CancellationToken) {
-        let rounds = async {
-            let mut could_lead = Instant::now();
+        let poll = async {
+            let mut last_healthy = Instant::now();
             loop {
-                let (room, data) = (Arc::clone(&self), data.clone());
-                drop(tokio::task::spawn_blocking(move || room.measure(&data)).await);
+                let (space, data) = (Arc::clone(&self), data.clone());
+                drop(tokio::task::spawn_blocking(move || space.measure(&data)).await);
                 if self.propose().is_ok() || !raft.leadership().borrow().me {
-                    could_lead = Instant::now();
-                } else if could_lead.elapsed() > LEADS_FULL {
-                    // If nobody takes over, it goes on answering routes.
-                    raft.transfer_leadership(None, Instant::now() + 4 * EVERY).await.ok();
-                    could_lead = Instant::now();
+                    last_healthy = Instant::now();
+                } else if last_healthy.elapsed() > TRANSFER_INTERVAL {
+                    // If the transfer fails, this node keeps serving routes.
+                    raft.transfer_leadership(None, Instant::now() + 4 * POLL_INTERVAL).await.ok();
+                    last_healthy = Instant::now();
                 }
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(rounds).await;
+        stop.run_until_cancelled(poll).await;
     }
 }
 
-impl Room for DiskRoom {
+impl Room for DiskSpace {
     fn propose(&self) -> Result<(), NoRoom> {
         NoRoom::unless_free(self.free_bytes_min, self.available.load(Ordering::Relaxed))
     }

@@ -1,4 +1,4 @@
-//! What the log and the state of the name group hold, in words, for `mqnamesrv dump`.
+//! Decodes the name servers' log items and state rows for `mqnamesrv dump`.
 
 use mq_protocol::cluster::{NameFull, NameGroupRecord, NameKvCounter, NameKvRecord, NameTopic};
 use mq_store::ItemView;
@@ -8,7 +8,7 @@ use prost::Message;
 use crate::command::{self, Command};
 use crate::state_machine::{COUNTERS, FAMILIES, GROUPS, KV, STAGED, TOPICS};
 
-/// Knows the items and the state of the name group.
+/// Describes the log items and state rows of a name server.
 #[derive(Clone, Copy, Debug)]
 pub struct Names;
 
@@ -49,7 +49,7 @@ impl Describe for Names {
             }
             STAGED => {
                 let line = line.with("broker_group", part());
-                // The part's number may hold a 0.
+                // The part number may contain zero bytes, so it cannot be found by splitting the key.
                 match key.last_chunk::<4>() {
                     Some(number) => record::<NameFull>(line.with("part", u32::from_be_bytes(*number)), value),
                     None => line.with("key", hex(key)).with("bytes", hex(value)),

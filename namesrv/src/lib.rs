@@ -1,13 +1,15 @@
-//! The name server: which broker groups there are, who leads them, which topics they hold.
+//! The name server: a replicated registry of broker groups, their leaders and their topics, plus a key-value
+//! store.
 //!
-//! Knows the registry protocol, the route table and the name group's log. Does not know messages, queues or what a
-//! broker does with them; it talks to brokers over `mq-protocol` only.
+//! It knows nothing about messages or queue contents, and talks to brokers only through `mq-protocol`.
 //!
-//! The way of a registration: `api/report.rs` (checked, sent to the leader) → `node.rs` (proposed) →
-//! `state_machine.rs` (applied on every member) → `route_table.rs` (decides). Look-ups read `name_state.rs`.
+//! A broker's report is validated and forwarded to the leader (`api::report`), proposed (`node`), and applied
+//! on every member ([`state_machine`]) to the [`route_table`]. Queries read [`name_state`].
 
 mod api;
+mod background;
 pub mod command;
+mod compat;
 mod config;
 mod contact;
 mod disk;
@@ -22,10 +24,11 @@ mod route_changes;
 pub mod route_table;
 mod server;
 pub mod state_machine;
-mod watch;
 
+#[expect(deprecated, reason = "re-exports a deprecated alias")]
+pub use compat::InvalidSetting;
 pub use config::{
-    Config, Limits, LogSection, MemberSection, NameSection, TimerProfile, TimersSection, Unusable,
+    Config, InvalidSetting, Limits, LogSection, MemberSection, NameSection, TimerProfile, TimersSection,
 };
 pub use mq_node::Deps;
 pub use server::{NameServer, StartError};

@@ -1,5 +1,5 @@
-//! Which broker groups the name leader has heard of lately. Soft state: it is empty after a change of leader, and a
-//! group that is silent from then on is lost one whole time-out later, not at once.
+//! Broker group heartbeats, kept only in the leader's memory. A new leader starts with none and gives every
+//! group a full timeout before marking it lost.
 
 use std::collections::BTreeMap;
 
@@ -10,65 +10,62 @@ use parking_lot::Mutex;
 use crate::route_table::RouteTable;
 
 #[derive(Debug, Default)]
-struct Heard {
+struct Heartbeats {
     term: Term,
-    /// When this node began to lead, by the monotonic clock.
-    since_ms: u64,
-    /// Only groups of the table, so it is bounded as that is.
-    at_ms: BTreeMap<String, u64>,
+    /// Monotonic time at which this node became leader.
+    leader_since_ms: u64,
+    /// Contains only registered groups, which bounds its size.
+    last_seen_ms: BTreeMap<String, u64>,
 }
 
-/// Signs of life of broker groups, on the name leader.
+/// Tracks when the leader last heard from each broker group.
 #[derive(Debug)]
 pub struct Liveness {
     lost_after_ms: u64,
-    heard: Mutex<Heard>,
+    heartbeats: Mutex<Heartbeats>,
 }
 
 impl Liveness {
-    /// A group that is silent for `lost_after_ms` is lost.
-    #[must_use]
+    /// Creates a tracker that considers a group lost after `lost_after_ms` without a report.
     pub fn new(lost_after_ms: u64) -> Self {
-        Self { lost_after_ms, heard: Mutex::default() }
+        Self { lost_after_ms, heartbeats: Mutex::default() }
     }
 
-    /// This node leads in `term`. In a new term everybody gets a whole time-out to report.
+    /// Notes that this node leads in `term`. A new term restarts every group's timeout.
     pub fn lead(&self, term: Term, now_ms: u64) {
-        let mut heard = self.heard.lock();
-        if heard.term != term {
-            *heard = Heard { term, since_ms: now_ms, at_ms: BTreeMap::new() };
+        let mut heartbeats = self.heartbeats.lock();
+        if heartbeats.term != term {
+            *heartbeats = Heartbeats { term, leader_since_ms: now_ms, last_seen_ms: BTreeMap::new() };
         }
     }
 
-    /// The leader of a group reported itself.
-    pub fn heard(&self, group: &str, now_ms: u64) {
-        let mut heard = self.heard.lock();
-        match heard.at_ms.get_mut(group) {
-            Some(at_ms) => *at_ms = now_ms,
-            None => drop(heard.at_ms.insert(group.to_owned(), now_ms)),
-        }
+    /// Records a report from a group's leader.
+    pub fn record_heartbeat(&self, group: &str, now_ms: u64) {
+        self.heartbeats.lock().last_seen_ms.insert(group.to_owned(), now_ms);
     }
 
-    /// The group was deleted from the table.
+    /// Removes a group that was deleted from the route table.
     pub fn forget(&self, group: &str) {
-        self.heard.lock().at_ms.remove(group);
+        self.heartbeats.lock().last_seen_ms.remove(group);
     }
 
-    /// Milliseconds since a group was heard of in the present term; `None` = never.
-    #[must_use]
+    /// Returns the milliseconds since a group's last report in the current term, if any.
     pub fn silent_ms(&self, group: &str, now_ms: u64) -> Option<u64> {
-        self.heard.lock().at_ms.get(group).map(|at_ms| now_ms.saturating_sub(*at_ms))
+        self.heartbeats
+            .lock()
+            .last_seen_ms
+            .get(group)
+            .map(|last_seen_ms| now_ms.saturating_sub(*last_seen_ms))
     }
 
-    /// What to propose in `term`: the groups of the table that are silent for too long and not lost yet.
-    #[must_use]
+    /// Returns the commands to propose in `term` for groups that timed out and are not yet marked lost.
     pub fn overdue(&self, term: Term, table: &RouteTable, now_ms: u64) -> Vec<NameLost> {
-        let heard = self.heard.lock();
-        if heard.term != term {
+        let heartbeats = self.heartbeats.lock();
+        if heartbeats.term != term {
             return Vec::new();
         }
         let silent = |name: &str| {
-            let last = heard.at_ms.get(name).copied().unwrap_or(heard.since_ms);
+            let last = heartbeats.last_seen_ms.get(name).copied().unwrap_or(heartbeats.leader_since_ms);
             now_ms.saturating_sub(last) >= self.lost_after_ms
         };
         let records = table.groups().map(|group| group.record());
@@ -108,24 +105,24 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_group_is_lost_after_the_time_out() {
+    fn silent_group_is_lost_after_the_timeout() {
         let (liveness, table) = (Liveness::new(100), table(&["a", "b"]));
         liveness.lead(Term(1), 1_000);
-        liveness.heard("a", 1_050);
+        liveness.record_heartbeat("a", 1_050);
         assert_eq!(overdue(&liveness, 1, &table, 1_099), [""; 0]);
-        assert_eq!(overdue(&liveness, 1, &table, 1_100), ["b"], "not heard of since the election");
+        assert_eq!(overdue(&liveness, 1, &table, 1_100), ["b"], "no report since the election");
         assert_eq!(overdue(&liveness, 1, &table, 1_150), ["a", "b"]);
-        liveness.heard("a", 1_160);
+        liveness.record_heartbeat("a", 1_160);
         assert_eq!(overdue(&liveness, 1, &table, 1_170), ["b"]);
         assert_eq!(liveness.silent_ms("a", 1_170), Some(10));
         assert_eq!(liveness.silent_ms("b", 1_170), None);
     }
 
     #[test]
-    fn a_new_leader_gives_everybody_a_whole_time_out() {
+    fn new_leader_restarts_every_timeout() {
         let (liveness, table) = (Liveness::new(100), table(&["a"]));
         liveness.lead(Term(1), 0);
-        liveness.heard("a", 10);
+        liveness.record_heartbeat("a", 10);
         assert_eq!(overdue(&liveness, 2, &table, 5_000), [""; 0], "not of this term");
         liveness.lead(Term(2), 5_000);
         liveness.lead(Term(2), 5_050);

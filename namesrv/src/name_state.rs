@@ -1,4 +1,4 @@
-//! What the API reads: the route table with the stamp of the entry that it shows, and the digests of marks.
+//! The in-memory state that the state machine writes and the API reads.
 
 use std::sync::Arc;
 
@@ -11,21 +11,25 @@ use crate::kv::KvTable;
 use crate::route_changes::RouteChanges;
 use crate::route_table::RouteTable;
 
-/// The table together with the newest applied entry.
+#[doc(hidden)]
+#[deprecated(note = "use `Tables`")]
+pub type Shown = Tables;
+
+/// The route and key-value tables as of one log entry.
 #[derive(Debug, Default)]
-pub struct Shown {
-    /// Who is there.
+pub struct Tables {
+    /// Broker groups and their topics.
     pub table: RouteTable,
-    /// Which routes changed lately.
+    /// Recently changed routes.
     pub(crate) changes: RouteChanges,
-    /// Settings.
+    /// The key-value store.
     pub kv: KvTable,
-    /// Newest entry whose effects are in the table.
+    /// The last entry applied to the tables.
     pub applied: Option<EntryId>,
 }
 
-impl Shown {
-    /// Orders states of the name group.
+impl Tables {
+    /// Returns the term and index of the last applied entry, by which clients order responses.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         let applied = self.applied.unwrap_or_default();
@@ -33,40 +37,40 @@ impl Shown {
     }
 }
 
-/// Read side of the state machine, empty until that has opened. A clone is cheap and shows the same.
+/// A shared read handle to the state machine, empty until that is opened.
 #[derive(Clone, Debug, Default)]
 pub struct NameState {
-    shown: Arc<RwLock<Shown>>,
+    tables: Arc<RwLock<Tables>>,
     digests: Arc<Digests>,
-    /// Revision of the settings that `shown` has.
+    /// The current revision of the key-value store.
     revision: Arc<watch::Sender<u64>>,
 }
 
 impl NameState {
-    /// The present table. Do not hold it across an await: the state machine waits for it.
-    pub fn read(&self) -> RwLockReadGuard<'_, Shown> {
-        self.shown.read()
+    /// Locks the tables for reading. The guard blocks the state machine, so do not hold it across an await.
+    pub fn read(&self) -> RwLockReadGuard<'_, Tables> {
+        self.tables.read()
     }
 
-    /// Digests taken at marks.
+    /// Returns the digests computed at marks.
     #[must_use]
     pub fn digests(&self) -> &Arc<Digests> {
         &self.digests
     }
 
-    /// Changes after the settings did.
+    /// Subscribes to the revision of the key-value store.
     #[must_use]
     pub fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
 
-    /// Changes tables and stamp as one.
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Shown) -> T) -> T {
-        let (done, revision) = {
-            let mut shown = self.shown.write();
-            (change(&mut shown), shown.kv.revision())
+    /// Updates the tables and the stamp atomically.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
+        let (result, revision) = {
+            let mut tables = self.tables.write();
+            (change(&mut tables), tables.kv.revision())
         };
-        self.revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
-        done
+        self.revision.send_if_modified(|published| std::mem::replace(published, revision) != revision);
+        result
     }
 }

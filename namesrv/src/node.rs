@@ -1,4 +1,4 @@
-//! One name server as the API sees it: the Raft group, the state that it shows, and the soft state beside it.
+//! The state that a name server's request handlers and background tasks share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use mq_store::Term;
 use prost::Message;
 use tonic::transport::Channel;
 
-use crate::api::call::Call;
+use crate::api::context::RequestContext;
 use crate::command::Command;
 use crate::contact::Contact;
 use crate::error::NameError;
@@ -19,34 +19,27 @@ use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 
-/// A proof of contact that is younger than this counts for signs of life; it is renewed each 3 s.
-const STILL_LEADS_MS: u64 = 5_000;
+/// Heartbeats need no read barrier if the last one is younger than this. A background task runs one every 3
+/// s.
+const LEADERSHIP_CHECK_MS: u64 = 5_000;
 
-/// What the parts of a name server share.
+/// A name server's Raft group, replicated state and in-memory state.
 pub struct Node {
-    /// Name of the cluster.
     pub cluster: String,
-    /// Name of this node.
     pub name: String,
-    /// The name group.
     pub raft: RaftGroup,
-    /// What it knows.
     pub state: NameState,
-    /// Whom the leader has heard of.
     pub liveness: Liveness,
-    /// When the leader was last reached.
     pub contact: Contact,
-    /// The other name servers.
+    /// Connections to the other name servers.
     pub peers: ChannelPool,
-    /// Monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Numbers of digest marks.
+    /// Source of digest mark ids.
     pub random: Random,
-    /// Longest wait for a leader within one call.
+    /// Maximum time that a request waits for a leader.
     pub leader_wait: Duration,
-    /// Watchers of settings that may still come.
+    /// Limits concurrent key-value watches.
     pub watchers: Arc<tokio::sync::Semaphore>,
-    /// Figures.
     pub metrics: NameMetrics,
 }
 
@@ -59,30 +52,30 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// Where a change is decided.
+/// The location of the leader.
 pub enum Leader {
-    /// Here, in this term.
-    Here(Term),
-    /// At the other end of this connection.
-    There(Channel),
+    /// This node, in the given term.
+    Local(Term),
+    /// Another node.
+    Remote(Channel),
 }
 
 impl Node {
-    /// Now, by the monotonic clock.
+    /// Returns the monotonic time.
     pub fn now_ms(&self) -> u64 {
         self.clock.monotonic_ms()
     }
 
-    /// The leader that a call has to go to. Waits a little for one to be elected.
-    pub async fn leader(&self, call: &Call) -> Result<Leader, NameError> {
-        let give_up = call.answer_by.min(Instant::now() + self.leader_wait);
+    /// Returns the leader that must serve a request, waiting briefly for an election.
+    pub async fn leader(&self, context: &RequestContext) -> Result<Leader, NameError> {
+        let deadline = context.deadline.min(Instant::now() + self.leader_wait);
         let mut leadership = self.raft.leadership();
         loop {
             let seen = leadership.borrow_and_update().clone();
-            if let Some(leader) = self.leader_of(&seen, call) {
+            if let Some(leader) = self.resolve_leader(&seen, context) {
                 return Ok(leader);
             }
-            match tokio::time::timeout_at(give_up.into(), leadership.changed()).await {
+            match tokio::time::timeout_at(deadline.into(), leadership.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(NameError::Stopped),
                 Err(_) => return Err(NameError::NoLeader),
@@ -90,57 +83,62 @@ impl Node {
         }
     }
 
-    /// A call that was passed on already stays here, whoever leads.
-    fn leader_of(&self, seen: &Leadership, call: &Call) -> Option<Leader> {
+    /// Returns `None` if there is no usable leader. A forwarded request can only be served locally.
+    fn resolve_leader(&self, seen: &Leadership, context: &RequestContext) -> Option<Leader> {
         if seen.me {
-            return seen.ready.then_some(Leader::Here(seen.term));
+            return seen.ready.then_some(Leader::Local(seen.term));
         }
-        let leader = seen.leader.as_ref().filter(|_| !call.forwarded)?;
-        self.peers.get(&leader.api_address).map(Leader::There)
+        let leader = seen.leader.as_ref().filter(|_| !context.forwarded)?;
+        self.peers.get(&leader.api_address).map(Leader::Remote)
     }
 
-    /// Proposes a command in a term that this node leads, and returns what apply answered: a `NameKvResult` to a
-    /// change of a setting, else a `NameResult`.
+    /// Proposes a command in `term` and returns its result: a `NameKvResult` for a key-value command,
+    /// otherwise a `NameResult`.
     pub async fn propose<T: Message + Default>(
         &self,
         term: Term,
         command: &Command,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<T, NameError> {
-        let proposed = self.raft.propose(term, vec![command.encode()], until).await?;
-        let answer = proposed.results.into_iter().next().and_then(|bytes| T::decode(bytes).ok());
-        answer.ok_or(NameError::Unknown("apply gave no answer"))
+        let proposed = self.raft.propose(term, vec![command.encode()], deadline).await?;
+        let result = proposed.results.into_iter().next().and_then(|bytes| T::decode(bytes).ok());
+        result.ok_or(NameError::Unknown("the state machine returned no result"))
     }
 
-    /// Waits until this node shows everything that was confirmed before the call.
-    pub async fn barrier(&self, until: Instant) -> Result<(), NameError> {
-        let began = self.now_ms();
-        self.raft.read_barrier(until).await?;
-        self.contact.proven(began);
+    /// Waits until this node has applied every write that was acknowledged before now.
+    pub async fn barrier(&self, deadline: Instant) -> Result<(), NameError> {
+        let started = self.now_ms();
+        self.raft.read_barrier(deadline).await?;
+        self.contact.record(started);
         Ok(())
     }
 
-    /// For what the leader decides from its own state: proves that it still leads, unless it did so just now.
-    pub async fn still_leads(&self, call: &Call) -> Result<(), NameError> {
+    /// Waits for a read barrier if `linearizable`, and otherwise checks that the state is not too stale.
+    pub async fn prepare_read(&self, linearizable: bool, deadline: Instant) -> Result<(), NameError> {
+        if linearizable { self.barrier(deadline).await } else { self.check_fresh() }
+    }
+
+    /// Confirms leadership before responding from local state, unless it was confirmed recently.
+    pub async fn confirm_leadership(&self, context: &RequestContext) -> Result<(), NameError> {
         match self.contact.age_ms(self.now_ms()) {
-            Some(age) if age < STILL_LEADS_MS => Ok(()),
-            _ => self.barrier(call.answer_by).await,
+            Some(age) if age < LEADERSHIP_CHECK_MS => Ok(()),
+            _ => self.barrier(context.deadline).await,
         }
     }
 
-    /// API addresses of the name servers that have a vote, as the membership has them. Whoever asks one learns of the
-    /// others here: name servers are added and replaced without a restart of anybody else.
+    /// Returns the API addresses of the voters. Responses carry them, so name servers can be added or
+    /// replaced without restarting brokers and clients.
     pub fn name_servers(&self) -> Vec<String> {
         let members = self.raft.status().members;
         members.into_iter().filter(|member| member.voter).map(|member| member.api_address).collect()
     }
 
-    /// Refuses what would be answered from a state of unknown age.
-    pub fn fresh(&self) -> Result<(), NameError> {
+    /// Fails if the last contact with the leader is too old to serve reads.
+    pub fn check_fresh(&self) -> Result<(), NameError> {
         let now = self.now_ms();
         if self.contact.is_fresh(now) {
             return Ok(());
         }
-        Err(NameError::CutOff { age_s: self.contact.age_ms(now).unwrap_or(now) / 1_000 })
+        Err(NameError::Stale { age_s: self.contact.age_ms(now).unwrap_or(now) / 1_000 })
     }
 }

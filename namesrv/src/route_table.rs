@@ -1,16 +1,16 @@
-//! Which broker groups there are, who leads them, and which topics they hold.
+//! The route table: broker groups, their leaders and their topics.
 //!
-//! Pure: commands in, outcome and changes out; no I/O, no clock. What always holds:
-//! * Of one group UUID, (term, applied index) never falls, and an equal term never gets another leader: an older
-//!   leader never replaces a newer one (P10).
-//! * A name keeps its group UUID and its fence until an operator has it forgotten.
-//! * The topics of a group are its log's topics at `view_index`, all of them: an increment that does not begin there
-//!   changes nothing, a full report replaces them only when all its parts are there.
-//! * The outcome is a function of the commands applied so far. [`RouteTable::load`] of what the changes wrote gives an
-//!   equal table.
+//! The table is deterministic and uses no I/O or clock. Invariants:
+//! - For a group UUID, (term, applied index) never decreases and a term has one leader, so an older leader
+//!   never replaces a newer one.
+//! - A group name keeps its UUID and its fence until an operator deletes the registration.
+//! - A group's topics are exactly those in its log at `view_index`. An increment that starts elsewhere
+//!   changes no topics, and a full report replaces them only when all its parts have arrived.
+//! - Outcomes depend only on the commands applied so far. [`RouteTable::load`] rebuilds an equal table from
+//!   the persisted changes.
 
 mod group;
-mod look_up;
+mod lookup;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,22 +19,23 @@ use mq_protocol::cluster::{NameFull, NameGroupRecord, NameLost, NameReport, Name
 
 pub use group::Group;
 
-/// Most parts of one full report.
+/// Maximum number of parts in a full report.
 pub const FULL_PARTS_MAX: u32 = 4_096;
-/// Most broker groups of a cluster.
+/// Maximum number of broker groups in a cluster.
 pub const GROUPS_MAX: usize = 4_096;
 
-/// What identifies a topic: namespace, 0, name. Neither part holds a 0, so that no two topics share a key.
+/// Returns a topic's key: namespace, a zero byte, name. It is unique because neither part contains a zero
+/// byte.
 #[must_use]
 pub fn topic_key(namespace: &str, name: &str) -> String {
     format!("{namespace}\0{name}")
 }
 
-/// The key of the topic that a listing goes on behind, from its wire text `namespace%name`.
+/// Converts a pagination cursor, `namespace%name`, to a topic key.
 ///
-/// A name may hold `%`, a namespace may not: the first one ends the namespace, and without any there is none. The empty
-/// text stands before every topic.
-pub(crate) fn key_of_text(text: &str) -> String {
+/// Only the name may contain `%`, so the first `%` ends the namespace. Without one, the namespace is empty.
+/// An empty cursor sorts before every topic.
+pub(crate) fn key_from_cursor(text: &str) -> String {
     match text.split_once('%') {
         Some((namespace, name)) => topic_key(namespace, name),
         None if text.is_empty() => String::new(),
@@ -42,24 +43,24 @@ pub(crate) fn key_of_text(text: &str) -> String {
     }
 }
 
-/// Text of a topic for people: `namespace%name`, without a namespace the bare name. It identifies nothing.
+/// Returns a topic's display name: `namespace%name`, or just the name without a namespace. It is not unique.
 #[must_use]
 pub fn resource(namespace: &str, name: &str) -> String {
     mq_protocol::names::resource_key(namespace, name)
 }
 
-/// A change that the state has to keep.
+/// A change that must be persisted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The record of a broker group.
+    /// A broker group's record was created or updated.
     Group(NameGroupRecord),
     /// A broker group was forgotten.
     GroupGone(String),
-    /// A topic of a broker group.
+    /// A topic was created or updated.
     Topic {
         /// The broker group.
         group: String,
-        /// The topic there.
+        /// The topic.
         topic: NameTopic,
     },
     /// A broker group no longer has this topic.
@@ -69,7 +70,7 @@ pub enum Change {
         /// See [`topic_key`].
         key: String,
     },
-    /// A part of a full report that is not complete.
+    /// A part of an incomplete full report was received.
     Staged {
         /// The broker group.
         group: String,
@@ -80,36 +81,36 @@ pub enum Change {
     StagedGone {
         /// The broker group.
         group: String,
-        /// Its number.
+        /// The part's number.
         part: u32,
     },
 }
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// The answer.
+    /// The outcome to report to the proposer.
     pub outcome: Outcome,
-    /// What the state has to keep, in order.
+    /// The changes to persist, in order.
     pub changes: Vec<Change>,
 }
 
 impl Applied {
-    fn nothing(outcome: Outcome) -> Self {
+    fn no_changes(outcome: Outcome) -> Self {
         Self { outcome, changes: Vec::new() }
     }
 }
 
-/// The table. Only the `apply_*` methods change it.
+/// All broker groups and their topics. Only the `apply_*` methods modify it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RouteTable {
     groups: BTreeMap<String, Group>,
     /// [`topic_key`] -> the broker groups that hold the topic.
-    holders: BTreeMap<String, BTreeSet<String>>,
+    topic_groups: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl RouteTable {
-    /// The table that these records, topics and staged parts describe, as the state returns them.
+    /// Rebuilds the table from stored records, topics and staged parts.
     #[must_use]
     pub fn load(
         records: Vec<NameGroupRecord>,
@@ -123,7 +124,7 @@ impl RouteTable {
         for (name, topic) in topics {
             let key = topic_key(&topic.namespace, &topic.name);
             if let Some(group) = table.groups.get_mut(&name) {
-                table.holders.entry(key.clone()).or_default().insert(name);
+                table.topic_groups.entry(key.clone()).or_default().insert(name);
                 group.topics.insert(key, topic);
             }
         }
@@ -137,15 +138,15 @@ impl RouteTable {
 
     /// Applies a registration.
     pub fn apply_report(&mut self, report: &NameReport) -> Applied {
-        if !is_sane(report) {
-            return Applied::nothing(Outcome::Unknown);
+        if !is_well_formed(report) {
+            return Applied::no_changes(Outcome::Unknown);
         }
         let known = self.groups.get(&report.broker_group);
         if known.is_none() && self.groups.len() >= GROUPS_MAX {
-            return Applied::nothing(Outcome::Unknown);
+            return Applied::no_changes(Outcome::Unknown);
         }
-        if let Some(refusal) = known.and_then(|group| group.fence(report)) {
-            return Applied::nothing(refusal);
+        if let Some(rejection) = known.and_then(|group| group.fence(report)) {
+            return Applied::no_changes(rejection);
         }
         let group = self.groups.entry(report.broker_group.clone()).or_insert_with(|| Group::unknown(report));
         let before = group.record.clone();
@@ -163,18 +164,18 @@ impl RouteTable {
         Applied { outcome, changes }
     }
 
-    /// Applies an expiry, unless the group registered after the proposer looked.
+    /// Marks a group as lost, unless it has registered again since the command was proposed.
     pub fn apply_lost(&mut self, lost: &NameLost) -> Applied {
         let Some(group) = self.groups.get_mut(&lost.broker_group) else {
-            return Applied::nothing(Outcome::Stale);
+            return Applied::no_changes(Outcome::Stale);
         };
         let record = &mut group.record;
         let seen = (&lost.group_uuid, lost.term, lost.applied_index);
         if seen != (&record.group_uuid, record.term, record.applied_index) {
-            return Applied::nothing(Outcome::Stale);
+            return Applied::no_changes(Outcome::Stale);
         }
         if record.lost {
-            return Applied::nothing(Outcome::Unchanged);
+            return Applied::no_changes(Outcome::Unchanged);
         }
         record.lost = true;
         Applied { outcome: Outcome::Applied, changes: vec![Change::Group(record.clone())] }
@@ -182,7 +183,7 @@ impl RouteTable {
 
     /// Deletes everything known about a broker group, so that its next report is accepted as its first.
     pub fn apply_forget(&mut self, name: &str) -> Applied {
-        let Some(group) = self.groups.remove(name) else { return Applied::nothing(Outcome::Unchanged) };
+        let Some(group) = self.groups.remove(name) else { return Applied::no_changes(Outcome::Unchanged) };
         let topics = group.topics.into_keys().map(|key| Change::TopicGone { group: name.to_owned(), key });
         let staged = group.staged.into_keys().map(|part| Change::StagedGone { group: name.to_owned(), part });
         let changes: Vec<_> = topics.chain(staged).chain([Change::GroupGone(name.to_owned())]).collect();
@@ -195,13 +196,13 @@ impl RouteTable {
             match change {
                 Change::Topic { group, topic } => {
                     let key = topic_key(&topic.namespace, &topic.name);
-                    self.holders.entry(key).or_default().insert(group.clone());
+                    self.topic_groups.entry(key).or_default().insert(group.clone());
                 }
                 Change::TopicGone { group, key } => {
-                    let Some(holders) = self.holders.get_mut(key) else { continue };
-                    holders.remove(group);
-                    if holders.is_empty() {
-                        self.holders.remove(key);
+                    let Some(topic_groups) = self.topic_groups.get_mut(key) else { continue };
+                    topic_groups.remove(group);
+                    if topic_groups.is_empty() {
+                        self.topic_groups.remove(key);
                     }
                 }
                 Change::Group(_)
@@ -213,13 +214,13 @@ impl RouteTable {
     }
 }
 
-/// What no broker sends. The log holds it for ever, so it is answered.
-fn is_sane(report: &NameReport) -> bool {
+/// Checks a report's structure. A malformed one stays in the log, so apply must reject it without failing.
+fn is_well_formed(report: &NameReport) -> bool {
     let NameReport { broker_group, group_uuid, full, increment, .. } = report;
-    let whole = full.as_ref().is_none_or(|full| full.part < full.of && full.of <= FULL_PARTS_MAX);
-    let forward = increment.as_ref().is_none_or(|increment| increment.from <= increment.to);
+    let valid_part = full.as_ref().is_none_or(|full| full.part < full.of && full.of <= FULL_PARTS_MAX);
+    let valid_range = increment.as_ref().is_none_or(|increment| increment.from <= increment.to);
     let named = !broker_group.is_empty() && !group_uuid.is_empty();
-    named && whole && forward && (full.is_none() || increment.is_none())
+    named && valid_part && valid_range && (full.is_none() || increment.is_none())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A name server as a whole: what starts it, and the one function that stops it.
+//! Starts and stops a name server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use mq_raft::{
 };
 use mq_runtime::admin_http::{BindError, Readiness};
 use mq_runtime::exit::Exit;
-use mq_runtime::open_files::{self, TooFew};
+use mq_runtime::open_files::{self, FileLimitError};
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
@@ -23,34 +23,33 @@ use prometheus_client::registry::Registry;
 use crate::api;
 use crate::config::Config;
 use crate::contact::Contact;
-use crate::disk::DiskRoom;
+use crate::disk::DiskSpace;
 use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 use crate::node::Node;
-use crate::{state_machine, watch};
+use crate::{background, state_machine};
 
-/// The own tasks have this long to end.
-const TASKS_END_MAX: Duration = Duration::from_secs(3);
+const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why it does not start.
+/// The reason a name server failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder.
+    /// The data directory could not be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The name group.
+    /// The Raft group failed to start.
     #[error(transparent)]
     Raft(#[from] RaftStartError),
-    /// The API port.
+    /// The API port could not be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// A socket that was just bound.
-    #[error("the API port: {0}")]
+    /// An operation on the API socket failed.
+    #[error("API socket error: {0}")]
     Socket(#[from] std::io::Error),
-    /// The system lets the process open too few files.
+    /// The open-file limit is too low.
     #[error(transparent)]
-    Files(#[from] TooFew),
+    Files(#[from] FileLimitError),
 }
 
 impl StartFailure for StartError {
@@ -64,24 +63,25 @@ impl StartFailure for StartError {
     }
 }
 
-/// How many connections the API takes: what the process's own files leave, at most the setting.
-fn connections(config: &Config) -> Result<u32, TooFew> {
-    // Beside segments and state: Raft's connections, metrics and probes, identity, checkpoints and snapshots on their way.
-    const OWN: u64 = 576;
+/// Returns the API's connection limit: the configured one, reduced to fit the open-file limit.
+fn connections(config: &Config) -> Result<u32, FileLimitError> {
+    // Descriptors for Raft connections, metrics, probes, the identity file, checkpoints and snapshots in
+    // transit.
+    const RESERVED: u64 = 576;
     let (allowed, wanted) = (open_files::raise(), config.limits.connections_max);
-    let own = OWN + u64::from(STATE_FILES) + config.log.bytes_max / config.log.segment_size;
-    let found = open_files::connections(allowed, own, wanted.into(), "log.bytes_max")?;
-    let found = u32::try_from(found).unwrap_or(wanted);
-    if found < wanted {
+    let reserved = RESERVED + u64::from(STATE_FILES) + config.log.bytes_max / config.log.segment_size;
+    let available = open_files::connections(allowed, reserved, wanted.into(), "log.bytes_max")?;
+    let available = u32::try_from(available).unwrap_or(wanted);
+    if available < wanted {
         tracing::warn!(
             allowed,
-            own,
-            connections = found,
+            reserved,
+            available,
             wanted,
-            "the process may open too few files for all connections"
+            "open-file limit reduces limits.connections_max"
         );
     }
-    Ok(found)
+    Ok(available)
 }
 
 /// A running name server.
@@ -96,11 +96,11 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Starts it. The name group may still be waiting for its other members when this returns. `shutdown` hears of a
-    /// group that cannot go on.
+    /// Starts a name server. Its Raft group may still be waiting for other members when this returns. Fatal
+    /// errors of the group are reported to `shutdown`.
     ///
     /// # Errors
-    /// Ports in use, a folder that is locked, damaged or another node's.
+    /// Fails if a port is in use, or if the data directory is locked, corrupt or belongs to another node.
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
@@ -135,40 +135,41 @@ impl NameServer {
             metrics,
         });
         let tasks = Tasks::new(Shutdown::new());
-        tasks.spawn("contact", OnError::Log, watch::contact(node.clone(), tasks.token()));
-        tasks.spawn("expiry", OnError::Log, watch::expiry(node.clone(), tasks.token()));
-        let room = Arc::new(DiskRoom::new(config.limits.free_bytes_min));
-        node.raft.watch_room(room.clone());
-        tasks.spawn("disk", OnError::Log, room.watch(node.raft.clone(), config.data.clone(), tasks.token()));
+        tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
+        tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
+        let space = Arc::new(DiskSpace::new(config.limits.free_bytes_min));
+        node.raft.watch_room(space.clone());
+        tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
         let api = api::serve(bound, &node, connections);
         Ok(Self { node, transport, api, api_address, tasks, _lock: lock })
     }
 
-    /// Where brokers, administrators and clients reach it.
+    /// Returns the bound address of the API port.
     #[must_use]
     pub fn api_address(&self) -> SocketAddr {
         self.api_address
     }
 
-    /// Who leads the name group, as far as this node knows.
+    /// Returns the current leader, if this node knows one.
     #[must_use]
     pub fn leader(&self) -> Option<LeaderInfo> {
         self.node.raft.leadership().borrow().leader.clone()
     }
 
-    /// Registers its figures.
+    /// Registers the server's metrics.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.node.metrics.register(registry);
     }
 
-    /// Answers `/readyz`: ready when this node is in contact with a quorum and may answer route queries.
+    /// Returns the `/readyz` check, which passes while this node is in contact with a quorum and can serve
+    /// routes.
     #[must_use]
     pub fn readiness(&self) -> Arc<dyn Fn() -> Readiness + Send + Sync> {
         let node = self.node.clone();
         Arc::new(move || {
             let status = node.raft.status();
-            let waiting_for = match (status.not_ready(), node.fresh()) {
+            let waiting_for = match (status.not_ready(), node.check_fresh()) {
                 (Some(reason), _) => reason.to_owned(),
                 (None, Err(error)) => error.to_string(),
                 (None, Ok(())) => String::new(),
@@ -182,24 +183,24 @@ impl NameServer {
         })
     }
 
-    /// Stops it, top to bottom: no new calls, the open ones end, leadership goes to another member, Raft stops, the
-    /// state makes its last checkpoint, the Raft port closes.
+    /// Shuts down gracefully: drains requests, transfers leadership, stops Raft, writes a final checkpoint
+    /// and closes the Raft port.
     pub async fn stop(self) {
         self.api.stop().await;
         self.tasks.shutdown().stop();
-        self.tasks.wait(TASKS_END_MAX).await;
+        self.tasks.wait(TASKS_STOP_TIMEOUT).await;
         self.node.raft.shutdown().await;
         self.transport.stop().await;
     }
 
-    /// Ends it as a killed process would: nothing is handed over, nothing is checkpointed.
+    /// Simulates a crash: stops without a leadership transfer or a checkpoint.
     #[cfg(feature = "testkit")]
     pub async fn kill(self) {
         self.node.raft.kill().await;
         self.transport.stop().await;
         self.tasks.shutdown().stop();
         self.api.stop().await;
-        self.tasks.wait(TASKS_END_MAX).await;
+        self.tasks.wait(TASKS_STOP_TIMEOUT).await;
     }
 }
 
@@ -211,8 +212,8 @@ async fn start_group(
     shutdown: Shutdown,
 ) -> Result<RaftGroup, RaftStartError> {
     let (backend, log_bytes_max) = (deps.backend, config.log.bytes_max);
-    let make_apply = move |parts: ApplyDeps| -> Result<Box<dyn mq_raft::Apply>, mq_raft::ApplyError> {
-        Ok(Box::new(state_machine::open(parts, backend, state.clone(), log_bytes_max)?))
+    let make_apply = move |apply_deps: ApplyDeps| -> Result<Box<dyn mq_raft::Apply>, mq_raft::ApplyError> {
+        Ok(Box::new(state_machine::open(apply_deps, backend, state.clone(), log_bytes_max)?))
     };
     let on_fatal = move |fatal: Fatal| shutdown.fail(fatal.exit(), fatal.to_string());
     let raft_deps = RaftDeps {

@@ -1,6 +1,7 @@
-//! Between the name group's log and the route table: applies commands, keeps what changed, makes checkpoints.
+//! The name servers' state machine: applies commands to the tables, persists the changes and writes
+//! checkpoints.
 //!
-//! Families and keys of the state; values are the messages of `name_command.proto`:
+//! Column families and keys (the values are messages from `name_command.proto`):
 //!
 //! ```text
 //! groups   broker group                        -> NameGroupRecord
@@ -10,9 +11,11 @@
 //! counters "kv"                                -> NameKvCounter
 //! ```
 //!
-//! What always holds: no name holds a 0, so that a key has one reading. The changes of one frame are one batch together with the applied entry. Readers see table and
-//! stamp change as one, and before the state is written: the entry is committed and flushed, so a crash in between
-//! applies it again, and nobody waits for RocksDB.
+//! Invariants:
+//! - No name contains a zero byte, so keys are unambiguous.
+//! - A frame's changes and its applied index are written in one batch.
+//! - Readers see the tables and the stamp change atomically, before the batch is written, so they never wait
+//!   for RocksDB. This is safe because the entry is committed and flushed, and is reapplied after a crash.
 
 use std::sync::Arc;
 
@@ -34,11 +37,11 @@ use prost::Message;
 
 use crate::command::{Command, required_level};
 use crate::kv::{self, KvTable};
-use crate::name_state::{NameState, Shown};
+use crate::name_state::{NameState, Tables};
 use crate::route_changes::RouteChanges;
 use crate::route_table::{Applied, Change, Group, RouteTable, topic_key};
 
-/// Families of the state.
+/// The column families of the state.
 pub const FAMILIES: &[&str] = &["groups", "topics", "staged", "kv", "counters"];
 pub(crate) const GROUPS: usize = 0;
 pub(crate) const TOPICS: usize = 1;
@@ -47,13 +50,13 @@ pub(crate) const KV: usize = 3;
 pub(crate) const COUNTERS: usize = 4;
 const KV_COUNTER: &[u8] = b"kv";
 
-/// The state machine of the name group.
+/// The name servers' state machine.
 pub struct NameApply {
     store: Arc<StateStore>,
     state: NameState,
     log: CommitLog,
     files: Arc<GroupFiles>,
-    /// End and chain value of the newest frame applied by this process.
+    /// End offset and chain checksum of the last frame applied by this process.
     last: Option<(LogOffset, u32)>,
     policy: CheckpointPolicy,
     retention: RetentionFloor,
@@ -66,12 +69,11 @@ impl std::fmt::Debug for NameApply {
     }
 }
 
-/// Opens the state at its newest checkpoint and shows it in `state`. What the log has beyond it is applied again.
+/// Opens the state at its latest checkpoint and publishes it in `state`. Later log entries are reapplied, and
+/// the log is purged down to `log_bytes_max`.
 ///
 /// # Errors
-/// State or log are damaged, or older than the checkpoint's record.
-///
-/// `log_bytes_max`: beyond it the oldest segments of the log go.
+/// Fails if the state or the log is corrupt, or older than the checkpoint's record.
 pub fn open(
     deps: ApplyDeps,
     backend: Backend,
@@ -82,8 +84,8 @@ pub fn open(
     let store = Arc::new(StateStore::open(fs, &dir.join("state"), FAMILIES, backend)?);
     store.check(&log, files.vote())?;
     let (table, kv, applied) = (load(&*store.state())?, load_kv(&*store.state())?, store.applied()?);
-    let changes = RouteChanges::beginning_at(applied.unwrap_or_default().index.0);
-    state.update(|shown| *shown = Shown { table, changes, kv, applied });
+    let changes = RouteChanges::starting_at(applied.unwrap_or_default().index.0);
+    state.update(|tables| *tables = Tables { table, changes, kv, applied });
     let policy = CheckpointPolicy::default();
     Ok(NameApply { store, state, log, files, last: None, policy, retention, log_bytes_max })
 }
@@ -91,7 +93,7 @@ pub fn open(
 impl NameApply {
     fn apply_frame(
         &mut self,
-        shown: &mut Shown,
+        tables: &mut Tables,
         frame: &CommittedFrame,
         batch: &mut WriteBatch,
         marks: &mut Vec<u64>,
@@ -101,7 +103,7 @@ impl NameApply {
             FrameKind::Items => {
                 for item in items(&frame.body) {
                     let command = decode(&item?, frame.feature_level, frame.id)?;
-                    results.push(apply_item(shown, command, frame.id, batch, marks));
+                    results.push(apply_item(tables, command, frame.id, batch, marks));
                 }
             }
             FrameKind::Membership => batch.set_membership(&encode_membership(frame)),
@@ -120,13 +122,14 @@ impl NameApply {
         self.store.checkpoint(None, record)?;
         if let Some(checkpointed) = self.store.checkpointed() {
             self.log.checkpointed(checkpointed.index);
-            self.give_up(checkpointed.index)?;
+            self.purge_log(checkpointed.index)?;
         }
         Ok(())
     }
 
-    /// The segments that begin too long before the end of the log, and are covered whole, are not needed any more.
-    fn give_up(&self, covered: LogIndex) -> Result<(), ApplyError> {
+    /// Releases the segments that are fully checkpointed and lie more than `log_bytes_max` before the end of
+    /// the log.
+    fn purge_log(&self, covered: LogIndex) -> Result<(), ApplyError> {
         let floor = self.log.end().0.saturating_sub(self.log_bytes_max);
         if floor <= self.log.physical_start().0 {
             return Ok(());
@@ -134,10 +137,10 @@ impl NameApply {
         let segments = match self.log.outline(covered) {
             Ok(segments) => segments,
             Err(error @ StoreError::Io { .. }) if !error.is_unreadable() => return Err(error.into()),
-            // What was dropped meanwhile, and what is damaged: that is looked after by those who read it. Nothing here
-            // depends on it, and the next checkpoint looks again.
-            Err(why) => {
-                tracing::warn!("the log is not shortened now: {why}");
+            // A segment was dropped concurrently or is corrupt, which its readers handle. Purging is optional
+            // and is retried at the next checkpoint.
+            Err(error) => {
+                tracing::warn!(%error, "skipped purging the log");
                 return Ok(());
             }
         };
@@ -164,12 +167,12 @@ impl Apply for NameApply {
             // One batch per frame: a digest mark sees the state after its own frame, however frames are grouped.
             let mut batch = WriteBatch::new();
             let mut marks = Vec::new();
-            let answers = state.update(|shown| {
-                let answers = self.apply_frame(shown, frame, &mut batch, &mut marks);
-                shown.applied = Some(frame.id);
-                answers
+            let frame_results = state.update(|tables| {
+                let frame_results = self.apply_frame(tables, frame, &mut batch, &mut marks);
+                tables.applied = Some(frame.id);
+                frame_results
             })?;
-            results.push(answers);
+            results.push(frame_results);
             batch.set_applied(frame.id);
             self.store.state().write(&batch)?;
             if !marks.is_empty() {
@@ -216,29 +219,29 @@ fn decode(item: &ItemView, level: u32, id: EntryId) -> Result<Option<Command>, A
     }
 }
 
-/// Applies one item and answers it.
+/// Applies one item and returns its encoded result.
 fn apply_item(
-    shown: &mut Shown,
+    tables: &mut Tables,
     command: Option<Command>,
     id: EntryId,
     batch: &mut WriteBatch,
     marks: &mut Vec<u64>,
 ) -> Bytes {
     let (group, outcome) = match command {
-        Some(Command::Kv(command)) => return apply_kv(shown, &command, batch),
+        Some(Command::Kv(command)) => return apply_kv(tables, &command, batch),
         Some(Command::Report(report)) => {
             let outcome =
-                change_routes(shown, &report.broker_group, id, batch, |table| table.apply_report(&report));
+                change_routes(tables, &report.broker_group, id, batch, |table| table.apply_report(&report));
             (report.broker_group, outcome)
         }
         Some(Command::Lost(lost)) => {
             let outcome =
-                change_routes(shown, &lost.broker_group, id, batch, |table| table.apply_lost(&lost));
+                change_routes(tables, &lost.broker_group, id, batch, |table| table.apply_lost(&lost));
             (lost.broker_group, outcome)
         }
         Some(Command::Forget(forget)) => {
             let group = forget.broker_group;
-            let outcome = change_routes(shown, &group, id, batch, |table| table.apply_forget(&group));
+            let outcome = change_routes(tables, &group, id, batch, |table| table.apply_forget(&group));
             (group, outcome)
         }
         Some(Command::DigestMark(mark)) => {
@@ -247,30 +250,30 @@ fn apply_item(
         }
         None => (String::new(), Outcome::Unknown),
     };
-    answer(shown, (outcome, group), id)
+    encode_result(tables, outcome, &group, id)
 }
 
 fn change_routes(
-    shown: &mut Shown,
+    tables: &mut Tables,
     group: &str,
     id: EntryId,
     batch: &mut WriteBatch,
     apply: impl FnOnce(&mut RouteTable) -> Applied,
 ) -> Outcome {
-    let before = shown.table.group(group).map(Group::shown_in_routes);
-    let Applied { outcome, changes } = apply(&mut shown.table);
-    let after = shown.table.group(group).map(Group::shown_in_routes);
-    shown.changes.note(id.index.0, &changes, before != after);
+    let before = tables.table.group(group).map(Group::routing_state);
+    let Applied { outcome, changes } = apply(&mut tables.table);
+    let after = tables.table.group(group).map(Group::routing_state);
+    tables.changes.record(id.index.0, &changes, before != after);
     for change in &changes {
-        keep(change, batch);
+        persist(change, batch);
     }
     outcome
 }
 
-fn apply_kv(shown: &mut Shown, command: &NameKv, batch: &mut WriteBatch) -> Bytes {
-    let outcome = shown.kv.apply(command);
+fn apply_kv(tables: &mut Tables, command: &NameKv, batch: &mut WriteBatch) -> Bytes {
+    let outcome = tables.kv.apply(command);
     let name = (command.namespace.clone(), command.key.clone());
-    let entry = shown.kv.get(&name);
+    let entry = tables.kv.get(&name);
     if outcome == kv::Outcome::Applied {
         let key = key(&name.0, name.1.as_bytes());
         match entry {
@@ -280,7 +283,7 @@ fn apply_kv(shown: &mut Shown, command: &NameKv, batch: &mut WriteBatch) -> Byte
             }
             None => batch.delete(KV, &key),
         }
-        let counter = NameKvCounter { revision: shown.kv.revision() };
+        let counter = NameKvCounter { revision: tables.kv.revision() };
         batch.put(COUNTERS, KV_COUNTER, &counter.encode_to_vec());
     }
     let outcome = match outcome {
@@ -292,7 +295,7 @@ fn apply_kv(shown: &mut Shown, command: &NameKv, batch: &mut WriteBatch) -> Byte
     let kv::Entry { value, revision, created } = entry.cloned().unwrap_or_default();
     let result = NameKvResult {
         outcome: outcome.into(),
-        revision: shown.kv.revision(),
+        revision: tables.kv.revision(),
         present: entry.is_some(),
         value,
         key_revision: revision,
@@ -301,8 +304,8 @@ fn apply_kv(shown: &mut Shown, command: &NameKv, batch: &mut WriteBatch) -> Byte
     result.encode_to_vec().into()
 }
 
-fn answer(shown: &Shown, (outcome, group): (Outcome, String), id: EntryId) -> Bytes {
-    let record = shown.table.group(&group).map(|group| group.record());
+fn encode_result(tables: &Tables, outcome: Outcome, group: &str, id: EntryId) -> Bytes {
+    let record = tables.table.group(group).map(|group| group.record());
     let result = NameResult {
         outcome: outcome.into(),
         view_index: record.map_or(0, |record| record.view_index),
@@ -317,8 +320,8 @@ fn key(group: &str, rest: &[u8]) -> Vec<u8> {
     [group.as_bytes(), &[0], rest].concat()
 }
 
-/// Writes a change to where [`load`] finds it.
-fn keep(change: &Change, batch: &mut WriteBatch) {
+/// Adds a change to `batch`, in the layout that [`load`] reads.
+fn persist(change: &Change, batch: &mut WriteBatch) {
     match change {
         Change::Group(record) => batch.put(GROUPS, record.broker_group.as_bytes(), &record.encode_to_vec()),
         Change::GroupGone(group) => batch.delete(GROUPS, group.as_bytes()),
@@ -326,7 +329,7 @@ fn keep(change: &Change, batch: &mut WriteBatch) {
             let topic_key = topic_key(&topic.namespace, &topic.name);
             batch.put(TOPICS, &key(group, topic_key.as_bytes()), &topic.encode_to_vec());
         }
-        Change::TopicGone { group, key: gone } => batch.delete(TOPICS, &key(group, gone.as_bytes())),
+        Change::TopicGone { group, key: topic } => batch.delete(TOPICS, &key(group, topic.as_bytes())),
         Change::Staged { group, full } => {
             batch.put(STAGED, &key(group, &full.part.to_be_bytes()), &full.encode_to_vec());
         }
@@ -367,19 +370,19 @@ fn load_kv(state: &dyn State) -> Result<KvTable, ApplyError> {
     }
 }
 
-/// All rows of a family with the broker group that their key begins with.
+/// Returns all rows of a family, each with the broker group that prefixes its key.
 fn rows<T: Message + Default>(state: &dyn State, family: usize) -> Result<Vec<(String, T)>, ApplyError> {
     let mut rows = Vec::new();
-    let mut damaged = None;
+    let mut corrupt = None;
     state.scan(family, &[], None, &mut |key, value| {
         let group = key.split(|byte| *byte == 0).next().unwrap_or_default();
         match (std::str::from_utf8(group), T::decode(value)) {
             (Ok(group), Ok(row)) => rows.push((group.to_owned(), row)),
-            _ => damaged = Some(key.escape_ascii().to_string()),
+            _ => corrupt = Some(key.escape_ascii().to_string()),
         }
-        damaged.is_none()
+        corrupt.is_none()
     })?;
-    match damaged {
+    match corrupt {
         Some(key) => {
             Err(ApplyError::Other(format!("state family {}: unreadable row {key:?}", FAMILIES[family])))
         }

@@ -1,8 +1,8 @@
-//! Settings: changes go to the leader, questions are answered here.
+//! The key-value service. Writes go to the leader, and reads are served locally.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::Stream;
 use mq_protocol::cluster::kv_client::KvClient;
@@ -14,46 +14,45 @@ use mq_protocol::cluster::{
 };
 use tonic::{Request, Response, Status};
 
-use super::answer::answered;
-use super::call::Call;
-use super::kv_watch::{self, Watched};
+use super::context::RequestContext;
+use super::kv_watch::{self, WatchFilter};
 use super::registry::forwarded;
-use super::report::forwarded_answer;
+use super::report::await_forwarded;
+use super::response::respond;
 use super::status;
 use crate::command::Command;
 use crate::error::NameError;
 use crate::kv::{BYTES_MAX, Entry, KEY_MAX, KEYS_MAX, NAMESPACE_MAX, Name, VALUE_MAX};
 use crate::node::{Leader, Node};
 
-/// Most entries in one answer.
+/// Maximum number of entries per response.
 const ENTRIES_MAX: usize = 1_000;
 
-/// The service.
 pub(crate) struct KvApi {
     pub node: Arc<Node>,
 }
 
-/// Refuses a name that no key may have.
+/// Validates the namespace and key of an entry.
 pub(super) fn check_name(namespace: &str, key: &str) -> Result<(), NameError> {
-    let bad = |text: String| Err(NameError::BadRequest(text));
+    let invalid = |text: String| Err(NameError::BadRequest(text));
     if namespace.is_empty() {
-        return bad("the namespace is empty".to_owned());
+        return invalid("the namespace is empty".to_owned());
     }
     check_namespace(namespace)?;
     if key.is_empty() || key.len() > KEY_MAX {
-        return bad(format!("a key of {} bytes, it must have 1 to {KEY_MAX}", key.len()));
+        return invalid(format!("key is {} bytes long, expected 1 to {KEY_MAX}", key.len()));
     }
     if key.chars().any(char::is_control) {
-        return bad(format!("the key {key:?} holds a control character"));
+        return invalid(format!("key {key:?} contains a control character"));
     }
     Ok(())
 }
 
-/// The same for a namespace alone; an empty one stands for all.
+/// Validates a namespace. An empty one is allowed and means all namespaces.
 pub(super) fn check_namespace(namespace: &str) -> Result<(), NameError> {
     if namespace.len() > NAMESPACE_MAX || !namespace.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let rule = format!("1 to {NAMESPACE_MAX} printable ASCII characters without blanks");
-        return Err(NameError::BadRequest(format!("the namespace {namespace:?} is not {rule}")));
+        let rule = format!("1 to {NAMESPACE_MAX} printable ASCII characters without spaces");
+        return Err(NameError::BadRequest(format!("invalid namespace {namespace:?}: expected {rule}")));
     }
     Ok(())
 }
@@ -64,12 +63,12 @@ pub(super) fn entry_to_wire(name: &Name, entry: &Entry) -> KvEntry {
 }
 
 impl KvApi {
-    /// Proposes a change where the leader is. `again` is the same call for another node.
+    /// Proposes `command` if this node is the leader, and otherwise sends the request there with `forward`.
     async fn change<R>(
         &self,
-        call: &Call,
+        context: &RequestContext,
         command: NameKv,
-        again: impl FnOnce(KvClient<tonic::transport::Channel>) -> R,
+        forward: impl FnOnce(KvClient<tonic::transport::Channel>) -> R,
     ) -> Result<ChangeKvResponse, NameError>
     where
         R: Future<Output = Result<Response<ChangeKvResponse>, Status>>,
@@ -79,96 +78,82 @@ impl KvApi {
         if size > VALUE_MAX {
             return Err(NameError::TooLarge { value: size as u64, limit: VALUE_MAX as u64 });
         }
-        match self.node.leader(call).await? {
-            Leader::There(channel) => forwarded_answer(call, again(KvClient::new(channel))).await,
-            Leader::Here(term) => {
+        match self.node.leader(context).await? {
+            Leader::Remote(channel) => await_forwarded(context, forward(KvClient::new(channel))).await,
+            Leader::Local(term) => {
                 let (namespace, key) = (command.namespace.clone(), command.key.clone());
                 let applied: NameKvResult =
-                    self.node.propose(term, &Command::Kv(command), call.answer_by).await?;
-                changed(namespace, key, applied)
+                    self.node.propose(term, &Command::Kv(command), context.deadline).await?;
+                change_response(namespace, key, applied)
             }
         }
     }
 
-    async fn put(
-        &self,
-        call: Result<Call, NameError>,
-        request: PutKvRequest,
-    ) -> Result<ChangeKvResponse, NameError> {
-        let call = call?;
+    async fn put(&self, request: Request<PutKvRequest>) -> Result<ChangeKvResponse, NameError> {
+        let (context, request) = (RequestContext::from_metadata(request.metadata())?, request.into_inner());
         let PutKvRequest { namespace, key, value, expected } = request.clone();
         let command = NameKv { namespace, key, value: Some(value), expected };
-        let passed_on = forwarded(&self.node, &call, request);
-        self.change(&call, command, |mut client| async move { client.put_kv(passed_on).await }).await
+        let to_leader = forwarded(&self.node, &context, request);
+        self.change(&context, command, |mut client| async move { client.put_kv(to_leader).await }).await
     }
 
-    async fn delete(
-        &self,
-        call: Result<Call, NameError>,
-        request: DeleteKvRequest,
-    ) -> Result<ChangeKvResponse, NameError> {
-        let call = call?;
+    async fn delete(&self, request: Request<DeleteKvRequest>) -> Result<ChangeKvResponse, NameError> {
+        let (context, request) = (RequestContext::from_metadata(request.metadata())?, request.into_inner());
         let DeleteKvRequest { namespace, key, expected } = request.clone();
         let command = NameKv { namespace, key, value: None, expected };
-        let passed_on = forwarded(&self.node, &call, request);
-        self.change(&call, command, |mut client| async move { client.delete_kv(passed_on).await }).await
+        let to_leader = forwarded(&self.node, &context, request);
+        self.change(&context, command, |mut client| async move { client.delete_kv(to_leader).await }).await
     }
 
-    /// What is read from this node's state: behind everything that was confirmed before, or of a bounded age.
-    async fn readable(&self, local: bool, until: Instant) -> Result<(), NameError> {
-        if local { self.node.fresh() } else { self.node.barrier(until).await }
-    }
-
-    async fn get(
-        &self,
-        call: Result<Call, NameError>,
-        request: GetKvRequest,
-    ) -> Result<GetKvResponse, NameError> {
-        let GetKvRequest { namespace, key, local } = request;
+    async fn get(&self, request: Request<GetKvRequest>) -> Result<GetKvResponse, NameError> {
+        let context = RequestContext::from_metadata(request.metadata());
+        let GetKvRequest { namespace, key, local } = request.into_inner();
         check_name(&namespace, &key)?;
-        self.readable(local, call?.answer_by).await?;
+        self.node.prepare_read(!local, context?.deadline).await?;
         let name = (namespace, key);
-        let shown = self.node.state.read();
-        let entry = shown.kv.get(&name).map(|entry| entry_to_wire(&name, entry));
+        let tables = self.node.state.read();
+        let entry = tables.kv.get(&name).map(|entry| entry_to_wire(&name, entry));
         let result = match &entry {
             Some(_) => Ok(false),
             None => Err(NameError::NotFound(format!("no key {} in namespace {}", name.1, name.0))),
         };
-        Ok(GetKvResponse { result: Some(status::result(&result)), revision: shown.kv.revision(), entry })
+        Ok(GetKvResponse { result: Some(status::result(&result)), revision: tables.kv.revision(), entry })
     }
 
-    async fn list(
-        &self,
-        call: Result<Call, NameError>,
-        request: ListKvRequest,
-    ) -> Result<ListKvResponse, NameError> {
-        let ListKvRequest { namespace, after_namespace, after_key, limit, revision, local } = request;
+    async fn list(&self, request: Request<ListKvRequest>) -> Result<ListKvResponse, NameError> {
+        let context = RequestContext::from_metadata(request.metadata());
+        let ListKvRequest { namespace, after_namespace, after_key, limit, revision, local } =
+            request.into_inner();
         check_namespace(&namespace)?;
-        self.readable(local, call?.answer_by).await?;
+        self.node.prepare_read(!local, context?.deadline).await?;
         let limit = if limit == 0 { ENTRIES_MAX } else { ENTRIES_MAX.min(limit as usize) };
-        let shown = self.node.state.read();
-        if revision > shown.kv.revision() {
-            return Err(NameError::Behind { asked: revision, here: shown.kv.revision() });
+        let tables = self.node.state.read();
+        if revision > tables.kv.revision() {
+            return Err(NameError::FutureRevision { requested: revision, latest: tables.kv.revision() });
         }
-        let page = shown.kv.page(&namespace, &(after_namespace, after_key), limit, revision);
+        let page = tables.kv.page(&namespace, &(after_namespace, after_key), limit, revision);
         let page =
-            page.ok_or_else(|| NameError::NotFound(format!("revision {revision} is not kept any more")))?;
+            page.ok_or_else(|| NameError::NotFound(format!("revision {revision} has been compacted")))?;
         let entries = page.entries.iter().map(|(name, entry)| entry_to_wire(name, entry)).collect();
         let result = Some(status::result(&Ok(false)));
         Ok(ListKvResponse { result, revision: page.revision, entries, more: page.more })
     }
 }
 
-/// What apply said, as an answer.
-fn changed(namespace: String, key: String, applied: NameKvResult) -> Result<ChangeKvResponse, NameError> {
+/// Converts the state machine's result to a response.
+fn change_response(
+    namespace: String,
+    key: String,
+    applied: NameKvResult,
+) -> Result<ChangeKvResponse, NameError> {
     let outcome = applied.outcome();
     let NameKvResult { outcome: _, revision, present, value, key_revision, created } = applied;
     let result = match outcome {
         Outcome::Applied => Ok(true),
         Outcome::Unchanged => Ok(false),
-        Outcome::Mismatch => Err(NameError::OtherRevision { revision: key_revision }),
+        Outcome::Mismatch => Err(NameError::RevisionMismatch { revision: key_revision }),
         Outcome::Full => Err(NameError::Full { keys: KEYS_MAX as u64, bytes: BYTES_MAX as u64 }),
-        Outcome::Unspecified => return Err(NameError::Unknown("apply gave no answer")),
+        Outcome::Unspecified => return Err(NameError::Unknown("the state machine returned no result")),
     };
     let current = present.then_some(KvEntry { namespace, key, value, revision: key_revision, created });
     Ok(ChangeKvResponse { result: Some(status::result(&result)), revision, current })
@@ -177,26 +162,22 @@ fn changed(namespace: String, key: String, applied: NameKvResult) -> Result<Chan
 #[tonic::async_trait]
 impl KvService for KvApi {
     async fn put_kv(&self, request: Request<PutKvRequest>) -> Result<Response<ChangeKvResponse>, Status> {
-        let call = Call::of(request.metadata());
-        answered(self.put(call, request.into_inner()).await)
+        respond(self.put(request).await)
     }
 
     async fn delete_kv(
         &self,
         request: Request<DeleteKvRequest>,
     ) -> Result<Response<ChangeKvResponse>, Status> {
-        let call = Call::of(request.metadata());
-        answered(self.delete(call, request.into_inner()).await)
+        respond(self.delete(request).await)
     }
 
     async fn get_kv(&self, request: Request<GetKvRequest>) -> Result<Response<GetKvResponse>, Status> {
-        let call = Call::of(request.metadata());
-        answered(self.get(call, request.into_inner()).await)
+        respond(self.get(request).await)
     }
 
     async fn list_kv(&self, request: Request<ListKvRequest>) -> Result<Response<ListKvResponse>, Status> {
-        let call = Call::of(request.metadata());
-        answered(self.list(call, request.into_inner()).await)
+        respond(self.list(request).await)
     }
 
     type WatchKvStream = Pin<Box<dyn Stream<Item = Result<WatchKvResponse, Status>> + Send>>;
@@ -206,22 +187,22 @@ impl KvService for KvApi {
         request: Request<WatchKvRequest>,
     ) -> Result<Response<Self::WatchKvStream>, Status> {
         let WatchKvRequest { namespace, prefix, after } = request.into_inner();
-        let began = check_namespace(&namespace).and_then(|()| {
-            let place = self.node.watchers.clone().try_acquire_owned();
-            place.map_err(|_| {
+        let admitted = check_namespace(&namespace).and_then(|()| {
+            let permit = self.node.watchers.clone().try_acquire_owned();
+            permit.map_err(|_| {
                 let limit = kv_watch::WATCHERS_MAX as u64;
                 NameError::Busy { what: "number of watchers", value: limit, limit }
             })
         });
-        let stream: Self::WatchKvStream = match began {
-            Ok(place) => {
-                Box::pin(kv_watch::stream(self.node.clone(), Watched { namespace, prefix }, after, place))
-            }
-            Err(error) => Box::pin(tokio_stream::once(Ok(kv_watch::last(&error)))),
+        let stream: Self::WatchKvStream = match admitted {
+            Ok(permit) => Box::pin(kv_watch::stream(
+                self.node.clone(),
+                WatchFilter { namespace, prefix },
+                after,
+                permit,
+            )),
+            Err(error) => Box::pin(tokio_stream::once(Ok(kv_watch::error_message(&error)))),
         };
         Ok(Response::new(stream))
     }
 }
-
-/// A watcher hears at least this often that nothing was changed.
-pub(super) const SIGN_OF_LIFE: Duration = Duration::from_secs(5);

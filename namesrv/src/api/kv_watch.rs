@@ -1,5 +1,5 @@
-//! Streams of changes of settings. A watcher that is slow costs nothing: it reads from the history that all share, and is
-//! told when it fell behind that.
+//! Watch streams of the key-value store. All watchers read one shared history, so a slow watcher uses no
+//! extra memory; it gets an error when it falls behind that history.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,32 +9,33 @@ use futures::Stream;
 use mq_protocol::cluster::{KvEntry, KvEvent, WatchKvResponse};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::kv::{SIGN_OF_LIFE, entry_to_wire};
+use super::kv::entry_to_wire;
 use super::status;
 use crate::error::NameError;
 use crate::kv::Event;
 use crate::node::Node;
 
-/// Streams at a time on one name server.
+/// Maximum number of concurrent watches per name server.
 pub const WATCHERS_MAX: usize = 1_024;
-/// Most events in one message.
+/// Maximum number of events per message.
 const EVENTS_MAX: usize = 100;
-/// Bytes of values in one message, unless a single event has more.
+/// Maximum bytes of values per message, unless it has a single event.
 const BYTES_MAX: usize = 1 << 20;
+/// An idle watch gets an empty message at this interval.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for a node without leader contact to establish it before it rejects a new watch.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node without contact has this long to find its leader before it refuses a watcher.
-const FIRST_CONTACT: Duration = Duration::from_secs(2);
-
-/// What a watcher asked for.
-pub(super) struct Watched {
-    /// Empty: all.
+/// The keys that a watch covers.
+pub(super) struct WatchFilter {
+    /// Empty for all namespaces.
     pub namespace: String,
-    /// Of the key.
+    /// Key prefix.
     pub prefix: String,
 }
 
-impl Watched {
-    fn covers(&self, event: &Event) -> bool {
+impl WatchFilter {
+    fn matches(&self, event: &Event) -> bool {
         let (namespace, key) = &event.name;
         (self.namespace.is_empty() || self.namespace == *namespace) && key.starts_with(&self.prefix)
     }
@@ -42,66 +43,64 @@ impl Watched {
 
 struct Watcher {
     node: Arc<Node>,
-    watched: Watched,
-    /// Everything up to here was told; `None`: nothing yet, and it begins at the present.
-    told: Option<u64>,
+    filter: WatchFilter,
+    /// The last revision sent. `None` starts at the current revision.
+    sent: Option<u64>,
     revision: watch::Receiver<u64>,
     ended: bool,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// The last message of a stream.
-pub(super) fn last(error: &NameError) -> WatchKvResponse {
+/// Returns the final message of a failed watch.
+pub(super) fn error_message(error: &NameError) -> WatchKvResponse {
     WatchKvResponse { result: Some(status::result(&Err(error.clone()))), ..WatchKvResponse::default() }
 }
 
-/// The changes behind `after` as they come.
+/// Streams the changes after revision `after`.
 pub(super) fn stream(
     node: Arc<Node>,
-    watched: Watched,
+    filter: WatchFilter,
     after: Option<u64>,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> impl Stream<Item = Result<WatchKvResponse, tonic::Status>> + Send {
     let revision = node.state.revision();
-    let watcher = Watcher { node, watched, told: after, revision, ended: false, _place: place };
+    let watcher = Watcher { node, filter, sent: after, revision, ended: false, _permit: permit };
     futures::stream::unfold((watcher, true), |(mut watcher, first)| async move {
         if watcher.ended {
             return None;
         }
         let message = watcher.next(first).await.unwrap_or_else(|error| {
             watcher.ended = true;
-            last(&error)
+            error_message(&error)
         });
         Some((Ok(message), (watcher, false)))
     })
 }
 
 impl Watcher {
-    /// The first message comes at once, so that the watcher knows from where on it is told.
+    /// Waits for the next message. The first is sent immediately, to tell the client its starting revision.
     async fn next(&mut self, first: bool) -> Result<WatchKvResponse, NameError> {
         if !first {
-            let told = self.told.unwrap_or_default();
-            let news = self.revision.wait_for(|revision| *revision > told);
-            if let Ok(Err(_)) = tokio::time::timeout(SIGN_OF_LIFE, news).await {
+            let sent = self.sent.unwrap_or_default();
+            let changed = self.revision.wait_for(|revision| *revision > sent);
+            if let Ok(Err(_)) = tokio::time::timeout(HEARTBEAT_INTERVAL, changed).await {
                 return Err(NameError::Stopped);
             }
         }
-        if first && self.node.fresh().is_err() {
-            // Just started: it has to find its leader first.
-            self.node.barrier(Instant::now() + FIRST_CONTACT).await?;
+        if first && self.node.check_fresh().is_err() {
+            // The node may have just started.
+            self.node.barrier(Instant::now() + FIRST_CONTACT_TIMEOUT).await?;
         }
-        // Who is cut off must not let its watchers believe that nothing happens.
-        self.node.fresh()?;
+        // A partitioned node must fail its watches, or clients would conclude that nothing changes.
+        self.node.check_fresh()?;
         self.read()
     }
 
     fn read(&mut self) -> Result<WatchKvResponse, NameError> {
-        let shown = self.node.state.read();
-        let after = self.told.unwrap_or(shown.kv.revision());
-        let behind = shown.kv.history().behind(after);
-        let changes = behind.ok_or_else(|| {
-            NameError::NotFound(format!("the changes behind revision {after} are not kept any more"))
-        })?;
+        let tables = self.node.state.read();
+        let after = self.sent.unwrap_or(tables.kv.revision());
+        let compacted = || NameError::NotFound(format!("changes after revision {after} have been compacted"));
+        let changes = tables.kv.history().since(after).ok_or_else(compacted)?;
         let (mut revision, mut bytes) = (after, 0);
         let mut events = VecDeque::new();
         for event in changes {
@@ -110,12 +109,12 @@ impl Watcher {
                 break;
             }
             revision = event.revision;
-            if self.watched.covers(event) {
+            if self.filter.matches(event) {
                 bytes += size;
                 events.push_back(to_wire(event));
             }
         }
-        self.told = Some(revision);
+        self.sent = Some(revision);
         Ok(WatchKvResponse { result: None, revision, events: events.into() })
     }
 }

@@ -1,5 +1,5 @@
-//! Registration of broker groups: checked here, decided by the leader. A sign of life changes soft state only; what is
-//! news goes through the log.
+//! Handles the reports by which broker groups register. A heartbeat updates only the leader's memory; any
+//! other change goes through the log.
 
 use mq_protocol::cluster::name_result::Outcome;
 use mq_protocol::cluster::registry_client::RegistryClient;
@@ -9,9 +9,8 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::names;
 use mq_store::Term;
-use tonic::transport::Channel;
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::registry::forwarded;
 use super::status;
 use crate::command::Command;
@@ -19,15 +18,15 @@ use crate::error::NameError;
 use crate::node::{Leader, Node};
 use crate::route_table::FULL_PARTS_MAX;
 
-/// Longest name of a broker group, bytes.
+/// Maximum length of a broker group's name, in bytes.
 const GROUP_NAME_MAX: usize = 127;
-/// Most members of a broker group.
+/// Maximum number of members in a broker group.
 const MEMBERS_MAX: usize = 64;
 
-/// Answers a report at the leader, here or there.
-pub(super) async fn report(node: &Node, call: &Call, request: ReportRequest) -> ReportResponse {
-    let outcome = match check(&node.cluster, &request) {
-        Ok(()) => decide(node, call, request).await,
+/// Validates a report and processes it on the leader.
+pub(super) async fn report(node: &Node, context: &RequestContext, request: ReportRequest) -> ReportResponse {
+    let outcome = match validate(&node.cluster, &request) {
+        Ok(()) => dispatch(node, context, request).await,
         Err(error) => Err(error),
     };
     outcome.unwrap_or_else(|error| ReportResponse {
@@ -37,86 +36,70 @@ pub(super) async fn report(node: &Node, call: &Call, request: ReportRequest) -> 
     })
 }
 
-async fn decide(node: &Node, call: &Call, request: ReportRequest) -> Result<ReportResponse, NameError> {
-    match node.leader(call).await? {
-        Leader::Here(term) => decide_here(node, call, term, into_command(request)).await,
-        Leader::There(channel) => pass_on(node, call, channel, request).await,
-    }
-}
-
-async fn pass_on(
+async fn dispatch(
     node: &Node,
-    call: &Call,
-    channel: Channel,
+    context: &RequestContext,
     request: ReportRequest,
 ) -> Result<ReportResponse, NameError> {
-    let mut client = RegistryClient::new(channel);
-    let request = forwarded(node, call, request);
-    forwarded_answer(call, client.report(request)).await
-}
-
-/// Waits for the answer of the leader. A call that never left this node changed nothing.
-pub(super) async fn forwarded_answer<T>(
-    call: &Call,
-    answer: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, NameError> {
-    match tokio::time::timeout(call.left(), answer).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) if mq_node::request_not_sent(&status) => Err(NameError::NoLeader),
-        Ok(Err(_)) => Err(NameError::Unknown("the connection to the leader failed")),
-        Err(_) => Err(NameError::Unknown("the leader did not answer in time")),
+    match node.leader(context).await? {
+        Leader::Local(term) => process(node, context, term, into_command(request)).await,
+        Leader::Remote(channel) => {
+            let mut client = RegistryClient::new(channel);
+            await_forwarded(context, client.report(forwarded(node, context, request))).await
+        }
     }
 }
 
-/// What this node knows of the group of a report.
-enum Known {
-    /// Nothing new: a sign of life, or a report that is overtaken.
-    Answer(Outcome),
-    /// Has to go through the log.
-    News,
+/// Waits for the leader's response. The outcome of a failed request is unknown unless it was never sent.
+pub(super) async fn await_forwarded<T>(
+    context: &RequestContext,
+    response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, NameError> {
+    match tokio::time::timeout(context.remaining(), response).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if mq_node::request_not_sent(&status) => Err(NameError::NoLeader),
+        Ok(Err(_)) => Err(NameError::Unknown("the connection to the leader failed")),
+        Err(_) => Err(NameError::Unknown("timed out waiting for the leader")),
+    }
 }
 
-async fn decide_here(
+async fn process(
     node: &Node,
-    call: &Call,
+    context: &RequestContext,
     term: Term,
     report: NameReport,
 ) -> Result<ReportResponse, NameError> {
     node.liveness.lead(term, node.now_ms());
     let group = report.broker_group.clone();
-    let outcome = match look(node, &report) {
-        Known::Answer(outcome) => {
-            // A leader that was replaced without noticing must not keep a broker group from reporting elsewhere.
-            node.still_leads(call).await?;
+    let outcome = match outcome_without_proposal(node, &report) {
+        Some(outcome) => {
+            // A deposed leader must not respond, or the broker group would not report to the new one.
+            node.confirm_leadership(context).await?;
             outcome
         }
-        Known::News => {
-            let applied: NameResult = node.propose(term, &Command::Report(report), call.answer_by).await?;
+        None => {
+            let applied: NameResult = node.propose(term, &Command::Report(report), context.deadline).await?;
             applied.outcome()
         }
     };
     if matches!(outcome, Outcome::Applied | Outcome::Unchanged | Outcome::Staged | Outcome::Resync) {
-        node.liveness.heard(&group, node.now_ms());
+        node.liveness.record_heartbeat(&group, node.now_ms());
     }
     let name_servers = node.name_servers();
-    let shown = node.state.read();
-    let answer =
-        answer(outcome, shown.table.group(&group).map(|group| group.record()), shown.stamp(), &group);
-    Ok(ReportResponse { name_servers, ..answer })
+    let tables = node.state.read();
+    let record = tables.table.group(&group).map(|group| group.record());
+    Ok(ReportResponse { name_servers, ..build_response(outcome, record, tables.stamp(), &group) })
 }
 
-/// The leader's own state shows every registration that was confirmed, so it decides what needs no entry.
-fn look(node: &Node, report: &NameReport) -> Known {
-    let shown = node.state.read();
-    let Some(group) = shown.table.group(&report.broker_group) else { return Known::News };
-    match group.fence(report) {
-        Some(refusal) => Known::Answer(refusal),
-        None if group.is_keep_alive(report) => Known::Answer(Outcome::Unchanged),
-        None => Known::News,
-    }
+/// Returns the outcome of a heartbeat or a fenced report, which need no log entry. This is safe because the
+/// leader's state includes every acknowledged report.
+fn outcome_without_proposal(node: &Node, report: &NameReport) -> Option<Outcome> {
+    let tables = node.state.read();
+    let group = tables.table.group(&report.broker_group)?;
+    group.fence(report).or_else(|| group.is_keep_alive(report).then_some(Outcome::Unchanged))
 }
 
-fn answer(
+fn build_response(
     outcome: Outcome,
     record: Option<&mq_protocol::cluster::NameGroupRecord>,
     stamp: Stamp,
@@ -127,13 +110,13 @@ fn answer(
         Outcome::Unchanged | Outcome::Stale | Outcome::Resync => Ok(false),
         Outcome::OtherUuid => {
             let owner = record.map_or("?", |record| record.group_uuid.as_str());
-            Err(NameError::Refused(format!(
+            Err(NameError::Forbidden(format!(
                 "the name {group} belongs to the broker group with UUID {owner}; if that group no longer exists, \
                  run `mqadmin forgetBrokerGroup -b {group}`"
             )))
         }
         Outcome::Unknown | Outcome::Unspecified => {
-            Err(NameError::BadRequest(format!("a report of {group} that makes no sense")))
+            Err(NameError::BadRequest(format!("invalid report from broker group {group}")))
         }
     };
     let staged = outcome == Outcome::Staged;
@@ -151,36 +134,37 @@ fn answer(
     }
 }
 
-/// Refuses what no broker of this cluster sends.
-fn check(cluster: &str, request: &ReportRequest) -> Result<(), NameError> {
-    let bad = |text: String| Err(NameError::BadRequest(text));
+/// Rejects malformed reports and those from another cluster.
+fn validate(cluster: &str, request: &ReportRequest) -> Result<(), NameError> {
+    let invalid = |text: String| Err(NameError::BadRequest(text));
     let ReportRequest { broker_group, group_uuid, members, full, increment, .. } = request;
     if request.cluster != cluster {
-        let text = format!("this is cluster {cluster}, the report is of cluster {}", request.cluster);
-        return Err(NameError::Refused(text));
+        let text = format!("report is for cluster {}, but this is cluster {cluster}", request.cluster);
+        return Err(NameError::Forbidden(text));
     }
-    let sane = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'%' && byte != b'/');
-    if broker_group.is_empty() || broker_group.len() > GROUP_NAME_MAX || !sane(broker_group) {
-        return bad(format!("{broker_group:?} is no name of a broker group"));
+    let is_valid =
+        |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'%' && byte != b'/');
+    if broker_group.is_empty() || broker_group.len() > GROUP_NAME_MAX || !is_valid(broker_group) {
+        return invalid(format!("invalid broker group name {broker_group:?}"));
     }
     if group_uuid.is_empty() || group_uuid.len() > 64 {
-        return bad(format!("{group_uuid:?} is no UUID of a broker group"));
+        return invalid(format!("invalid broker group UUID {group_uuid:?}"));
     }
     if members.len() > MEMBERS_MAX {
-        return bad(format!("{} members, the limit is {MEMBERS_MAX}", members.len()));
+        return invalid(format!("report has {} members, the limit is {MEMBERS_MAX}", members.len()));
     }
     if full.is_some() && increment.is_some() {
-        return bad("a report holds a full view or an increment, not both".to_owned());
+        return invalid("report contains both a full view and an increment".to_owned());
     }
     if let Some(FullReport { part, of, .. }) = full
         && (part >= of || *of > FULL_PARTS_MAX)
     {
-        return bad(format!("part {part} of {of}, the limit is {FULL_PARTS_MAX}"));
+        return invalid(format!("invalid report part {part} of {of}, the limit is {FULL_PARTS_MAX} parts"));
     }
     if let Some(IncrementReport { from, to, .. }) = increment
         && from > to
     {
-        return bad(format!("an increment from {from} to {to}"));
+        return invalid(format!("invalid increment: start {from} is after end {to}"));
     }
     let full = full.iter().flat_map(|full| &full.topics);
     for topic in full.chain(increment.iter().flat_map(|increment| &increment.changed)) {
@@ -250,29 +234,29 @@ mod tests {
         }
     }
 
-    fn refused(change: impl FnOnce(&mut ReportRequest)) -> i32 {
+    fn error_code(change: impl FnOnce(&mut ReportRequest)) -> i32 {
         let mut request = request();
         change(&mut request);
-        status::code(&check("prod", &request).expect_err("refused")) as i32
+        status::code(&validate("prod", &request).expect_err("must be rejected")) as i32
     }
 
     #[test]
-    fn reports_that_make_no_sense_are_refused_before_the_log() {
-        check("prod", &request()).expect("a keep-alive");
-        assert_eq!(refused(|r| r.cluster = "test".into()), 40_300);
-        assert_eq!(refused(|r| r.broker_group.clear()), 40_000);
-        assert_eq!(refused(|r| r.broker_group = "a\0b".into()), 40_000);
-        assert_eq!(refused(|r| r.group_uuid.clear()), 40_000);
-        assert_eq!(refused(|r| r.members = vec![MemberStatus::default(); 65]), 40_000);
+    fn invalid_reports_are_rejected_before_proposing() {
+        validate("prod", &request()).expect("a keep-alive");
+        assert_eq!(error_code(|r| r.cluster = "test".into()), 40_300);
+        assert_eq!(error_code(|r| r.broker_group.clear()), 40_000);
+        assert_eq!(error_code(|r| r.broker_group = "a\0b".into()), 40_000);
+        assert_eq!(error_code(|r| r.group_uuid.clear()), 40_000);
+        assert_eq!(error_code(|r| r.members = vec![MemberStatus::default(); 65]), 40_000);
         assert_eq!(
-            refused(|r| r.full = Some(FullReport { part: 1, of: 1, ..FullReport::default() })),
+            error_code(|r| r.full = Some(FullReport { part: 1, of: 1, ..FullReport::default() })),
             40_000
         );
         let backwards = IncrementReport { from: 2, to: 1, ..IncrementReport::default() };
-        assert_eq!(refused(|r| r.increment = Some(backwards)), 40_000);
+        assert_eq!(error_code(|r| r.increment = Some(backwards)), 40_000);
         let topic = TopicInfo { name: "no spaces".into(), ..TopicInfo::default() };
         let full = FullReport { part: 0, of: 1, topics: vec![topic], ..FullReport::default() };
-        assert_eq!(refused(|r| r.full = Some(full)), 40_002);
+        assert_eq!(error_code(|r| r.full = Some(full)), 40_002);
     }
 
     #[test]
@@ -282,17 +266,18 @@ mod tests {
             view_index: 7,
             ..Default::default()
         };
-        let resync =
-            |outcome, has_view| answer(outcome, Some(&record(has_view)), Stamp::default(), "g").resync;
+        let resync = |outcome, has_view| {
+            build_response(outcome, Some(&record(has_view)), Stamp::default(), "g").resync
+        };
         assert!(resync(Outcome::Unchanged, false));
         assert!(resync(Outcome::Applied, false));
         assert!(resync(Outcome::Resync, true));
-        assert!(!resync(Outcome::Staged, false), "more parts come");
-        assert!(!resync(Outcome::Stale, false), "its leader is another one");
+        assert!(!resync(Outcome::Staged, false), "more parts will follow");
+        assert!(!resync(Outcome::Stale, false), "the sender is no longer the leader");
         assert!(!resync(Outcome::Applied, true));
-        let stale = answer(Outcome::Stale, Some(&record(true)), Stamp::default(), "g");
+        let stale = build_response(Outcome::Stale, Some(&record(true)), Stamp::default(), "g");
         assert!(stale.stale && stale.stored_index == 7);
-        let other = answer(Outcome::OtherUuid, Some(&record(true)), Stamp::default(), "g");
+        let other = build_response(Outcome::OtherUuid, Some(&record(true)), Stamp::default(), "g");
         assert_eq!(other.result.map(|result| result.code), Some(40_300));
     }
 }

@@ -1,5 +1,5 @@
-//! Route queries of RocketMQ 5 clients. Everything else of that service belongs to the brokers and is answered
-//! NOT_IMPLEMENTED, in the body, as clients expect it.
+//! Route queries of RocketMQ 5 clients. The other methods of the messaging service belong to brokers and
+//! return NOT_IMPLEMENTED in the response body, where clients expect it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,36 +9,35 @@ use mq_protocol::v2::messaging_service_server::MessagingService;
 use mq_protocol::{names, topic_type, v2};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::status;
 use crate::error::NameError;
 use crate::node::Node;
 use crate::route_table::resource;
 
-/// The service.
 pub(crate) struct RouteApi {
     pub node: Arc<Node>,
 }
 
-type OneAnswer<T> = tokio_stream::Once<Result<T, Status>>;
+type SingleResponse<T> = tokio_stream::Once<Result<T, Status>>;
 
-fn one_answer<T>(answer: T) -> Response<OneAnswer<T>> {
-    Response::new(tokio_stream::once(Ok(answer)))
+fn single_response<T>(response: T) -> Response<SingleResponse<T>> {
+    Response::new(tokio_stream::once(Ok(response)))
 }
 
-fn not_here() -> v2::Status {
-    let message = "name servers answer route queries only; brokers serve this call".to_owned();
+fn not_implemented() -> v2::Status {
+    let message = "name servers only serve route queries; send this request to a broker".to_owned();
     v2::Status { code: v2::Code::NotImplemented as i32, message }
 }
 
 impl RouteApi {
     fn queues(&self, request: &Request<v2::QueryRouteRequest>) -> Result<Vec<v2::MessageQueue>, NameError> {
-        Call::of(request.metadata())?;
+        RequestContext::from_error(request.metadata())?;
         let topic = request.get_ref().topic.as_ref();
-        let topic = topic.ok_or_else(|| NameError::BadRequest("the request names no topic".to_owned()))?;
+        let topic = topic.ok_or_else(|| NameError::BadRequest("the request has no topic".to_owned()))?;
         names::namespace(&topic.resource_namespace)?;
         names::topic(&topic.name)?;
-        self.node.fresh()?;
+        self.node.check_fresh()?;
         let route = self.node.state.read().table.route(&topic.resource_namespace, &topic.name);
         let unknown = || NameError::UnknownTopic(resource(&topic.resource_namespace, &topic.name));
         let groups = route.ok_or_else(unknown)?.groups;
@@ -47,7 +46,7 @@ impl RouteApi {
     }
 }
 
-/// The queues of one broker group, as its leader serves them. Only leaders are listed, each as broker id 0.
+/// Returns a broker group's queues. Only its leader is listed, as broker id 0.
 fn queues_of(topic: &v2::Resource, group: &TopicRouteGroup) -> Vec<v2::MessageQueue> {
     if group.leader_client_address.is_empty() {
         return Vec::new();
@@ -71,7 +70,7 @@ fn queues_of(topic: &v2::Resource, group: &TopicRouteGroup) -> Vec<v2::MessageQu
     (0..group.queues).map(queue).collect()
 }
 
-/// One address with its kind; clients cannot use an unspecified one.
+/// Converts `host:port` to endpoints. Clients require the address scheme to be specified.
 fn endpoints(address: &str) -> v2::Endpoints {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -84,12 +83,12 @@ fn endpoints(address: &str) -> v2::Endpoints {
     v2::Endpoints { scheme: scheme as i32, addresses: vec![address] }
 }
 
-/// An answer that only says no.
-macro_rules! no {
+/// Builds a NOT_IMPLEMENTED response of the given type.
+macro_rules! unsupported {
     ($response:ident) => {{
-        let mut answer = v2::$response::default();
-        answer.status = Some(not_here());
-        Ok(Response::new(answer))
+        let mut response = v2::$response::default();
+        response.status = Some(not_implemented());
+        Ok(Response::new(response))
     }};
 }
 
@@ -99,134 +98,135 @@ impl MessagingService for RouteApi {
         &self,
         request: Request<v2::QueryRouteRequest>,
     ) -> Result<Response<v2::QueryRouteResponse>, Status> {
-        let answer = match self.queues(&request) {
+        let response = match self.queues(&request) {
             Ok(message_queues) => v2::QueryRouteResponse { status: Some(status::ok()), message_queues },
-            Err(error) => {
-                v2::QueryRouteResponse { status: Some(status::of(&error)), message_queues: Vec::new() }
-            }
+            Err(error) => v2::QueryRouteResponse {
+                status: Some(status::from_error(&error)),
+                message_queues: Vec::new(),
+            },
         };
-        self.node.metrics.routed(answer.status.as_ref().map_or(0, |status| status.code));
-        Ok(Response::new(answer))
+        self.node.metrics.count_route_query(response.status.as_ref().map_or(0, |status| status.code));
+        Ok(Response::new(response))
     }
 
-    type ReceiveMessageStream = OneAnswer<v2::ReceiveMessageResponse>;
+    type ReceiveMessageStream = SingleResponse<v2::ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
         _request: Request<v2::ReceiveMessageRequest>,
     ) -> Result<Response<Self::ReceiveMessageStream>, Status> {
-        let content = v2::receive_message_response::Content::Status(not_here());
-        Ok(one_answer(v2::ReceiveMessageResponse { content: Some(content) }))
+        let content = v2::receive_message_response::Content::Status(not_implemented());
+        Ok(single_response(v2::ReceiveMessageResponse { content: Some(content) }))
     }
 
-    type PullMessageStream = OneAnswer<v2::PullMessageResponse>;
+    type PullMessageStream = SingleResponse<v2::PullMessageResponse>;
 
     async fn pull_message(
         &self,
         _request: Request<v2::PullMessageRequest>,
     ) -> Result<Response<Self::PullMessageStream>, Status> {
-        let content = v2::pull_message_response::Content::Status(not_here());
-        Ok(one_answer(v2::PullMessageResponse { content: Some(content) }))
+        let content = v2::pull_message_response::Content::Status(not_implemented());
+        Ok(single_response(v2::PullMessageResponse { content: Some(content) }))
     }
 
-    type TelemetryStream = OneAnswer<v2::TelemetryCommand>;
+    type TelemetryStream = SingleResponse<v2::TelemetryCommand>;
 
     async fn telemetry(
         &self,
         _request: Request<Streaming<v2::TelemetryCommand>>,
     ) -> Result<Response<Self::TelemetryStream>, Status> {
-        Ok(one_answer(v2::TelemetryCommand { status: Some(not_here()), ..Default::default() }))
+        Ok(single_response(v2::TelemetryCommand { status: Some(not_implemented()), ..Default::default() }))
     }
 
     async fn heartbeat(
         &self,
         _request: Request<v2::HeartbeatRequest>,
     ) -> Result<Response<v2::HeartbeatResponse>, Status> {
-        no!(HeartbeatResponse)
+        unsupported!(HeartbeatResponse)
     }
 
     async fn send_message(
         &self,
         _request: Request<v2::SendMessageRequest>,
     ) -> Result<Response<v2::SendMessageResponse>, Status> {
-        no!(SendMessageResponse)
+        unsupported!(SendMessageResponse)
     }
 
     async fn query_assignment(
         &self,
         _request: Request<v2::QueryAssignmentRequest>,
     ) -> Result<Response<v2::QueryAssignmentResponse>, Status> {
-        no!(QueryAssignmentResponse)
+        unsupported!(QueryAssignmentResponse)
     }
 
     async fn ack_message(
         &self,
         _request: Request<v2::AckMessageRequest>,
     ) -> Result<Response<v2::AckMessageResponse>, Status> {
-        no!(AckMessageResponse)
+        unsupported!(AckMessageResponse)
     }
 
     async fn forward_message_to_dead_letter_queue(
         &self,
         _request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
     ) -> Result<Response<v2::ForwardMessageToDeadLetterQueueResponse>, Status> {
-        no!(ForwardMessageToDeadLetterQueueResponse)
+        unsupported!(ForwardMessageToDeadLetterQueueResponse)
     }
 
     async fn update_offset(
         &self,
         _request: Request<v2::UpdateOffsetRequest>,
     ) -> Result<Response<v2::UpdateOffsetResponse>, Status> {
-        no!(UpdateOffsetResponse)
+        unsupported!(UpdateOffsetResponse)
     }
 
     async fn get_offset(
         &self,
         _request: Request<v2::GetOffsetRequest>,
     ) -> Result<Response<v2::GetOffsetResponse>, Status> {
-        no!(GetOffsetResponse)
+        unsupported!(GetOffsetResponse)
     }
 
     async fn query_offset(
         &self,
         _request: Request<v2::QueryOffsetRequest>,
     ) -> Result<Response<v2::QueryOffsetResponse>, Status> {
-        no!(QueryOffsetResponse)
+        unsupported!(QueryOffsetResponse)
     }
 
     async fn end_transaction(
         &self,
         _request: Request<v2::EndTransactionRequest>,
     ) -> Result<Response<v2::EndTransactionResponse>, Status> {
-        no!(EndTransactionResponse)
+        unsupported!(EndTransactionResponse)
     }
 
     async fn notify_client_termination(
         &self,
         _request: Request<v2::NotifyClientTerminationRequest>,
     ) -> Result<Response<v2::NotifyClientTerminationResponse>, Status> {
-        no!(NotifyClientTerminationResponse)
+        unsupported!(NotifyClientTerminationResponse)
     }
 
     async fn change_invisible_duration(
         &self,
         _request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, Status> {
-        no!(ChangeInvisibleDurationResponse)
+        unsupported!(ChangeInvisibleDurationResponse)
     }
 
     async fn recall_message(
         &self,
         _request: Request<v2::RecallMessageRequest>,
     ) -> Result<Response<v2::RecallMessageResponse>, Status> {
-        no!(RecallMessageResponse)
+        unsupported!(RecallMessageResponse)
     }
 
     async fn sync_lite_subscription(
         &self,
         _request: Request<v2::SyncLiteSubscriptionRequest>,
     ) -> Result<Response<v2::SyncLiteSubscriptionResponse>, Status> {
-        no!(SyncLiteSubscriptionResponse)
+        unsupported!(SyncLiteSubscriptionResponse)
     }
 }
 
@@ -250,7 +250,7 @@ mod tests {
         let queues = queues_of(&topic, &group("10.0.0.1:8081"));
         assert_eq!(queues.iter().map(|queue| queue.id).collect::<Vec<_>>(), [0, 1, 2]);
         for queue in queues {
-            assert_eq!(queue.topic.as_ref(), Some(&topic), "the request's resource comes back");
+            assert_eq!(queue.topic.as_ref(), Some(&topic), "the requested resource is echoed");
             assert_eq!(queue.permission, v2::Permission::ReadWrite as i32);
             assert_eq!(queue.accept_message_types, [v2::MessageType::Normal as i32], "never unspecified");
             let broker = queue.broker.expect("a broker");
@@ -261,15 +261,15 @@ mod tests {
     }
 
     #[test]
-    fn addresses_say_their_kind() {
+    fn endpoints_specify_their_scheme() {
         for (address, scheme, host) in [
             ("10.0.0.1:8081", v2::AddressScheme::IPv4, "10.0.0.1"),
             ("b1.example.net:8081", v2::AddressScheme::DomainName, "b1.example.net"),
             ("[::1]:8081", v2::AddressScheme::IPv6, "::1"),
         ] {
-            let made = endpoints(address);
-            assert_eq!(made.scheme, scheme as i32);
-            assert_eq!(made.addresses, [v2::Address { host: host.into(), port: 8081 }]);
+            let parsed = endpoints(address);
+            assert_eq!(parsed.scheme, scheme as i32);
+            assert_eq!(parsed.addresses, [v2::Address { host: host.into(), port: 8081 }]);
         }
     }
 }

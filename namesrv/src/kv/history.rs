@@ -1,27 +1,27 @@
-//! The last changes, for watchers and for listings that go on where they began.
+//! Recent changes, kept for watches and for paging through a listing at a fixed revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use super::{Entry, Name};
 
-/// Most changes that are kept.
+/// Maximum number of retained changes.
 const EVENTS_MAX: usize = 10_000;
-/// Most bytes of values that are kept.
+/// Maximum bytes of retained keys and values.
 const BYTES_MAX: usize = 16 << 20;
-/// Bytes of keys and values in one page, unless a single entry has more.
+/// Maximum bytes of keys and values per page, unless it has a single entry.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// One change of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Whose.
+    /// The changed key.
     pub name: Name,
-    /// The revision that it made.
+    /// The revision of the change.
     pub revision: u64,
-    /// What the key holds since; `None`: it was deleted.
+    /// The new entry, or `None` for a deletion.
     pub after: Option<Entry>,
-    /// What it held before.
+    /// The previous entry, if any.
     pub before: Option<Entry>,
 }
 
@@ -35,25 +35,25 @@ impl Event {
 /// Part of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// In the order of namespace and key.
+    /// Entries ordered by namespace and key.
     pub entries: Vec<(Name, Entry)>,
-    /// There are more behind.
+    /// Whether more entries follow.
     pub more: bool,
-    /// The revision that it shows.
+    /// The revision at which the entries were read.
     pub revision: u64,
 }
 
-/// Changes in the order of their revisions, without a gap, the newest last.
+/// A contiguous sequence of changes, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Everything behind this revision is here.
+    /// All changes after this revision are retained.
     floor: u64,
     events: VecDeque<Event>,
     bytes: usize,
 }
 
 impl History {
-    pub(super) fn beginning_at(revision: u64) -> Self {
+    pub(super) fn starting_at(revision: u64) -> Self {
         Self { floor: revision, ..Self::default() }
     }
 
@@ -61,25 +61,25 @@ impl History {
         self.bytes += event.bytes();
         self.events.push_back(event);
         while self.events.len() > EVENTS_MAX || self.bytes > BYTES_MAX {
-            let Some(gone) = self.events.pop_front() else { break };
-            self.bytes -= gone.bytes();
-            self.floor = gone.revision;
+            let Some(evicted) = self.events.pop_front() else { break };
+            self.bytes -= evicted.bytes();
+            self.floor = evicted.revision;
         }
     }
 
-    /// Changes behind `revision` in their order; `None` when some of them are not kept any more.
+    /// Returns the changes after `revision` in order, or `None` if some were already evicted.
     #[must_use]
-    pub fn behind(&self, revision: u64) -> Option<impl Iterator<Item = &Event>> {
+    pub fn since(&self, revision: u64) -> Option<impl Iterator<Item = &Event>> {
         let skipped = usize::try_from(revision.checked_sub(self.floor)?).ok()?;
         Some(self.events.range((Bound::Included(skipped.min(self.events.len())), Bound::Unbounded)))
     }
 
-    /// What the keys that were changed behind `revision` held at it.
-    pub(super) fn undone_to(&self, revision: u64) -> Option<BTreeMap<Name, Option<Entry>>> {
-        let mut held = BTreeMap::new();
-        for event in self.behind(revision)? {
-            held.entry(event.name.clone()).or_insert_with(|| event.before.clone());
+    /// Returns the entries as of `revision` of all keys that changed after it.
+    pub(super) fn values_at(&self, revision: u64) -> Option<BTreeMap<Name, Option<Entry>>> {
+        let mut values = BTreeMap::new();
+        for event in self.since(revision)? {
+            values.entry(event.name.clone()).or_insert_with(|| event.before.clone());
         }
-        Some(held)
+        Some(values)
     }
 }

@@ -1,11 +1,12 @@
-//! Settings by namespace and key, each with the revision of its last change.
+//! The key-value store. Entries are addressed by namespace and key, and carry the revision of their last
+//! change.
 //!
-//! Pure: commands in, outcome out; no I/O, no clock. What always holds:
-//! * The revision of the table rises by one with every change, and with nothing else; no two changes share one.
-//! * A condition is judged where the command stands in the log, never before: of two that expect the same revision, one
-//!   is done.
-//! * The outcome is a function of the commands applied so far. What happened ([`History`]) is a way to ask for it again,
-//!   bounded, and begins anew with each start of the process.
+//! The table is deterministic and uses no I/O or clock. Invariants:
+//! - Every change, and nothing else, increments the table's revision by one.
+//! - Conditions are evaluated at apply time, so only one of two writes that expect the same revision
+//!   succeeds.
+//! - Outcomes depend only on the commands applied so far. The bounded [`History`] serves reads only, and is
+//!   empty after a restart.
 
 mod history;
 
@@ -17,45 +18,46 @@ use mq_protocol::cluster::{NameKv, NameKvRecord};
 
 pub use history::{Event, History, Page};
 
-/// Longest namespace, bytes.
+/// Maximum length of a namespace, in bytes.
 pub const NAMESPACE_MAX: usize = 127;
-/// Longest key, bytes.
+/// Maximum length of a key, in bytes.
 pub const KEY_MAX: usize = 512;
-/// Longest value, bytes.
+/// Maximum length of a value, in bytes.
 pub const VALUE_MAX: usize = 64 << 10;
-/// Most keys of all namespaces together. A constant of the feature level: every member decides by it.
+/// Maximum number of keys across all namespaces. It affects apply, so changing it requires a new feature
+/// level.
 pub const KEYS_MAX: usize = 100_000;
-/// Most bytes of keys and values together. A constant of the feature level, too.
+/// Maximum total bytes of keys and values. Changing it also requires a new feature level.
 pub const BYTES_MAX: usize = 32 << 20;
 
-/// Namespace and key; neither holds a 0.
+/// A namespace and a key. Neither contains a zero byte.
 pub type Name = (String, String);
 
-/// What a key holds.
+/// A value with its revisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     /// The value.
     pub value: Bytes,
     /// Revision of its last change.
     pub revision: u64,
-    /// Revision of the change that made it.
+    /// Revision at which the key was created.
     pub created: u64,
 }
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The key is as the command says.
+    /// The key was written or deleted.
     Applied,
-    /// Nothing was there to delete.
+    /// The key to delete did not exist.
     Unchanged,
-    /// The key has another revision.
+    /// The key's revision is not the expected one.
     Mismatch,
-    /// There are too many keys or bytes.
+    /// The write would exceed [`KEYS_MAX`] or [`BYTES_MAX`].
     Full,
 }
 
-/// The table.
+/// All entries, in memory.
 #[derive(Clone, Debug, Default)]
 pub struct KvTable {
     entries: BTreeMap<Name, Entry>,
@@ -64,13 +66,13 @@ pub struct KvTable {
     history: History,
 }
 
-/// Bytes that an entry counts for.
+/// Returns the bytes that an entry counts toward [`BYTES_MAX`].
 fn size(name: &Name, value: &Bytes) -> usize {
     name.0.len() + name.1.len() + value.len()
 }
 
 impl KvTable {
-    /// The table that these records describe, as the state returns them.
+    /// Rebuilds the table from stored records.
     #[must_use]
     pub fn load(records: Vec<(Name, NameKvRecord)>, revision: u64) -> Self {
         let entry = |(name, record): (Name, NameKvRecord)| {
@@ -79,40 +81,40 @@ impl KvTable {
         };
         let entries: BTreeMap<Name, Entry> = records.into_iter().map(entry).collect();
         let bytes = entries.iter().map(|(name, entry)| size(name, &entry.value)).sum();
-        Self { entries, revision, bytes, history: History::beginning_at(revision) }
+        Self { entries, revision, bytes, history: History::starting_at(revision) }
     }
 
-    /// Revision of the newest change of any key.
+    /// Returns the revision of the latest change to any key.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// What a key holds.
+    /// Returns a key's entry.
     #[must_use]
     pub fn get(&self, name: &Name) -> Option<&Entry> {
         self.entries.get(name)
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// True if there are no keys.
+    /// Returns whether there are no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total bytes of keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What happened lately.
+    /// Returns the recent changes.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
@@ -160,29 +162,30 @@ impl KvTable {
         self.history.push(Event { name, revision, after, before });
     }
 
-    /// Entries of a namespace (all for an empty one) behind `after`, as they were at `revision`; `None` when that is no
-    /// longer kept. 0 stands for the newest revision; a newer one than that is not known here.
+    /// Returns up to `limit` entries of `namespace` (empty for all) that follow `after`, as of `revision`.
+    /// Returns `None` if that revision is no longer retained. Revision 0 means the latest; the caller must
+    /// reject future revisions.
     #[must_use]
     pub fn page(&self, namespace: &str, after: &Name, limit: usize, revision: u64) -> Option<Page> {
         let revision = if revision == 0 { self.revision } else { revision };
-        let undone = self.history.undone_to(revision)?;
+        let historical = self.history.values_at(revision)?;
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let begin = if namespace.is_empty() || after.0.as_str() >= namespace {
+        let start = if namespace.is_empty() || after.0.as_str() >= namespace {
             Bound::Excluded(after.clone())
         } else {
             Bound::Included((namespace.to_owned(), String::new()))
         };
-        let mut now = self.entries.range((begin.clone(), Bound::Unbounded)).peekable();
-        let mut old = undone.range((begin, Bound::Unbounded)).peekable();
+        let mut current = self.entries.range((start.clone(), Bound::Unbounded)).peekable();
+        let mut old = historical.range((start, Bound::Unbounded)).peekable();
         let mut more = false;
         loop {
-            let next = match (now.peek(), old.peek()) {
+            let next = match (current.peek(), old.peek()) {
                 (None, None) => break,
-                (Some((now, _)), Some((old, _))) => (*now).min(*old).clone(),
+                (Some((current, _)), Some((old, _))) => (*current).min(*old).clone(),
                 (Some((name, _)), None) | (None, Some((name, _))) => (*name).clone(),
             };
-            let present = now.next_if(|(name, _)| **name == next).map(|(_, entry)| entry);
+            let present = current.next_if(|(name, _)| **name == next).map(|(_, entry)| entry);
             let entry =
                 old.next_if(|(name, _)| **name == next).map_or(present, |(_, before)| before.as_ref());
             if !namespace.is_empty() && next.0 != namespace {

@@ -1,4 +1,4 @@
-//! One broker group of the route table: fence, increments, staging of full reports.
+//! A broker group in the route table: fencing, increments and staging of full reports.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub struct Group {
     pub(super) record: NameGroupRecord,
     /// By [`topic_key`].
     pub(super) topics: BTreeMap<String, NameTopic>,
-    /// Parts of a full report that is not complete, by number.
+    /// The parts of an incomplete full report, by number.
     pub(super) staged: BTreeMap<u32, NameFull>,
 }
 
@@ -22,7 +22,7 @@ impl Group {
         Self { record, topics: BTreeMap::new(), staged: BTreeMap::new() }
     }
 
-    /// A group that nobody reported yet. Its term is below that of every report.
+    /// Creates a group for its first report, with a term below that of any report.
     pub(super) fn unknown(report: &NameReport) -> Self {
         Self::new(NameGroupRecord {
             broker_group: report.broker_group.clone(),
@@ -31,18 +31,18 @@ impl Group {
         })
     }
 
-    /// What is replicated of it.
+    /// Returns the group's replicated record.
     #[must_use]
     pub fn record(&self) -> &NameGroupRecord {
         &self.record
     }
 
-    /// Its topics in the order of namespace and name.
+    /// Returns its topics, ordered by namespace and name.
     pub fn topics(&self) -> impl Iterator<Item = &NameTopic> {
         self.topics.values()
     }
 
-    /// Why the report may not touch this group.
+    /// Returns the reason to reject a report from another group or a stale leader, if any.
     #[must_use]
     pub fn fence(&self, report: &NameReport) -> Option<Outcome> {
         let record = &self.record;
@@ -54,7 +54,7 @@ impl Group {
         (older || other_leader).then_some(Outcome::Stale)
     }
 
-    /// Whether the report says nothing new of who leads. Its applied index always rises and is no news.
+    /// Returns whether the report changes nothing but the applied index.
     #[must_use]
     pub fn is_keep_alive(&self, report: &NameReport) -> bool {
         let record = &self.record;
@@ -65,20 +65,21 @@ impl Group {
             && record.members == report.members
     }
 
-    /// Takes over who leads; says whether that changed anything.
+    /// Updates the leader and members, and returns whether they or the lost flag changed.
     pub(super) fn renew(&mut self, report: &NameReport) -> bool {
         let record = &mut self.record;
         let before = (record.term, record.leader_id, record.lost);
-        let moved = before != (report.term, report.leader_id, false) || record.members != report.members;
+        let changed = before != (report.term, report.leader_id, false) || record.members != report.members;
         record.term = report.term;
         record.applied_index = report.applied_index;
         record.leader_id = report.leader_id;
         record.members.clone_from(&report.members);
         record.lost = false;
-        moved
+        changed
     }
 
-    /// Keeps a part of a full report, and replaces the view when it was the last one missing. `None`: nothing new.
+    /// Stages a part of a full report, and replaces the view once all parts are present. Returns `None` if
+    /// the view is already as recent.
     pub(super) fn stage(&mut self, term: u64, full: &NameFull, changes: &mut Vec<Change>) -> Option<Outcome> {
         if self.record.has_view && full.to <= self.record.view_index {
             return None;
@@ -97,11 +98,11 @@ impl Group {
         self.unstage_parts(parts.keys().copied(), changes);
         self.record.staging = None;
         self.replace(parts.into_values().flat_map(|part| part.topics), changes);
-        self.view(full.to);
+        self.set_view_index(full.to);
         Some(Outcome::Applied)
     }
 
-    /// Applies an increment that begins where the view ends. `None`: the view is there already.
+    /// Applies an increment that starts at the view's index. Returns `None` if the view is already as recent.
     pub(super) fn advance(
         &mut self,
         increment: &NameIncrement,
@@ -113,7 +114,7 @@ impl Group {
         if !self.record.has_view || increment.from != self.record.view_index {
             return Some(Outcome::Resync);
         }
-        // A full report that was on the way is older than the view now.
+        // Any partly received full report is now outdated.
         self.unstage(changes);
         for topic in &increment.changed {
             self.put(topic.clone(), changes);
@@ -121,11 +122,11 @@ impl Group {
         for topic in &increment.removed {
             self.remove(topic_key(&topic.namespace, &topic.name), changes);
         }
-        self.view(increment.to);
+        self.set_view_index(increment.to);
         Some(Outcome::Applied)
     }
 
-    fn view(&mut self, index: u64) {
+    fn set_view_index(&mut self, index: u64) {
         self.record.has_view = true;
         self.record.view_index = index;
     }
@@ -133,8 +134,9 @@ impl Group {
     fn replace(&mut self, topics: impl Iterator<Item = NameTopic>, changes: &mut Vec<Change>) {
         let new: BTreeMap<String, NameTopic> =
             topics.map(|topic| (topic_key(&topic.namespace, &topic.name), topic)).collect();
-        let gone: Vec<String> = self.topics.keys().filter(|key| !new.contains_key(*key)).cloned().collect();
-        for key in gone {
+        let removed: Vec<String> =
+            self.topics.keys().filter(|key| !new.contains_key(*key)).cloned().collect();
+        for key in removed {
             self.remove(key, changes);
         }
         for topic in new.into_values() {

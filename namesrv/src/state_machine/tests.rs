@@ -23,15 +23,15 @@ fn report(term: u64, part: u32, of: u32, topics: &[&str]) -> NameReport {
     }
 }
 
-fn apply(state: &MemoryState, shown: &mut Shown, report: NameReport) -> NameResult {
+fn apply(state: &MemoryState, tables: &mut Tables, report: NameReport) -> NameResult {
     let mut batch = WriteBatch::new();
     let id = EntryId::new(3, 4);
-    let answer = apply_item(shown, Some(Command::Report(report)), id, &mut batch, &mut Vec::new());
+    let response = apply_item(tables, Some(Command::Report(report)), id, &mut batch, &mut Vec::new());
     state.write(&batch).expect("write");
-    NameResult::decode(answer).expect("an answer")
+    NameResult::decode(response).expect("a result")
 }
 
-/// All rows of the state.
+/// Returns all rows of the state.
 fn dump(state: &MemoryState) -> BTreeMap<(usize, Vec<u8>), Vec<u8>> {
     let mut rows = BTreeMap::new();
     for family in 0..FAMILIES.len() {
@@ -45,7 +45,7 @@ fn dump(state: &MemoryState) -> BTreeMap<(usize, Vec<u8>), Vec<u8>> {
 #[test]
 fn a_restart_finds_the_same_table_after_every_command() {
     let state = MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES);
-    let mut shown = Shown::default();
+    let mut tables = Tables::default();
     let steps = [
         (report(1, 0, 1, &["a", "b"]), Outcome::Applied),
         (report(2, 0, 2, &["b"]), Outcome::Staged),
@@ -53,13 +53,13 @@ fn a_restart_finds_the_same_table_after_every_command() {
         (report(2, 1, 2, &["c"]), Outcome::Applied),
     ];
     for (report, expected) in steps {
-        let result = apply(&state, &mut shown, report);
+        let result = apply(&state, &mut tables, report);
         assert_eq!(result.outcome(), expected);
         assert_eq!((result.term, result.index, result.has_view), (3, 4, true));
-        assert_eq!(load(&state).expect("load"), shown.table);
+        assert_eq!(load(&state).expect("load"), tables.table);
     }
-    assert!(shown.table.route("", "c").is_some());
-    assert!(shown.table.route("", "a").is_none());
+    assert!(tables.table.route("", "c").is_some());
+    assert!(tables.table.route("", "a").is_none());
     assert_eq!(dump(&state).keys().filter(|(family, _)| *family == STAGED).count(), 0);
 }
 
@@ -67,12 +67,12 @@ fn a_restart_finds_the_same_table_after_every_command() {
 fn the_same_commands_give_the_same_bytes() {
     let states: Vec<MemoryState> =
         (0..2).map(|_| MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES)).collect();
-    let (mut one, mut other) = (Shown::default(), Shown::default());
+    let (mut one, mut other) = (Tables::default(), Tables::default());
     let reports = [report(1, 0, 2, &["x", "y"]), report(1, 1, 2, &["z"]), report(2, 0, 2, &["y"])];
-    for (place, report) in reports.into_iter().enumerate() {
+    for (index, report) in reports.into_iter().enumerate() {
         apply(&states[0], &mut one, report.clone());
-        if place == 1 {
-            // A replica that restarts in between goes on from what it kept.
+        if index == 1 {
+            // Simulate a restart of this replica.
             other.table = load(&states[1]).expect("load");
         }
         apply(&states[1], &mut other, report);
@@ -104,19 +104,19 @@ fn a_bad_command_is_skipped_at_level_1_and_an_error_from_level_2() {
 #[test]
 fn a_forgotten_group_leaves_no_rows_and_can_register_an_older_term() {
     let state = MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES);
-    let mut shown = Shown::default();
-    apply(&state, &mut shown, report(5, 0, 1, &["a"]));
-    apply(&state, &mut shown, report(6, 0, 2, &["b"]));
+    let mut tables = Tables::default();
+    apply(&state, &mut tables, report(5, 0, 1, &["a"]));
+    apply(&state, &mut tables, report(6, 0, 2, &["b"]));
     let forget = Command::Forget(mq_protocol::cluster::NameForget { broker_group: "broker-a".into() });
     let mut batch = WriteBatch::new();
-    apply_item(&mut shown, Some(forget), EntryId::new(3, 5), &mut batch, &mut Vec::new());
+    apply_item(&mut tables, Some(forget), EntryId::new(3, 5), &mut batch, &mut Vec::new());
     state.write(&batch).expect("write");
-    assert_eq!((dump(&state).len(), &shown.table), (0, &RouteTable::default()));
-    assert_eq!(apply(&state, &mut shown, report(1, 0, 1, &["c"])).outcome(), Outcome::Applied);
+    assert_eq!((dump(&state).len(), &tables.table), (0, &RouteTable::default()));
+    assert_eq!(apply(&state, &mut tables, report(1, 0, 1, &["c"])).outcome(), Outcome::Applied);
 }
 
 #[test]
-fn damaged_rows_are_named() {
+fn corrupt_rows_are_named() {
     let state = MemoryState::new(Arc::new(OsFileSystem), STATE_FAMILIES);
     let mut batch = WriteBatch::new();
     batch.put(GROUPS, b"broker-a", &[0xff, 0xff]);
@@ -125,7 +125,7 @@ fn damaged_rows_are_named() {
     assert!(error.contains("groups") && error.contains("broker-a"), "{error}");
 }
 
-/// A log of some segments, its frames as apply gets them.
+/// Returns a log of several segments and its committed frames.
 fn used_log(fs: &CrashingFs) -> (CommitLog, Arc<GroupFiles>, Vec<CommittedFrame>) {
     let dir = Path::new("/data/name");
     mq_store::fs::create_dir_durably(fs, dir).expect("creates");
@@ -141,10 +141,10 @@ fn used_log(fs: &CrashingFs) -> (CommitLog, Arc<GroupFiles>, Vec<CommittedFrame>
     let (log, _) = CommitLog::open(files.clone(), config, None).expect("opens");
     for index in 0..200 {
         let entry = LogEntry::new(FrameKind::Blank, EntryId::new(1, index), Bytes::new());
-        let (done, told) = std::sync::mpsc::channel();
+        let (done, flushed_rx) = std::sync::mpsc::channel();
         let entries = vec![AppendEntry { entry, expected_head_crc: None }];
         log.append(entries, Box::new(move |flushed| drop(done.send(flushed)))).expect("appends");
-        told.recv().expect("told").expect("flushed");
+        flushed_rx.recv().expect("callback").expect("flushed");
     }
     let frames = (0..200).map(|index| {
         let placed = log.read(LogIndex(index), LogIndex(index + 1), 1).expect("reads").remove(0);
@@ -164,10 +164,9 @@ fn used_log(fs: &CrashingFs) -> (CommitLog, Arc<GroupFiles>, Vec<CommittedFrame>
     (log, files, frames)
 }
 
-/// P11: what a name server's check of its log's length cannot read does not end it.
 #[test]
-fn a_log_that_cannot_be_looked_through_is_shortened_later_and_ends_nothing() {
-    for damage in ["none", "a flipped bit", "an unreadable block"] {
+fn unreadable_log_postpones_purging_without_failing() {
+    for corruption in ["none", "a flipped bit", "an unreadable block"] {
         let fs = CrashingFs::new();
         let (log, files, frames) = used_log(&fs);
         let retention = RetentionFloor::default();
@@ -182,14 +181,14 @@ fn a_log_that_cannot_be_looked_through_is_shortened_later_and_ends_nothing() {
         let mut apply = open(deps, Backend::Memory, NameState::default(), 4096).expect("opens");
         apply.apply(&frames, &mut Vec::new()).expect("applies");
         let oldest = Path::new("/data/name/commitlog/00000000000000000000");
-        match damage {
+        match corruption {
             "a flipped bit" => fs.flip_bit(oldest, 9, 3),
             "an unreadable block" => fs.break_block(oldest, 0),
             _ => {}
         }
-        apply.checkpoint().unwrap_or_else(|error| panic!("{damage}: {error}"));
-        let shortened = retention.offset().is_some();
-        assert_eq!(shortened, damage == "none", "{damage}");
+        apply.checkpoint().unwrap_or_else(|error| panic!("{corruption}: {error}"));
+        let purged = retention.offset().is_some();
+        assert_eq!(purged, corruption == "none", "{corruption}");
         log.stop();
     }
 }

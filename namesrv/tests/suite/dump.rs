@@ -1,4 +1,4 @@
-//! A stopped name server's folder, shown: routes and settings are readable, and nothing in it is changed.
+//! Dumping a stopped name server's data directory prints its routes and key-value entries.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use mq_store::dump::folder::{DumpError, Folder};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{FileSystem, LogOffset, OsFileSystem};
 
-fn all(folder: &Folder) -> Result<Vec<Line>, DumpError> {
+fn dump_lines(directory: &Folder) -> Result<Vec<Line>, DumpError> {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     let mut lines = Vec::new();
-    folder.run(&fs, &Names, &mut |line| {
+    directory.run(&fs, &Names, &mut |line| {
         lines.push(line);
         Ok(())
     })?;
@@ -30,28 +30,29 @@ fn text(line: &Line) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_name_servers_folder_is_shown() {
+async fn stopped_name_server_can_be_dumped() {
     let mut cluster = Cluster::start(Limits::default()).await;
     cluster.report(0, &full(1, 10, &["orders", "bills"])).await;
     cluster.report(0, &keep_alive(1, 11)).await;
     let put = PutKvRequest { namespace: "ns".into(), key: "k".into(), value: "seven".into(), expected: None };
     let mut client = KvClient::new(cluster.channel(0));
-    let code = |answer: mq_protocol::cluster::ChangeKvResponse| answer.result.map(|result| result.code);
-    while code(client.put_kv(put.clone()).await.expect("an answer").into_inner()) != Some(20_000) {
+    let code = |response: mq_protocol::cluster::ChangeKvResponse| response.result.map(|result| result.code);
+    while code(client.put_kv(put.clone()).await.expect("a response").into_inner()) != Some(20_000) {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let folder = Folder {
+    let directory = Folder {
         data: cluster.data(0),
         groups: Vec::new(),
         wanted: Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX },
     };
-    assert!(matches!(all(&folder), Err(DumpError::Running(_))), "it runs");
-    // What it forwarded is applied here when it stops: a route that is confirmed was read here.
-    assert_eq!(crate::cluster::shown(&cluster.route(0, "orders").await).0, 20_000);
+    assert!(matches!(dump_lines(&directory), Err(DumpError::Running(_))), "the node is still running");
+    // A linearizable read ensures that node 0 has applied the writes it forwarded.
+    assert_eq!(crate::cluster::code_and_leaders(&cluster.route(0, "orders").await).0, 20_000);
     cluster.stop(0).await;
 
-    let shown: Vec<String> = all(&folder).expect("readable").iter().map(text).collect();
-    let with = |parts: &[&str]| shown.iter().any(|line| parts.iter().all(|part| line.contains(part)));
+    let lines: Vec<String> = dump_lines(&directory).expect("readable").iter().map(text).collect();
+    let has_line =
+        |parts: &[&str]| lines.iter().any(|line| parts.iter().dump_lines(|part| line.contains(part)));
     for parts in [
         &["identity ", "group=name"][..],
         &["item ", "kind=report", "command=NameReport", "broker_group: \"broker-a\""],
@@ -62,7 +63,11 @@ async fn a_stopped_name_servers_folder_is_shown() {
         &["row ", "family=kv", "namespace=ns", "key=k", "seven"],
         &["row ", "family=counters", "counter=kv", "revision: 1"],
     ] {
-        assert!(with(parts), "{parts:?} in\n{}", shown.join("\n"));
+        assert!(has_line(parts), "{parts:?} in\n{}", lines.join("\n"));
     }
-    assert!(!with(&["damage "]) && !with(&["problem="]) && !with(&["kind=unknown"]), "{}", shown.join("\n"));
+    assert!(
+        !has_line(&["damage "]) && !has_line(&["problem="]) && !has_line(&["kind=unknown"]),
+        "{}",
+        lines.join("\n")
+    );
 }

@@ -6,17 +6,17 @@ use mq_namesrv::Limits;
 use mq_protocol::cluster::ForgetBrokerGroupRequest;
 use mq_protocol::cluster::registry_admin_client::RegistryAdminClient;
 
-use crate::cluster::{Cluster, full, shown};
+use crate::cluster::{Cluster, code_and_leaders, full};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_its_followers_is_not_ready_within_five_seconds() {
     let mut cluster = Cluster::start(Limits::default()).await;
     let leader = cluster.leader().await;
-    let readiness = cluster.nodes[leader].as_ref().expect("runs").readiness();
+    let readiness = cluster.nodes[leader].as_ref().expect("node is running").readiness();
     let becomes = async |ready: bool, seconds| {
-        let began = Instant::now();
+        let started = Instant::now();
         while readiness().ready != ready {
-            assert!(began.elapsed() < Duration::from_secs(seconds), "{}", readiness().reason);
+            assert!(started.elapsed() < Duration::from_secs(seconds), "{}", readiness().reason);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -50,8 +50,8 @@ async fn a_restored_broker_group_registers_once_it_is_forgotten() {
         assert_eq!(result.code, code, "{}", result.message);
     }
     assert!(!cluster.report(follower, &restored).await.stale);
-    assert_eq!(shown(&cluster.route(follower, "kept").await).0, 20_000);
-    assert_eq!(shown(&cluster.route(follower, "gone").await).0, 40_402);
+    assert_eq!(code_and_leaders(&cluster.route(follower, "kept").await).0, 20_000);
+    assert_eq!(code_and_leaders(&cluster.route(follower, "gone").await).0, 40_402);
     for node in cluster.running() {
         cluster.kill(node).await;
     }

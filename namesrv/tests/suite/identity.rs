@@ -1,4 +1,4 @@
-//! A name server refuses a folder that is locked, or that belongs to somebody else.
+//! A name server rejects a data directory that is locked, wiped, or belongs to another node or cluster.
 
 use crate::cluster::{Cluster, deps};
 use mq_namesrv::{Limits, NameServer};
@@ -7,7 +7,7 @@ use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn folders_of_others_are_refused() {
+async fn locked_or_foreign_directories_are_rejected() {
     let mut cluster = Cluster::start(Limits::default()).await;
     let locked = NameServer::start(&cluster.config(0), deps(), Shutdown::new()).await.expect_err("locked");
     assert!(locked.to_string().contains("locked"), "{locked}");
@@ -16,20 +16,20 @@ async fn folders_of_others_are_refused() {
     cluster.stop(0).await;
     let mut foreign = cluster.config(0);
     foreign.cluster = "another".into();
-    let refused = NameServer::start(&foreign, deps(), Shutdown::new()).await.expect_err("another cluster");
-    assert_eq!(refused.exit(), Exit::Identity, "{refused}");
+    let error = NameServer::start(&foreign, deps(), Shutdown::new()).await.expect_err("another cluster");
+    assert_eq!(error.exit(), Exit::Identity, "{error}");
     cluster.stop(1).await;
     let mut foreign = cluster.config(0);
     foreign.data = cluster.data(1);
-    let refused = NameServer::start(&foreign, deps(), Shutdown::new()).await.expect_err("another node");
-    assert_eq!(refused.exit(), Exit::Identity, "{refused}");
+    let error = NameServer::start(&foreign, deps(), Shutdown::new()).await.expect_err("another node");
+    assert_eq!(error.exit(), Exit::Identity, "{error}");
     cluster.run(0).await;
     cluster.run(1).await;
     cluster.leader().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_an_emptied_folder_stops() {
+async fn node_with_a_wiped_directory_stops() {
     let mut cluster = Cluster::start(Limits::default()).await;
     cluster.stop(2).await;
     std::fs::remove_dir_all(cluster.data(2)).expect("emptied");
@@ -42,7 +42,7 @@ async fn a_node_with_an_emptied_folder_stops() {
             let stopped = tokio::time::timeout(std::time::Duration::from_secs(30), token.cancelled());
             let state = node.readiness();
             let stopped = stopped.await;
-            assert!(stopped.is_ok(), "it does not stop by itself: {:?}", state().reason);
+            assert!(stopped.is_ok(), "the node did not stop: {:?}", state().reason);
             node.stop().await;
             shutdown.exit()
         }

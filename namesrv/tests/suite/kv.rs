@@ -1,4 +1,4 @@
-//! Settings on three name servers: revisions, conditions, listings, watchers.
+//! The key-value store on three name servers: revisions, conditional writes, listings and watches.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use mq_protocol::cluster::{
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn kv(cluster: &Cluster, n: usize) -> KvClient<Channel> {
     KvClient::new(cluster.channel(n))
@@ -24,16 +24,16 @@ fn put(key: &str, value: &str, expected: Option<u64>) -> PutKvRequest {
     PutKvRequest { namespace: "ns".into(), key: key.into(), value, expected }
 }
 
-/// Asks node `n` until the name group has decided.
+/// Sends a write to node `n`, retrying while there is no leader.
 async fn change(cluster: &Cluster, n: usize, request: PutKvRequest) -> (i32, ChangeKvResponse) {
     let started = Instant::now();
     loop {
-        let answer = kv(cluster, n).put_kv(request.clone()).await.expect("an answer").into_inner();
-        let code = answer.result.as_ref().expect("a result").code;
+        let response = kv(cluster, n).put_kv(request.clone()).await.expect("a response").into_inner();
+        let code = response.result.as_ref().expect("a result").code;
         if code != 50_002 {
-            return (code, answer);
+            return (code, response);
         }
-        assert!(started.elapsed() < PATIENCE, "not decided: {answer:?}");
+        assert!(started.elapsed() < TIMEOUT, "no result: {response:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -42,18 +42,18 @@ async fn get(cluster: &Cluster, n: usize, key: &str) -> (i32, GetKvResponse) {
     let started = Instant::now();
     loop {
         let request = GetKvRequest { namespace: "ns".into(), key: key.into(), local: false };
-        let answer = kv(cluster, n).get_kv(request).await.expect("an answer").into_inner();
-        let code = answer.result.as_ref().expect("a result").code;
+        let response = kv(cluster, n).get_kv(request).await.expect("a response").into_inner();
+        let code = response.result.as_ref().expect("a result").code;
         if code != 50_002 {
-            return (code, answer);
+            return (code, response);
         }
-        assert!(started.elapsed() < PATIENCE, "no answer: {answer:?}");
+        assert!(started.elapsed() < TIMEOUT, "no response: {response:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 async fn message(stream: &mut Streaming<WatchKvResponse>) -> WatchKvResponse {
-    let next = tokio::time::timeout(PATIENCE, stream.message()).await;
+    let next = tokio::time::timeout(TIMEOUT, stream.message()).await;
     next.expect("in time").expect("no error").expect("not the end")
 }
 
@@ -63,7 +63,7 @@ async fn watch(cluster: &Cluster, n: usize, after: Option<u64>) -> Streaming<Wat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_condition_that_fails_returns_what_is_there_and_everything_survives_a_restart_of_all() {
+async fn failed_condition_returns_the_current_entry_and_data_survives_a_full_restart() {
     let mut cluster = Cluster::start(Limits::default()).await;
     let (code, first) = change(&cluster, 0, put("a", "1", Some(0))).await;
     assert_eq!((code, first.revision), (20_000, 1));
@@ -74,8 +74,8 @@ async fn a_condition_that_fails_returns_what_is_there_and_everything_survives_a_
     assert_eq!(change(&cluster, 2, put("b", "x", None)).await.1.revision, 3);
     let delete = DeleteKvRequest { namespace: "ns".into(), key: "b".into(), expected: Some(3) };
     let leader = cluster.leader().await;
-    let answer = kv(&cluster, leader).delete_kv(delete).await.expect("an answer").into_inner();
-    assert_eq!((answer.result.expect("a result").code, answer.revision), (20_000, 4));
+    let response = kv(&cluster, leader).delete_kv(delete).await.expect("a response").into_inner();
+    assert_eq!((response.result.expect("a result").code, response.revision), (20_000, 4));
     for n in 0..3 {
         cluster.kill(n).await;
     }
@@ -84,48 +84,48 @@ async fn a_condition_that_fails_returns_what_is_there_and_everything_survives_a_
     }
     cluster.leader().await;
     for n in 0..3 {
-        let (code, answer) = get(&cluster, n, "a").await;
-        let entry = answer.entry.expect("there");
-        assert_eq!((code, &entry.value[..], entry.revision, answer.revision), (20_000, &b"2"[..], 2, 4));
+        let (code, response) = get(&cluster, n, "a").await;
+        let entry = response.entry.expect("exists");
+        assert_eq!((code, &entry.value[..], entry.revision, response.revision), (20_000, &b"2"[..], 2, 4));
         assert_eq!(get(&cluster, n, "b").await.0, 40_400, "deleted");
     }
-    assert_eq!(change(&cluster, 0, put("c", "1", None)).await.1.revision, 5, "revisions go on");
+    assert_eq!(change(&cluster, 0, put("c", "1", None)).await.1.revision, 5, "revisions continue");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_hears_every_change_in_order_through_a_change_of_leader() {
+async fn watcher_receives_every_change_in_order_across_a_leader_change() {
     let mut cluster = Cluster::start(Limits::default()).await;
     let leader = cluster.leader().await;
-    let here = (leader + 1) % 3;
-    let mut stream = watch(&cluster, here, Some(0)).await;
-    let mut told = Vec::new();
+    let follower = (leader + 1) % 3;
+    let mut stream = watch(&cluster, follower, Some(0)).await;
+    let mut received = Vec::new();
     for n in 0..10 {
-        assert_eq!(change(&cluster, here, put("k", &n.to_string(), None)).await.0, 20_000);
+        assert_eq!(change(&cluster, follower, put("k", &n.to_string(), None)).await.0, 20_000);
     }
     cluster.kill(leader).await;
-    // A change whose outcome is unknown is left at that: the watcher says what was done.
-    let mut confirmed = 10;
+    // Writes with an unknown outcome are not counted; the watch shows whether they were applied.
+    let mut acknowledged = 10;
     let started = Instant::now();
-    while confirmed < 20 {
-        if change(&cluster, here, put("k", "again", None)).await.0 == 20_000 {
-            confirmed += 1;
+    while acknowledged < 20 {
+        if change(&cluster, follower, put("k", "again", None)).await.0 == 20_000 {
+            acknowledged += 1;
         }
-        assert!(started.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
     }
-    let newest = get(&cluster, here, "k").await.1.revision;
-    while told.last().is_none_or(|last| *last < newest) {
+    let newest = get(&cluster, follower, "k").await.1.revision;
+    while received.last().is_none_or(|last| *last < newest) {
         let WatchKvResponse { result, events, .. } = message(&mut stream).await;
-        assert_eq!(result, None, "told {told:?} of {newest}");
-        told.extend(events.iter().map(|event| event.entry.as_ref().expect("an entry").revision));
+        assert_eq!(result, None, "received {received:?} of {newest}");
+        received.extend(events.iter().map(|event| event.entry.as_ref().expect("an entry").revision));
     }
-    assert_eq!(told, (1..=newest).collect::<Vec<u64>>(), "in order, each once, none left out");
-    let mut late = watch(&cluster, here, Some(newest - 1)).await;
+    assert_eq!(received, (1..=newest).collect::<Vec<u64>>(), "in order, each once, none left out");
+    let mut late = watch(&cluster, follower, Some(newest - 1)).await;
     let events = message(&mut late).await.events;
-    assert_eq!(events.len(), 1, "from the revision that is known already");
+    assert_eq!(events.len(), 1, "the watch starts after the given revision");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listings_go_on_at_their_revision_and_bad_input_has_a_code() {
+async fn listings_continue_at_their_revision_and_invalid_input_is_rejected() {
     let cluster = Cluster::start(Limits::default()).await;
     for key in ["a", "b", "c"] {
         assert_eq!(change(&cluster, 0, put(key, "1", None)).await.0, 20_000);
@@ -138,14 +138,14 @@ async fn listings_go_on_at_their_revision_and_bad_input_has_a_code() {
         revision,
         local: false,
     };
-    let first = kv(&cluster, 1).list_kv(list("", 0)).await.expect("an answer").into_inner();
+    let first = kv(&cluster, 1).list_kv(list("", 0)).await.expect("a response").into_inner();
     assert_eq!((first.revision, first.entries.len(), first.more), (3, 2, true));
     assert_eq!(change(&cluster, 0, put("c", "2", None)).await.0, 20_000);
-    let second = kv(&cluster, 2).list_kv(list("b", 3)).await.expect("an answer").into_inner();
+    let second = kv(&cluster, 2).list_kv(list("b", 3)).await.expect("a response").into_inner();
     assert_eq!(&second.entries[0].value[..], b"1", "as it was at revision 3");
-    let code = |answer: mq_protocol::cluster::ListKvResponse| answer.result.map(|result| result.code);
-    let future = kv(&cluster, 1).list_kv(list("", 99)).await.expect("an answer").into_inner();
-    assert_eq!(code(future), Some(50_002), "may be asked again");
+    let code = |response: mq_protocol::cluster::ListKvResponse| response.result.map(|result| result.code);
+    let future = kv(&cluster, 1).list_kv(list("", 99)).await.expect("a response").into_inner();
+    assert_eq!(code(future), Some(50_002), "a future revision is retryable");
 
     let long = "x".repeat(65_537);
     for (request, expected) in [
@@ -156,26 +156,26 @@ async fn listings_go_on_at_their_revision_and_bad_input_has_a_code() {
         (PutKvRequest { namespace: String::new(), ..put("a", "1", None) }, 40_000),
         (PutKvRequest { namespace: "a b".into(), ..put("a", "1", None) }, 40_000),
     ] {
-        let shown = format!("{:?}/{:?}", request.namespace, request.key);
-        assert_eq!(change(&cluster, 1, request).await.0, expected, "{shown}");
+        let case = format!("{:?}/{:?}", request.namespace, request.key);
+        assert_eq!(change(&cluster, 1, request).await.0, expected, "{case}");
     }
     assert_eq!(get(&cluster, 0, "a").await.1.revision, 4, "nothing was changed");
     let mut stream = watch(&cluster, 0, Some(4)).await;
     let WatchKvResponse { result, revision, events } = message(&mut stream).await;
-    assert_eq!((result, revision, events.len()), (None, 4, 0), "the first message says that it is watched");
+    assert_eq!((result, revision, events.len()), (None, 4, 0), "the first message confirms the watch");
 }
 
-/// Where the log of node `n` begins, by the names of its files.
+/// Returns the start offset of node `n`'s log, from its segment file names.
 fn log_start(cluster: &Cluster, n: usize) -> u64 {
-    let groups = std::fs::read_dir(cluster.data(n)).expect("its data folder");
+    let groups = std::fs::read_dir(cluster.data(n)).expect("data directory");
     let segments = groups.filter_map(|group| std::fs::read_dir(group.ok()?.path().join("commitlog")).ok());
     let names = segments.flatten().filter_map(|file| file.ok()?.file_name().into_string().ok());
     names.filter_map(|name| name.parse().ok()).min().expect("a segment")
 }
 
-/// RB-6 for the name group: its log is bounded by size, and a member that lacks what is gone gets the state.
+/// The log is bounded by size, and a member that needs purged entries gets a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_server_that_was_away_for_longer_than_the_log_lasts_catches_up() {
+async fn follower_behind_the_purged_log_catches_up_from_a_snapshot() {
     let log = LogSection {
         segment_size: 64 << 10,
         frame_limit: 32 << 10,
@@ -186,43 +186,43 @@ async fn a_name_server_that_was_away_for_longer_than_the_log_lasts_catches_up() 
     let value = |number: u32| format!("{number:0>8000}");
     change(&cluster, 0, put("first", &value(0), None)).await;
     let leader = cluster.leader().await;
-    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.kill(away).await;
+    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(lagging).await;
     for number in 0..60 {
         let (code, _) =
             change(&cluster, leader, put(&format!("k{}", number % 20), &value(number), None)).await;
         assert_eq!(code, 20_000);
     }
-    // A checkpoint every few seconds, two of them have to be there.
+    // Purging needs two checkpoints, which are written every few seconds.
     let started = Instant::now();
     while [leader, other].iter().any(|n| log_start(&cluster, *n) < (64 << 10)) {
-        assert!(started.elapsed() < PATIENCE, "the log is never shortened");
+        assert!(started.elapsed() < TIMEOUT, "the log was never purged");
         change(&cluster, leader, put("more", &value(7), None)).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    assert_eq!(log_start(&cluster, away), 0);
+    assert_eq!(log_start(&cluster, lagging), 0);
     let (_, newest) = get(&cluster, leader, "more").await;
-    cluster.run(away).await;
+    cluster.run(lagging).await;
     let started = Instant::now();
     loop {
         let request = GetKvRequest { namespace: "ns".into(), key: "more".into(), local: true };
-        let local = kv(&cluster, away).get_kv(request).await.expect("an answer").into_inner();
+        let local = kv(&cluster, lagging).get_kv(request).await.expect("a response").into_inner();
         if local.revision >= newest.revision {
             break;
         }
-        assert!(started.elapsed() < PATIENCE, "{} of {}", local.revision, newest.revision);
+        assert!(started.elapsed() < TIMEOUT, "{} of {}", local.revision, newest.revision);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert!(log_start(&cluster, away) > 0, "by a snapshot");
+    assert!(log_start(&cluster, lagging) > 0, "by a snapshot");
     for number in 40..60 {
-        let (code, answer) = get(&cluster, away, &format!("k{}", number % 20)).await;
-        let found = answer.entry.expect("an entry").value;
+        let (code, response) = get(&cluster, lagging, &format!("k{}", number % 20)).await;
+        let found = response.entry.expect("an entry").value;
         assert_eq!((code, &found[..]), (20_000, value(number).as_bytes()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_room_changes_are_refused_reads_go_on_and_leadership_moves() {
+async fn full_disk_rejects_writes_serves_reads_and_transfers_leadership() {
     let disk = rustix::fs::statvfs(std::env::temp_dir()).expect("a file system");
     let free_bytes_min = disk.f_bavail * disk.f_frsize / 2 * 3;
     let mut cluster = Cluster::start(Limits { free_bytes_min, ..Limits::default() }).await;
@@ -237,7 +237,7 @@ async fn without_room_changes_are_refused_reads_go_on_and_leadership_moves() {
     }
     let started = Instant::now();
     while change(&cluster, full, put("k", "v", None)).await.0 != 20_000 {
-        assert!(started.elapsed() < Duration::from_secs(20), "two members have room");
+        assert!(started.elapsed() < Duration::from_secs(20), "two members have free space");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for n in 0..3 {

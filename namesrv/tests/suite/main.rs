@@ -1,10 +1,10 @@
-//! Name servers in this process. One program: each one that contains them takes as long to build as the servers do.
+//! In-process name server tests. They share one binary, because each takes as long to link as a server.
 
 mod cluster;
-mod data_folder;
+mod data_directory;
 mod dump;
 mod format_fixtures;
 mod health;
 mod identity;
 mod kv;
-mod three_nodes;
+mod routes;

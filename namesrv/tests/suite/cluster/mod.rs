@@ -1,7 +1,6 @@
 //! Three name servers in this process, over real sockets on loopback.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_namesrv::{
@@ -13,15 +12,12 @@ use mq_protocol::cluster::{
     MemberStatus, ReportRequest, ReportResponse, TopicInfo,
 };
 pub use mq_raft::testkit::free_ports;
-use mq_runtime::clock::SystemClock;
-use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
-use mq_store::{Backend, OsFileSystem};
 use tonic::transport::{Channel, Endpoint};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three nodes, of which some run.
+/// Three nodes, each running or stopped.
 pub struct Cluster {
     dir: tempfile::TempDir,
     members: Vec<MemberSection>,
@@ -36,7 +32,7 @@ impl Cluster {
         Self::start_with(limits, LogSection::default()).await
     }
 
-    /// As [`Self::start`], with another log.
+    /// Like [`Self::start`], with custom log settings.
     pub async fn start_with(limits: Limits, log: LogSection) -> Self {
         let member = |n: usize| {
             let [raft, api] = free_ports::<2>().map(|port| format!("127.0.0.1:{port}"));
@@ -71,7 +67,7 @@ impl Cluster {
         }
     }
 
-    /// Starts node `n` on what its folder holds.
+    /// Starts node `n` on its existing data directory.
     pub async fn run(&mut self, n: usize) {
         let config = self.config(n);
         config.validate().expect("usable settings");
@@ -80,18 +76,18 @@ impl Cluster {
     }
 
     pub async fn kill(&mut self, n: usize) {
-        self.nodes[n].take().expect("runs").kill().await;
+        self.nodes[n].take().expect("node is running").kill().await;
     }
 
     pub async fn stop(&mut self, n: usize) {
-        self.nodes[n].take().expect("runs").stop().await;
+        self.nodes[n].take().expect("node is running").stop().await;
     }
 
     pub fn running(&self) -> Vec<usize> {
         (0..3).filter(|n| self.nodes[*n].is_some()).collect()
     }
 
-    /// The running node that the running ones agree on.
+    /// Waits until the running nodes agree on a running leader, and returns it.
     pub async fn leader(&self) -> usize {
         let nodes = || self.nodes.iter().flatten();
         let started = Instant::now();
@@ -103,7 +99,7 @@ impl Cluster {
                     return n;
                 }
             }
-            assert!(started.elapsed() < PATIENCE, "no leader: {seen:?}");
+            assert!(started.elapsed() < TIMEOUT, "no leader: {seen:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -116,52 +112,46 @@ impl Cluster {
         RegistryClient::new(self.channel(n))
     }
 
-    /// Reports through node `n` until the name group has decided.
+    /// Sends a report to node `n`, retrying until the outcome is known.
     pub async fn report(&self, n: usize, report: &ReportRequest) -> ReportResponse {
         let started = Instant::now();
         loop {
-            let answer =
-                self.registry(n).report(report.clone()).await.expect("an answer in the body").into_inner();
-            let code = answer.result.as_ref().expect("a result").code;
+            let response = self.registry(n).report(report.clone()).await.expect("a response").into_inner();
+            let code = response.result.as_ref().expect("a result").code;
             if !matches!(code, 50_002 | 50_400) {
-                return answer;
+                return response;
             }
-            assert!(started.elapsed() < PATIENCE, "not decided: {answer:?}");
+            assert!(started.elapsed() < TIMEOUT, "no result: {response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// What node `n` says of a topic, behind everything that was confirmed before.
+    /// Reads a topic's route linearizably from node `n`.
     pub async fn route(&self, n: usize, name: &str) -> GetTopicRouteResponse {
         let request =
             GetTopicRouteRequest { namespace: String::new(), name: name.to_owned(), linearizable: true };
         let started = Instant::now();
         loop {
-            let asked = self.registry(n).get_topic_route(request.clone()).await;
-            let answer = asked.expect("an answer in the body").into_inner();
-            if answer.result.as_ref().expect("a result").code != 50_002 {
-                return answer;
+            let result = self.registry(n).get_topic_route(request.clone()).await;
+            let response = result.expect("a response").into_inner();
+            if response.result.as_ref().expect("a result").code != 50_002 {
+                return response;
             }
-            assert!(started.elapsed() < PATIENCE, "no route: {answer:?}");
+            assert!(started.elapsed() < TIMEOUT, "no route: {response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     pub async fn cluster(&self, n: usize) -> GetClusterResponse {
-        self.registry(n).get_cluster(GetClusterRequest {}).await.expect("an answer").into_inner()
+        self.registry(n).get_cluster(GetClusterRequest {}).await.expect("a response").into_inner()
     }
 }
 
 pub fn deps() -> Deps {
-    Deps {
-        fs: Arc::new(OsFileSystem),
-        clock: Arc::new(SystemClock::new()),
-        random: Random::from_os(),
-        backend: Backend::Rocks,
-    }
+    Deps::system()
 }
 
-/// The leader of a broker group says who it is; its topics are as they were.
+/// Returns a heartbeat: a report without topic changes.
 pub fn keep_alive(term: u64, applied: u64) -> ReportRequest {
     let member = |id: u64| MemberStatus {
         node_id: id,
@@ -169,7 +159,7 @@ pub fn keep_alive(term: u64, applied: u64) -> ReportRequest {
         client_address: format!("10.0.0.{id}:8081"),
         role: "data".into(),
         voter: true,
-        // Differs from report to report, and is no news.
+        // Changes with every report, but must not count as a membership change.
         matched_index: Some(applied),
         ..MemberStatus::default()
     };
@@ -185,7 +175,7 @@ pub fn keep_alive(term: u64, applied: u64) -> ReportRequest {
     }
 }
 
-/// All its topics, in one part.
+/// Returns a single-part full report.
 pub fn full(term: u64, to: u64, topics: &[&str]) -> ReportRequest {
     let topic = |name: &&str| TopicInfo {
         name: (*name).into(),
@@ -198,9 +188,9 @@ pub fn full(term: u64, to: u64, topics: &[&str]) -> ReportRequest {
     ReportRequest { full: Some(full), ..keep_alive(term, to) }
 }
 
-/// The code of a route answer, and the address that it names.
-pub fn shown(answer: &GetTopicRouteResponse) -> (i32, String) {
-    let code = answer.result.as_ref().map_or(0, |result| result.code);
-    let groups = answer.route.iter().flat_map(|route| &route.groups);
+/// Returns a route response's code and leader addresses.
+pub fn code_and_leaders(response: &GetTopicRouteResponse) -> (i32, String) {
+    let code = response.result.as_ref().map_or(0, |result| result.code);
+    let groups = response.route.iter().flat_map(|route| &route.groups);
     (code, groups.map(|group| group.leader_client_address.clone()).collect::<Vec<_>>().join(" "))
 }

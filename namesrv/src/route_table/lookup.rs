@@ -1,33 +1,33 @@
-//! Questions to the route table.
+//! Route table queries.
 
 use mq_protocol::cluster::{
     BrokerGroupInfo, MemberStatus, NameMember, NameTopic, TopicInfo, TopicRoute, TopicRouteGroup,
 };
 
-use super::{Group, RouteTable, key_of_text, topic_key};
+use super::{Group, RouteTable, key_from_cursor, topic_key};
 
 impl RouteTable {
-    /// A broker group by name.
+    /// Returns the broker group with this name.
     #[must_use]
     pub fn group(&self, name: &str) -> Option<&Group> {
         self.groups.get(name)
     }
 
-    /// All broker groups by name.
+    /// Returns all broker groups, ordered by name.
     pub fn groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.values()
     }
 
-    /// Number of topics, each counted once.
+    /// Returns the number of distinct topics.
     #[must_use]
     pub fn topic_count(&self) -> usize {
-        self.holders.len()
+        self.topic_groups.len()
     }
 
-    /// Routes of the topics with these keys, in their order; one that is gone is a route without groups.
+    /// Returns the route for each key. A deleted topic yields a route without groups.
     pub fn routes_of<'a>(&'a self, keys: impl Iterator<Item = &'a str>) -> impl Iterator<Item = TopicRoute> {
         keys.map(|key| {
-            self.route_of(key).unwrap_or_else(|| {
+            self.route_by_key(key).unwrap_or_else(|| {
                 let (namespace, name) = key.split_once('\0').unwrap_or(("", key));
                 let topic =
                     TopicInfo { namespace: namespace.into(), name: name.into(), ..TopicInfo::default() };
@@ -36,40 +36,40 @@ impl RouteTable {
         })
     }
 
-    /// Where a topic is. Groups that are lost are left out as long as another one holds the topic.
+    /// Returns a topic's route. Lost groups are omitted unless all of the topic's groups are lost.
     #[must_use]
     pub fn route(&self, namespace: &str, name: &str) -> Option<TopicRoute> {
-        self.route_of(&topic_key(namespace, name))
+        self.route_by_key(&topic_key(namespace, name))
     }
 
-    /// Routes of the topics behind `start_after`, the text `namespace%name` of one, in the order of namespace and name;
-    /// whether there are more.
+    /// Returns up to `limit` routes after the cursor `start_after` (`namespace%name`), ordered by namespace
+    /// and name, and whether more follow.
     #[must_use]
     pub fn routes(&self, start_after: &str, limit: usize) -> (Vec<TopicRoute>, bool) {
-        let start_after = key_of_text(start_after);
+        let start_after = key_from_cursor(start_after);
         let after = (std::ops::Bound::Excluded(start_after.as_str()), std::ops::Bound::Unbounded);
-        let mut keys = self.holders.range::<str, _>(after).map(|(key, _)| key);
-        let routes = keys.by_ref().take(limit).filter_map(|key| self.route_of(key)).collect();
+        let mut keys = self.topic_groups.range::<str, _>(after).map(|(key, _)| key);
+        let routes = keys.by_ref().take(limit).filter_map(|key| self.route_by_key(key)).collect();
         (routes, keys.next().is_some())
     }
 
-    fn route_of(&self, key: &str) -> Option<TopicRoute> {
-        let holders: Vec<(&Group, &NameTopic)> = self
-            .holders
+    fn route_by_key(&self, key: &str) -> Option<TopicRoute> {
+        let topic_groups: Vec<(&Group, &NameTopic)> = self
+            .topic_groups
             .get(key)?
             .iter()
             .filter_map(|name| self.groups.get(name))
             .filter_map(|group| group.topics.get(key).map(|topic| (group, topic)))
             .collect();
-        let all_lost = holders.iter().all(|(group, _)| group.record.lost);
-        let topic = holders.first().map(|(_, topic)| topic_info(topic));
-        let shown = holders.iter().filter(|(group, _)| all_lost || !group.record.lost);
-        Some(TopicRoute { topic, groups: shown.map(|(group, topic)| route_group(group, topic)).collect() })
+        let all_lost = topic_groups.iter().all(|(group, _)| group.record.lost);
+        let topic = topic_groups.first().map(|(_, topic)| topic_info(topic));
+        let listed = topic_groups.iter().filter(|(group, _)| all_lost || !group.record.lost);
+        Some(TopicRoute { topic, groups: listed.map(|(group, topic)| route_group(group, topic)).collect() })
     }
 }
 
 impl Group {
-    /// As `GetCluster` shows it; what is soft state is left out.
+    /// Returns the group's entry for `GetCluster`, without the heartbeat age, which is not replicated.
     #[must_use]
     pub fn info(&self, cluster: &str) -> BrokerGroupInfo {
         let record = &self.record;
@@ -88,9 +88,9 @@ impl Group {
         }
     }
 
-    /// What the routes of its topics show of the group itself.
+    /// Returns the group's state that affects routes: its leader's client address and whether it is lost.
     #[must_use]
-    pub fn shown_in_routes(&self) -> (String, bool) {
+    pub fn routing_state(&self) -> (String, bool) {
         (self.leader_client_address(), self.record.lost)
     }
 
