@@ -26,7 +26,7 @@ mod server;
 pub mod state_machine;
 
 #[expect(deprecated, reason = "re-exports a deprecated alias")]
-pub use compat::InvalidSetting;
+pub use compat::Unusable;
 pub use config::{
     Config, InvalidSetting, Limits, LogSection, MemberSection, NameSection, TimerProfile, TimersSection,
 };

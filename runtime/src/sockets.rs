@@ -15,13 +15,13 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
-use std::timeout::Duration;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::Shutdown;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::timeout::Sleep;
+use tokio::time::Sleep;
 
 /// Delay after a failed accept, usually caused by running out of descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -146,7 +146,7 @@ impl Listener {
                 Err(_) if self.sockets.closed() => std::future::pending().await,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection");
-                    tokio::timeout::sleep(ACCEPT_BACKOFF).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -179,7 +179,7 @@ impl Connection {
     #[must_use]
     pub fn with_handshake_timeout(mut self, bytes: usize, timeout: Duration) -> Self {
         self.handshake =
-            Some(Handshake { remaining: bytes, deadline: Box::pin(tokio::timeout::sleep(timeout)) });
+            Some(Handshake { remaining: bytes, deadline: Box::pin(tokio::time::sleep(timeout)) });
         self
     }
 
@@ -274,7 +274,7 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use std::timeout::Instant;
+    use std::time::Instant;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -300,12 +300,12 @@ mod tests {
         let (second, second_address) = listening(&other).await;
         sockets.end();
         let mut byte = [0];
-        let end = tokio::timeout::timeout(Duration::from_secs(5), client.read(&mut byte)).await;
+        let end = tokio::time::timeout(Duration::from_secs(5), client.read(&mut byte)).await;
         assert_eq!(end.expect("closed in time").expect("clean EOF"), 0);
         let error = TcpStream::connect(address).await.expect_err("listener is closed");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         drop(waiting);
-        assert!(tokio::timeout::timeout(Duration::from_millis(200), listener.accept()).await.is_err());
+        assert!(tokio::time::timeout(Duration::from_millis(200), listener.accept()).await.is_err());
         let late = TcpStream::connect(second_address).await.expect("the other set is unaffected");
         let (stream, _) = second.listener.accept().await.expect("accepts");
         let mut late_accepted = sockets.connection(stream);
@@ -365,7 +365,7 @@ mod tests {
         let mut server = server.with_handshake_timeout(3, timeout);
         client.write_all(b"abc").await.expect("writes");
         assert_eq!(server.read(&mut bytes).await.expect("reads"), 3);
-        let quiet = tokio::timeout::timeout(2 * timeout, server.read(&mut bytes)).await;
+        let quiet = tokio::time::timeout(2 * timeout, server.read(&mut bytes)).await;
         assert!(quiet.is_err(), "the timeout no longer applies after the handshake");
     }
 }

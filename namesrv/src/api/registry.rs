@@ -1,7 +1,6 @@
 //! The registry service for brokers and administrators.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::registry_server::Registry;

@@ -32,7 +32,7 @@ fn not_implemented() -> v2::Status {
 
 impl RouteApi {
     fn queues(&self, request: &Request<v2::QueryRouteRequest>) -> Result<Vec<v2::MessageQueue>, NameError> {
-        RequestContext::from_error(request.metadata())?;
+        RequestContext::from_metadata(request.metadata())?;
         let topic = request.get_ref().topic.as_ref();
         let topic = topic.ok_or_else(|| NameError::BadRequest("the request has no topic".to_owned()))?;
         names::namespace(&topic.resource_namespace)?;

@@ -99,6 +99,8 @@ impl Document {
 
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         self.reject_java_properties()?;
+        // Declared first because `root` borrows from it.
+        let numbers;
         let mut root = DeTable::parse(&self.file.text).map_err(|error| self.explain(&error))?;
         // Overrides are padded with spaces so that the parser's spans match their positions in the document.
         let padded: Vec<String> = self.overrides.iter().map(Override::padded).collect();
@@ -106,24 +108,22 @@ impl Document {
             let value = entry.value(padded).map_err(|error| self.explain(&error))?;
             insert(root.get_mut(), &entry.key.path, value);
         }
-        let numbers = self.convert_units(root.get_ref())?;
-        // Rebound so that it may borrow from `numbers`.
-        let mut root = root;
-        for (path, number) in &numbers {
+        numbers = self.convert_units(root.get_ref())?;
+        for (key, number) in &numbers {
+            let path: Vec<_> = key.split('.').map(str::to_owned).collect();
             let value = DeValue::parse(number.get_ref()).map_err(|error| self.explain(&error))?;
-            insert(root.get_mut(), path, Spanned::new(number.span(), value.into_inner()));
+            insert(root.get_mut(), &path, Spanned::new(number.span(), value.into_inner()));
         }
         T::deserialize(Deserializer::from(root)).map_err(|error| self.explain(&error))
     }
 
-    /// Returns the path and integer value of each duration or size that is given as a string.
-    fn convert_units(&self, root: &DeTable<'_>) -> Result<Vec<(Vec<String>, Spanned<String>)>, ConfigError> {
+    /// Returns the key and integer value of each duration or size that is given as a string.
+    fn convert_units(&self, root: &DeTable<'_>) -> Result<Vec<(String, Spanned<String>)>, ConfigError> {
         let convert = |key: &String| {
             let (unit, value) = (Unit::from_key(key)?, find(root, key)?);
             let text = value.get_ref().as_str()?;
-            let path = key.split('.').map(str::to_owned).collect();
             let number = unit.parse(text).map_err(|problem| self.reject(key, problem));
-            Some(number.map(|number| (path, Spanned::new(value.span(), number.to_string()))))
+            Some(number.map(|number| (key.clone(), Spanned::new(value.span(), number.to_string()))))
         };
         self.keys.iter().filter_map(convert).collect()
     }
