@@ -1,5 +1,6 @@
 //! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
 
+mod consume;
 mod validate;
 mod warnings;
 
@@ -8,7 +9,7 @@ use std::path::PathBuf;
 pub use mq_raft::{TimerProfile, TimersSection};
 use serde::{Deserialize, Serialize};
 
-pub use crate::consume::ConsumeSection;
+pub use self::consume::ConsumeSection;
 
 use crate::tls::TlsSection;
 

@@ -1,36 +1,33 @@
-//! `mqbroker`: one or more broker groups in one process. Each group is one Raft group whose log is the CommitLog.
+//! The RaftMQ broker: one or more broker groups in one process. Each is a Raft group whose log is the CommitLog.
 //!
-//! Knows: messages, topics, subscription groups, clients, the leader's duties, how other nodes are asked. Does not
-//! know: how entries are replicated (`mq_raft`), how bytes reach the disk (`mq_store`), the name servers' state.
+//! The modules form layers, and each imports only from those below it:
 //!
-//! The way of a message: [`api`] translates, [`produce`] admits and encodes, the log replicates, [`state`] applies
-//! and makes it visible, [`consume`] hands it out.
+//! | Layer | Responsibility |
+//! |---|---|
+//! | `frontend` | decodes requests of a network protocol and encodes responses |
+//! | [`service`] | validates, routes and traces requests; tracks clients |
+//! | [`cluster`] | outgoing RPC: forwarding, the route cache, registration |
+//! | [`group`] | one broker group: produce, consume, delays, transactions, retention |
+//! | [`state`] | the deterministic state machine and dispatch to ConsumeQueues |
+//! | [`model`] | requests, responses, the request context and errors |
 
-// Handlers nest: a call, its forwarding, the client of the generated code.
+// The futures of a handler, its forwarding and the generated client nest deeply.
 #![recursion_limit = "256"]
 
-pub mod api;
-pub mod clients;
+pub mod cluster;
+mod compat;
 pub mod config;
-pub mod consume;
-pub mod disk;
 pub mod dump;
-pub mod error;
-pub mod forward;
+mod frontend;
 pub mod group;
-pub mod metrics;
+pub mod model;
 mod open_files;
-mod outage;
-pub mod produce;
-pub mod ready;
-pub mod refusal;
-pub mod registration;
-pub mod retention;
-pub mod routes;
 mod server;
+pub mod service;
 pub mod state;
-pub mod streams;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use config::{Config, ConfigError};
 pub use mq_node::{Deps, tls};
 pub use server::{Broker, StartError};

@@ -112,7 +112,8 @@ async fn serve(config: &Config, announce: bool) -> Result<Exit, NotStarted> {
     let metrics_address = metrics_port.local_addr().map_err(failed)?;
     let probes_address = admin_port.local_addr().map_err(failed)?;
     // Serve probes first: starting a group can take as long as fetching lost data from its peers.
-    let check: Arc<OnceLock<Box<dyn Fn() -> mq_broker::ready::Readiness + Send + Sync>>> = Arc::default();
+    let check: Arc<OnceLock<Box<dyn Fn() -> mq_broker::group::ready::Readiness + Send + Sync>>> =
+        Arc::default();
     let probe = {
         let check = Arc::clone(&check);
         move || match check.get().map(|check| check()) {

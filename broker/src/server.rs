@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_node::Deps;
-use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
-use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use mq_node::listener::{Bound, Listener, Port};
 use mq_raft::{Transport, exit_of_store};
 use mq_runtime::admin_http::BindError;
 use mq_runtime::exit::Exit;
@@ -18,36 +17,22 @@ use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
 use mq_store::{DataLock, StoreError};
 use prometheus_client::registry::Registry;
-use tokio::sync::Semaphore;
-use tonic::service::Routes as GrpcRoutes;
 
-use crate::api::admin::AdminApi;
-use crate::api::grpc::context::Port;
-use crate::api::grpc::handed_over::HandedOver;
-use crate::api::grpc::unread::Unread;
-use crate::api::grpc::{AutoCreate, MessagingApi};
-use crate::api::listener::{self, Bound, Listener};
-use crate::clients::Clients;
+use self::start::Starting;
+use crate::cluster::{admin, registration};
 use crate::config::{Config, ConfigError};
-use crate::disk::DiskRoom;
-use crate::disk::headroom::{Headroom, HeadroomFs};
-use crate::disk::members::MembersRoom;
-use crate::forward::{Forward, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::group::{BrokerGroup, Groups};
-use crate::metrics::Metrics;
+use crate::frontend;
+use crate::group::disk::DiskRoom;
+use crate::group::disk::headroom::{Headroom, HeadroomFs};
+use crate::group::disk::members::MembersRoom;
+use crate::group::ready::{Readiness, readiness};
+use crate::group::retention::Retention;
+use crate::group::{BrokerGroup, Groups, consume, delay, transaction};
 use crate::open_files::Connections;
-use crate::produce;
-use crate::produce::other_brokers::OtherBrokers;
-use crate::ready::{Readiness, readiness};
-use crate::registration;
-use crate::retention::Retention;
-use crate::routes::{NameServers, Routes};
+use crate::service::{AdminService, BrokerService};
 use crate::tls::{Security, TlsError};
-use start::Starting;
 
 const REFRESH_METRICS_EVERY: Duration = Duration::from_secs(1);
-/// Heartbeats that may be on their way to leaders.
-const COPIES_MAX: usize = 2_048;
 /// Tasks have this long to end after everything else has.
 const TASKS_END_MAX: Duration = Duration::from_secs(2);
 
@@ -85,8 +70,7 @@ impl StartFailure for StartError {
 pub struct Broker {
     client_address: SocketAddr,
     api_address: SocketAddr,
-    groups: Arc<Groups>,
-    metrics: Arc<Metrics>,
+    admin: Arc<AdminService>,
     transport: Arc<Transport>,
     listeners: [Listener; 2],
     tasks: Tasks,
@@ -121,23 +105,27 @@ impl Broker {
         disk.measure(&config.data);
         let watch = Arc::clone(&disk).watch(config.data.clone(), tasks.token());
         tasks.spawn("room on disk", OnError::StopProcess, watch);
-        let parts = Arc::new(Parts::new(&config, &deps, (disk, tasks.clone())));
+        let parts = Arc::new(Parts::new(&config, &deps, disk, tasks.clone()));
         let starting = Starting::new(&config, &deps, &transport, &parts);
         if let Err(error) = starting.first().await {
             // What runs already lets its files and ports go.
             tasks.shutdown().stop();
-            futures::future::join_all(parts.messaging.groups.iter().map(|group| group.raft.shutdown())).await;
+            futures::future::join_all(parts.service.cluster.groups.iter().map(|group| group.raft.shutdown()))
+                .await;
             transport.stop().await;
             return Err(error);
         }
         parts.run_background();
-        parts.messaging.metrics.open_files_max(connections.files);
-        let listeners = parts.serve(&config, &deps, (client, security, api), connections);
+        parts.service.metrics.open_files_max(connections.files);
+        let (client_routes, api_routes) = frontend::routes(&parts.admin);
+        let listeners = [
+            frontend::serve(client, client_routes, connections.client, security),
+            frontend::serve(api, api_routes, connections.api, Security::off()),
+        ];
         Ok(Self {
             client_address: taken.client,
             api_address: taken.api,
-            groups: Arc::clone(&parts.messaging.groups),
-            metrics: Arc::clone(&parts.messaging.metrics),
+            admin: Arc::clone(&parts.admin),
             transport,
             listeners,
             tasks,
@@ -157,17 +145,27 @@ impl Broker {
 
     /// The broker groups of this process.
     pub fn groups(&self) -> &Arc<Groups> {
-        &self.groups
+        &self.service().cluster.groups
+    }
+
+    /// Returns the service that the front ends call for producers and consumers.
+    pub fn service(&self) -> &Arc<BrokerService> {
+        &self.admin.broker
+    }
+
+    /// Returns the service behind the admin API.
+    pub fn admin(&self) -> &Arc<AdminService> {
+        &self.admin
     }
 
     /// Makes the figures visible.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        self.metrics.register(registry);
+        self.service().metrics.register(registry);
     }
 
     /// A closure that answers `/readyz`.
     pub fn readiness(&self) -> impl Fn() -> Readiness + Send + Sync + Clone + 'static {
-        let (groups, stopping) = (Arc::clone(&self.groups), self.tasks.token());
+        let (groups, stopping) = (Arc::clone(self.groups()), self.tasks.token());
         move || readiness(&groups, stopping.is_cancelled())
     }
 
@@ -177,7 +175,7 @@ impl Broker {
         self.tasks.shutdown().stop();
         let [client, api] = &self.listeners;
         tokio::join!(client.stop(), api.stop());
-        futures::future::join_all(self.groups.iter().map(|group| group.raft.shutdown())).await;
+        futures::future::join_all(self.groups().iter().map(|group| group.raft.shutdown())).await;
         self.transport.stop().await;
         if !self.tasks.wait(TASKS_END_MAX).await {
             tracing::warn!("tasks did not end in time");
@@ -198,7 +196,7 @@ impl Broker {
         let [client, api] = &self.listeners;
         client.abort();
         api.abort();
-        futures::future::join_all(self.groups.iter().map(|group| group.raft.kill())).await;
+        futures::future::join_all(self.groups().iter().map(|group| group.raft.kill())).await;
         // The ports are free only when the aborted tasks have ended.
         tokio::join!(client.stop(), api.stop(), self.transport.stop());
     }
@@ -231,136 +229,82 @@ impl Taken {
     }
 }
 
-/// What serves calls, before it is put on ports.
+/// The services, and the background tasks around them.
 struct Parts {
-    cluster: String,
-    messaging: MessagingApi,
-    servers: Arc<NameServers>,
-    disk: Arc<DiskRoom>,
+    service: Arc<BrokerService>,
+    admin: Arc<AdminService>,
     members: Arc<MembersRoom>,
-    retention: Arc<Retention>,
 }
 
 impl Parts {
-    fn new(config: &Config, deps: &Deps, (disk, tasks): (Arc<DiskRoom>, Tasks)) -> Self {
-        let limits = &config.limits;
-        let leader_wait = Duration::from_millis(limits.leader_wait_ms_max);
-        let forward = Arc::new(Forward::new(config.node.clone(), leader_wait));
-        let servers = Arc::new(NameServers::new(config.name.members.clone(), Arc::clone(&forward)));
-        let groups = config.broker.group.iter().map(|group| group.name.clone());
-        let groups = Arc::new(Groups::expecting(groups));
-        let client_address = own_client_address(config);
-        let messaging = MessagingApi {
-            groups: Arc::clone(&groups),
-            forward,
-            routes: Arc::new(Routes::new(
-                Arc::clone(&servers),
-                Box::new(move |name| groups.is_current(name)),
-            )),
-            clients: Arc::new(Clients::new(limits.clients_max as usize)),
-            metrics: Arc::new(Metrics::new(config)),
-            limits: Arc::new(limits.clone()),
-            auto: AutoCreate { topics: config.auto_create_topics, groups: config.auto_create_groups },
-            store_host: store_host(&client_address),
-            client_address: client_address.into(),
-            clock: Arc::clone(&deps.clock),
-            copies: Arc::new(Semaphore::new(COPIES_MAX)),
-            waiting: Arc::new(Semaphore::new(limits.waiting_receives_max as usize)),
-            unread: Arc::new(Unread::new(limits.unread_bytes_max)),
-            handed_over: Arc::new(HandedOver::new(config.consume.renewed_invisible_ms)),
-            streams: Arc::new(Semaphore::new(limits.clients_max as usize)),
-            producers: Arc::default(),
-            stopping: tasks.token(),
+    fn new(config: &Config, deps: &Deps, disk: Arc<DiskRoom>, tasks: Tasks) -> Self {
+        let address = own_client_address(config);
+        let service = Arc::new(BrokerService::new(
+            config,
+            address.clone(),
+            store_host(&address),
+            Arc::clone(&deps.clock),
             tasks,
-        };
+        ));
         let members = Arc::new(MembersRoom::default());
-        let retention = Retention::new(config.retention.clone(), config.disk.clone(), Arc::clone(&members));
-        let cluster = config.cluster.clone();
-        Self { cluster, messaging, servers, disk, members, retention: Arc::new(retention) }
+        let retention =
+            Arc::new(Retention::new(config.retention.clone(), config.disk.clone(), Arc::clone(&members)));
+        let admin = Arc::new(AdminService {
+            broker: Arc::clone(&service),
+            random: deps.random.clone(),
+            disk,
+            retention,
+        });
+        Self { service, admin, members }
     }
 
-    /// A broker group has started: calls find it, and what is done for each group begins.
-    fn attend(&self, group: &Arc<BrokerGroup>) {
-        let MessagingApi { groups, clients, tasks, stopping, .. } = &self.messaging;
-        groups.started(Arc::clone(group));
-        let (cluster, servers) = (self.cluster.clone(), Arc::clone(&self.servers));
-        let run = registration::run(cluster, Arc::clone(group), servers, stopping.clone());
+    /// Makes a started broker group available to requests and spawns its background tasks.
+    fn add_group(&self, group: &Arc<BrokerGroup>) {
+        let BrokerService { config, cluster, clients, tasks, .. } = &*self.service;
+        cluster.groups.started(Arc::clone(group));
+        let name_servers = Arc::clone(&cluster.name_servers);
+        let run = registration::run(config.cluster.clone(), Arc::clone(group), name_servers, tasks.token());
         tasks.spawn("registration", OnError::StopProcess, run);
-        let run = Arc::clone(&self.retention).run(Arc::clone(group), stopping.clone());
+        let run = Arc::clone(&self.admin.retention).run(Arc::clone(group), tasks.token());
         tasks.spawn("retention", OnError::StopProcess, run);
-        let run = produce::delay::run(Arc::clone(group), stopping.clone());
-        tasks.spawn("delayed messages", OnError::StopProcess, run);
-        let run = crate::consume::upkeep::run(Arc::clone(group), Arc::clone(clients), stopping.clone());
-        tasks.spawn("upkeep of deliveries", OnError::StopProcess, run);
-        let checks = produce::transaction::Checks {
+        tasks.spawn("delayed messages", OnError::StopProcess, delay::run(Arc::clone(group), tasks.token()));
+        let clients = Arc::clone(clients);
+        let run = consume::upkeep::run(
+            Arc::clone(group),
+            move |id, within| clients.seen_within(id, within),
+            tasks.token(),
+        );
+        tasks.spawn("delivery maintenance", OnError::StopProcess, run);
+        let checks = transaction::Checks {
             group: Arc::clone(group),
-            streams: Arc::clone(&self.messaging.producers),
-            forward: Arc::clone(&self.messaging.forward),
-            others: Arc::new(OtherBrokers::new(Arc::clone(&self.servers))),
-            interval_ms: self.messaging.limits.transaction_check_interval_ms,
-            checks_max: self.messaging.limits.transaction_checks_max,
-            age_ms_max: self.messaging.limits.transaction_age_ms_max,
+            sender: self.service.clone(),
+            interval_ms: config.limits.transaction_check_interval_ms,
+            checks_max: config.limits.transaction_checks_max,
+            age_ms_max: config.limits.transaction_age_ms_max,
         };
-        tasks.spawn("checks of transactions", OnError::StopProcess, checks.run(stopping.clone()));
+        tasks.spawn("transaction checks", OnError::StopProcess, checks.run(tasks.token()));
     }
 
     fn run_background(&self) {
-        let MessagingApi { groups, routes, clients, metrics, tasks, stopping, .. } = &self.messaging;
-        let room = Arc::clone(&self.members);
-        let room = room.watch(Arc::clone(groups), Arc::clone(&self.messaging.forward), stopping.clone());
-        tasks.spawn("room on other disks", OnError::StopProcess, room);
-        tasks.spawn("routes", OnError::StopProcess, Arc::clone(routes).run(stopping.clone()));
-        let confirming = self.messaging.clone().confirm_deliveries();
-        tasks.spawn("confirmations of deliveries", OnError::StopProcess, confirming);
-        let (groups, clients, metrics) = (Arc::clone(groups), Arc::clone(clients), Arc::clone(metrics));
-        let (routes, stop) = (Arc::clone(routes), stopping.clone());
+        let BrokerService { cluster, tasks, .. } = &*self.service;
+        let forwarder = Arc::clone(&cluster.forwarder);
+        let status = move |address, timeout| admin::status(Arc::clone(&forwarder), address, timeout);
+        let run = Arc::clone(&self.members).watch(Arc::clone(&cluster.groups), status, tasks.token());
+        tasks.spawn("member disk usage", OnError::StopProcess, run);
+        tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
+        tasks.spawn(
+            "delivery confirmations",
+            OnError::StopProcess,
+            Arc::clone(&self.service).confirm_deliveries(),
+        );
+        let (service, stop) = (Arc::clone(&self.service), tasks.token());
         tasks.spawn("metrics", OnError::StopProcess, async move {
+            let BrokerService { cluster, clients, metrics, .. } = &*service;
             while tokio::time::timeout(REFRESH_METRICS_EVERY, stop.cancelled()).await.is_err() {
-                metrics.refresh(&groups, &clients);
-                metrics.health.refresh(&groups, &routes);
+                metrics.refresh(&cluster.groups, clients);
+                metrics.health.refresh(&cluster.groups, &cluster.routes);
             }
         });
-    }
-
-    fn serve(
-        &self,
-        config: &Config,
-        deps: &Deps,
-        (client, security, api): (Bound, Security, Bound),
-        connections: Connections,
-    ) -> [Listener; 2] {
-        let messaging = || {
-            MessagingServiceServer::new(self.messaging.clone())
-                .max_decoding_message_size(REQUEST_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX)
-        };
-        // Plain data of numbers and names: there is nothing in it that TOML cannot say.
-        let settings = toml::to_string(config).unwrap_or_else(|error| format!("# {error}\n"));
-        let admin = BrokerAdminServer::new(AdminApi {
-            cluster: config.cluster.as_str().into(),
-            groups: Arc::clone(&self.messaging.groups),
-            forward: Arc::clone(&self.messaging.forward),
-            random: deps.random.clone(),
-            disk: Arc::clone(&self.disk),
-            settings: settings.into(),
-            retention: Arc::clone(&self.retention),
-            producers: Arc::clone(&self.messaging.producers),
-            routes: Arc::clone(&self.messaging.routes),
-            clients: Arc::clone(&self.messaging.clients),
-        })
-        // The check of a transaction holds its whole message.
-        .max_decoding_message_size(REQUEST_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let groups = Arc::clone(&self.messaging.groups);
-        let members = mq_raft::member_admin(Arc::new(move |name: &str| {
-            let found = if name.is_empty() { groups.only() } else { groups.named(name) };
-            found.map(|group| group.raft.clone())
-        }));
-        let for_nodes = GrpcRoutes::new(messaging()).add_service(admin).add_service(members);
-        [
-            listener::serve(client, GrpcRoutes::new(messaging()), connections.client, security),
-            listener::serve(api, for_nodes, connections.api, Security::off()),
-        ]
     }
 }
 

@@ -25,6 +25,10 @@ pub const AUTHORIZATION: &str = "authorization";
 
 /// Names the node that forwarded a request. Such a request is never forwarded again.
 pub const FORWARDED: &str = "x-mq-forwarded";
+/// On a forwarded request: the client's socket address, as the forwarding node saw it.
+pub const CLIENT_ADDRESS: &str = "x-mq-client-address";
+/// On a forwarded request: the name of the authenticated user, in UTF-8.
+pub const PRINCIPAL: &str = "x-mq-principal-bin";
 /// `1`: a follower returns 50002 with [`LEADER`] instead of forwarding the request.
 pub const NO_FORWARD: &str = "x-mq-no-forward";
 /// Leader of the broker group: [`LeaderHint`].

@@ -19,6 +19,8 @@ pub mod token;
 pub mod topic_type;
 
 pub use error::FormatError;
+// These enumerations are also stored in the log and used by the admin API, whichever protocol a client speaks.
+pub use v2::{ClientType, Code as ErrorCode, MessageType};
 
 /// Messages, clients and servers of the RocketMQ 5 protocol (`apache.rocketmq.v2`).
 #[expect(

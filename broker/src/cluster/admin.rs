@@ -1,5 +1,6 @@
 //! Sends the requests of `AdminService` to another broker over the admin API.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
@@ -70,12 +71,17 @@ fn check<T: AdminResponse>(mut response: T) -> Result<T> {
     if result.code == ErrorCode::Ok as i32 {
         return Ok(response);
     }
-    Err(Failure { code: result.code, message: std::mem::take(&mut result.message), reason: String::new() }.into())
+    Err(Failure { code: result.code, message: std::mem::take(&mut result.message), reason: String::new() }
+        .into())
 }
 
 /// Fetches the status of another broker. Returns `None` on any failure.
-pub(crate) async fn status(forwarder: &Forwarder, address: &str, timeout: Duration) -> Option<GetStatusResponse> {
-    let channel = forwarder.channel(address).ok()?;
+pub(crate) async fn status(
+    forwarder: Arc<Forwarder>,
+    address: String,
+    timeout: Duration,
+) -> Option<GetStatusResponse> {
+    let channel = forwarder.channel(&address).ok()?;
     let mut client = BrokerAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = tokio::time::timeout(timeout, client.get_status(GetStatusRequest::default())).await;
     Some(response.ok()?.ok()?.into_inner())

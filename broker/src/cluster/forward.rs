@@ -105,7 +105,10 @@ impl Forwarder {
             } else {
                 Err(BrokerError::NotLeader { leader: None }.into())
             };
-            if result.as_ref().is_err_and(|error| matches!(error.outcome, Outcome::NoLeader | Outcome::Unknown)) {
+            if result
+                .as_ref()
+                .is_err_and(|error| matches!(error.outcome, Outcome::NoLeader | Outcome::Unknown))
+            {
                 on_failure();
             }
             let error = match result {
@@ -153,7 +156,11 @@ impl Forwarder {
         };
         result.unwrap_or_else(|status| {
             tracing::debug!(leader = leader.node, %status, "failed to forward request");
-            if request_not_sent(&status) { not_sent() } else { unknown("the connection to the leader failed") }
+            if request_not_sent(&status) {
+                not_sent()
+            } else {
+                unknown("the connection to the leader failed")
+            }
         })
     }
 
@@ -181,7 +188,10 @@ impl Forwarder {
             (headers::CLIENT_ID, &cx.client.id),
             (headers::LANGUAGE, &cx.client.language),
             (headers::CLIENT_VERSION, &cx.client.version),
-            (headers::CLIENT_ADDRESS, &cx.client.address.map(|address| address.to_string()).unwrap_or_default()),
+            (
+                headers::CLIENT_ADDRESS,
+                &cx.client.address.map(|address| address.to_string()).unwrap_or_default(),
+            ),
             (headers::FORWARDED, &self.node),
             (headers::TIMEOUT, &format!("{}m", left.as_millis().clamp(1, 99_999_999))),
         ] {
@@ -231,7 +241,11 @@ impl Attempts {
         let mut error = BrokerError::NotLeader { leader: current.leader.clone() }.into();
         self.correct(&mut error);
         let hint = |leader: &LeaderInfo| {
-            Box::new(LeaderHint { id: leader.id, term: current.term.0, address: leader.client_address.clone() })
+            Box::new(LeaderHint {
+                id: leader.id,
+                term: current.term.0,
+                address: leader.client_address.clone(),
+            })
         };
         Error { leader: current.leader.as_ref().map(hint), ..error }
     }

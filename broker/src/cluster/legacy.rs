@@ -25,7 +25,8 @@ pub(super) async fn forward(mut peer: Peer, payload: Payload) -> tonic::Result<F
         // This node adapts the response to the client's language.
         peer.metadata.remove(headers::LANGUAGE);
     }
-    let client = MessagingServiceClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let client =
+        MessagingServiceClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let leader = Leader { peer, client };
     match payload {
         Payload::Send(request) => leader.send(request).await,
@@ -61,14 +62,18 @@ impl Leader {
     async fn send(mut self, request: model::SendRequest) -> tonic::Result<ForwardResponse> {
         let model::SendRequest { topic, messages, broker_group, sequence } = request;
         self.set_header(headers::BROKER_GROUP, broker_group);
-        let header = |s: model::ProducerSequence| format!("{},{},{},{}", s.producer_id, s.epoch, s.floor, s.first_sequence);
+        let header = |s: model::ProducerSequence| {
+            format!("{},{},{},{}", s.producer_id, s.epoch, s.floor, s.first_sequence)
+        };
         self.set_header(headers::PRODUCER, sequence.map(header));
         let messages = messages.iter().map(|message| message_to_send(&topic, message));
         let messages = messages.collect::<Result<_, _>>().map_err(internal)?;
-        let response = self.client.send_message(self.peer.request(v2::SendMessageRequest { messages })).await?;
+        let response =
+            self.client.send_message(self.peer.request(v2::SendMessageRequest { messages })).await?;
         let (metadata, response, _) = response.into_parts();
         let reason = metadata.get(headers::REASON).and_then(|reason| reason.to_str().ok()).unwrap_or("");
-        let failure = |status| failure(status).map(|failure| Failure { reason: reason.to_owned(), ..failure });
+        let failure =
+            |status| failure(status).map(|failure| Failure { reason: reason.to_owned(), ..failure });
         if response.entries.is_empty() {
             return Ok(ForwardResponse { failure: failure(response.status), ..Default::default() });
         }
@@ -97,7 +102,9 @@ impl Leader {
             match item.content {
                 Some(PopContent::Status(status)) if status.code() == ErrorCode::MessageNotFound => {}
                 Some(PopContent::Status(status)) => response.failure = failure(Some(status)),
-                Some(PopContent::Message(message)) => response.deliveries.push(decode_delivery(message).map_err(internal)?),
+                Some(PopContent::Message(message)) => {
+                    response.deliveries.push(decode_delivery(message).map_err(internal)?)
+                }
                 _ => complete = true,
             }
         }
@@ -122,7 +129,9 @@ impl Leader {
                     ErrorCode::IllegalOffset => response.flag = Some(true),
                     _ => response.failure = failure(Some(status)),
                 },
-                Some(PullContent::Message(message)) => response.deliveries.push(decode_delivery(message).map_err(internal)?),
+                Some(PullContent::Message(message)) => {
+                    response.deliveries.push(decode_delivery(message).map_err(internal)?)
+                }
                 Some(PullContent::NextOffset(offset)) => response.offset = offset.try_into().ok(),
                 None => {}
             }
@@ -136,11 +145,19 @@ impl Leader {
         Ok(reply(response.status, groups.filter_map(route).collect::<Vec<_>>()))
     }
 
-    async fn check_transaction(self, request: model::CheckTransactionRequest) -> tonic::Result<ForwardResponse> {
+    async fn check_transaction(
+        self,
+        request: model::CheckTransactionRequest,
+    ) -> tonic::Result<ForwardResponse> {
         let Resource { namespace, name: topic } = request.topic.clone();
         let command = convert::encode_check(request).map_err(internal)?.encode_to_vec().into();
         let request = cluster::CheckTransactionRequest { namespace, topic, command };
-        Ok(BrokerAdminClient::new(self.peer.channel).check_transaction(request).await?.into_inner().sent.encode())
+        Ok(BrokerAdminClient::new(self.peer.channel)
+            .check_transaction(request)
+            .await?
+            .into_inner()
+            .sent
+            .encode())
     }
 
     async fn unary(mut self, payload: Payload) -> tonic::Result<ForwardResponse> {
@@ -148,39 +165,59 @@ impl Leader {
             Payload::Ack(model::AckRequest { group, topic, receipt_handles }) => {
                 let entry = |receipt_handle| v2::AckMessageEntry { receipt_handle, ..Default::default() };
                 let entries: Vec<_> = receipt_handles.into_iter().map(entry).collect();
-                let response = call!(self.ack_message(AckMessageRequest { group: name(group), topic: name(topic), entries: entries }));
-                let entries = response.entries.into_iter().map(|entry| Entry { failure: failure(entry.status), sent: None });
+                let response = call!(self.ack_message(AckMessageRequest {
+                    group: name(group),
+                    topic: name(topic),
+                    entries: entries
+                }));
+                let entries = response
+                    .entries
+                    .into_iter()
+                    .map(|entry| Entry { failure: failure(entry.status), sent: None });
                 // A failure of the whole request is repeated in every entry.
-                let failure = failure(response.status).filter(|failure| failure.code != ErrorCode::MultipleResults as i32);
+                let failure = failure(response.status)
+                    .filter(|failure| failure.code != ErrorCode::MultipleResults as i32);
                 ForwardResponse { failure, entries: entries.collect(), ..Default::default() }
             }
             Payload::ChangeInvisible(request) => {
                 self.set_header(headers::CALL_KEY, Some(request.idempotency_key));
                 let response = call!(self.change_invisible_duration(ChangeInvisibleDurationRequest {
-                    group: name(request.group), topic: name(request.topic), receipt_handle: request.receipt_handle,
+                    group: name(request.group),
+                    topic: name(request.topic),
+                    receipt_handle: request.receipt_handle,
                     invisible_duration: encode_duration(request.invisible_ms),
                 }));
                 reply(response.status, response.receipt_handle)
             }
             Payload::DeadLetter(request) => {
-                let response = call!(self.forward_message_to_dead_letter_queue(ForwardMessageToDeadLetterQueueRequest {
-                    group: name(request.group), topic: name(request.topic), receipt_handle: request.receipt_handle,
-                }));
+                let response = call!(self.forward_message_to_dead_letter_queue(
+                    ForwardMessageToDeadLetterQueueRequest {
+                        group: name(request.group),
+                        topic: name(request.topic),
+                        receipt_handle: request.receipt_handle,
+                    }
+                ));
                 reply(response.status, ())
             }
             Payload::CommitOffset(request) => {
                 let response = call!(self.update_offset(UpdateOffsetRequest {
-                    group: name(request.group), message_queue: queue(request.queue), offset: signed(request.offset),
+                    group: name(request.group),
+                    message_queue: queue(request.queue),
+                    offset: signed(request.offset),
                 }));
                 reply(response.status, ())
             }
             Payload::GetOffset(request) => {
-                let response = call!(self.get_offset(GetOffsetRequest { group: name(request.group), message_queue: queue(request.queue) }));
+                let response = call!(self.get_offset(GetOffsetRequest {
+                    group: name(request.group),
+                    message_queue: queue(request.queue)
+                }));
                 reply(response.status, response.offset.cast_unsigned())
             }
             Payload::SearchOffset(request) => {
                 let response = call!(self.query_offset(QueryOffsetRequest {
-                    query_offset_policy: offset_policy(&request), message_queue: queue(request.queue),
+                    query_offset_policy: offset_policy(&request),
+                    message_queue: queue(request.queue),
                     timestamp: request.store_time_ms.map(|ms| timestamp(signed(ms))),
                 }));
                 reply(response.status, response.offset.cast_unsigned())
@@ -188,21 +225,33 @@ impl Leader {
             Payload::EndTransaction(request) => {
                 use v2::TransactionResolution::{Commit, Rollback, Unspecified};
                 let response = call!(self.end_transaction(EndTransactionRequest {
-                    topic: name(request.topic), transaction_id: request.transaction_id,
-                    resolution: request.commit.map_or(Unspecified, |commit| if commit { Commit } else { Rollback }),
+                    topic: name(request.topic),
+                    transaction_id: request.transaction_id,
+                    resolution: request.commit.map_or(Unspecified, |commit| if commit {
+                        Commit
+                    } else {
+                        Rollback
+                    }),
                 }));
                 reply(response.status, ())
             }
             Payload::Recall(model::RecallRequest { topic, recall_handle }) => {
-                let response = call!(self.recall_message(RecallMessageRequest { topic: name(topic), recall_handle: recall_handle }));
+                let response = call!(self.recall_message(RecallMessageRequest {
+                    topic: name(topic),
+                    recall_handle: recall_handle
+                }));
                 reply(response.status, response.message_id)
             }
-            Payload::Heartbeat(model::HeartbeatRequest { client_type, group }) => {
-                reply(call!(self.heartbeat(HeartbeatRequest { group: name(group), client_type: client_type })).status, ())
-            }
-            Payload::Terminate(model::TerminateRequest { group }) => {
-                reply(call!(self.notify_client_termination(NotifyClientTerminationRequest { group: name(group) })).status, ())
-            }
+            Payload::Heartbeat(model::HeartbeatRequest { client_type, group }) => reply(
+                call!(self.heartbeat(HeartbeatRequest { group: name(group), client_type: client_type }))
+                    .status,
+                (),
+            ),
+            Payload::Terminate(model::TerminateRequest { group }) => reply(
+                call!(self.notify_client_termination(NotifyClientTerminationRequest { group: name(group) }))
+                    .status,
+                (),
+            ),
             _ => return Err(tonic::Status::unimplemented("the leader runs an older release")),
         })
     }
@@ -227,7 +276,12 @@ fn name(resource: Resource) -> v2::Resource {
 
 fn queue(queue: Queue) -> v2::MessageQueue {
     let broker = queue.broker_group.map(|name| v2::Broker { name, ..Default::default() });
-    v2::MessageQueue { topic: Some(name(queue.topic)), id: queue.id.cast_signed(), broker, ..Default::default() }
+    v2::MessageQueue {
+        topic: Some(name(queue.topic)),
+        id: queue.id.cast_signed(),
+        broker,
+        ..Default::default()
+    }
 }
 
 fn filter(filter: model::FilterExpression) -> v2::FilterExpression {
@@ -252,7 +306,8 @@ fn message_to_send(topic: &Resource, message: &model::Message) -> Result<v2::Mes
     system.message_type = message.declared_type;
     system.queue_id = message.queue.map_or(-1, u32::cast_signed);
     system.born_timestamp = message.born_timestamp.map(timestamp);
-    system.born_host = model::property(message, mq_protocol::message::properties::name::BORN_HOST).unwrap_or("").to_owned();
+    system.born_host =
+        model::property(message, mq_protocol::message::properties::name::BORN_HOST).unwrap_or("").to_owned();
     if let Some(ms) = message.check_after_ms {
         system.orphaned_transaction_recovery_duration = Some(encode_duration(signed(ms)));
     }

@@ -75,7 +75,8 @@ operations! {
 
 async fn forward(peer: &Peer, payload: Payload) -> tonic::Result<ForwardResponse> {
     let mut client = ForwardingClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let mut stream = client.forward(peer.request(ForwardRequest { operation: Some(payload) })).await?.into_inner();
+    let mut stream =
+        client.forward(peer.request(ForwardRequest { operation: Some(payload) })).await?.into_inner();
     let response = stream.message().await?;
     // Dropping the stream before its end would reset it, and servers limit resets.
     let _ = stream.message().await;
@@ -113,7 +114,11 @@ impl Reply for () {
 
 impl Reply for PullResponse {
     fn encode(self) -> ForwardResponse {
-        ForwardResponse { offset: Some(self.next_offset), flag: Some(self.out_of_range), ..self.messages.encode() }
+        ForwardResponse {
+            offset: Some(self.next_offset),
+            flag: Some(self.out_of_range),
+            ..self.messages.encode()
+        }
     }
     fn decode(response: ForwardResponse) -> Self {
         Self { next_offset: response.offset(), out_of_range: response.flag(), messages: response.deliveries }

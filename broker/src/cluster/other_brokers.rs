@@ -31,7 +31,7 @@ impl OtherBrokers {
     }
 
     /// API addresses of brokers that are not among `members`. What was known before stays while no name server answers.
-    pub(super) async fn beside(&self, members: &BTreeSet<&str>) -> Vec<String> {
+    pub(crate) async fn except(&self, members: &BTreeSet<&str>) -> Vec<String> {
         let known = self.known.lock().clone();
         let all = match known {
             Some((at, all)) if at.elapsed() < KEPT => all,

@@ -15,8 +15,8 @@ use mq_store::Term;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::group::BrokerGroup;
 use crate::cluster::routes::NameServers;
+use crate::group::BrokerGroup;
 use crate::state::{ChangedTopics, StateView, Topic};
 
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);

@@ -11,7 +11,6 @@ use mq_protocol::cluster::{
     GetTopicRouteResponse, ListTopicRoutesRequest, ListTopicRoutesResponse, ReportResponse, TopicRoute,
     TopicRouteGroup,
 };
-use mq_protocol::v2;
 use mq_raft::{LeaderInfo, Leadership};
 use mq_runtime::addresses::Addresses;
 use mq_store::Term;
@@ -21,8 +20,9 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::cluster::forward::Forward;
+use crate::cluster::forward::Forwarder;
 use crate::group::outage::Outage;
+use crate::model::{ErrorCode, Resource};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 /// The refresh interval while no name server responds.
@@ -49,7 +49,7 @@ pub trait Answer {
 
     /// The one asked has no contact to a majority: another one may have.
     fn is_cut_off(&self) -> bool {
-        self.result().is_some_and(|result| result.code == v2::Code::HaNotAvailable as i32)
+        self.result().is_some_and(|result| result.code == ErrorCode::HaNotAvailable as i32)
     }
 }
 
@@ -80,12 +80,12 @@ answers! {
 pub struct NameServers {
     addresses: Addresses,
     good: Mutex<usize>,
-    forward: Arc<Forward>,
+    forward: Arc<Forwarder>,
 }
 
 impl NameServers {
     /// `addresses` may be empty: then nobody is asked.
-    pub fn new(addresses: Vec<String>, forward: Arc<Forward>) -> Self {
+    pub fn new(addresses: Vec<String>, forward: Arc<Forwarder>) -> Self {
         Self { addresses: Addresses::new(addresses), good: Mutex::new(0), forward }
     }
 
@@ -124,8 +124,8 @@ impl NameServers {
                 errors.push(format!("{address} (invalid address)"));
                 continue;
             };
-            let client =
-                RegistryClient::new(channel).max_decoding_message_size(crate::cluster::forward::MESSAGE_BYTES_MAX);
+            let client = RegistryClient::new(channel)
+                .max_decoding_message_size(crate::cluster::forward::MESSAGE_BYTES_MAX);
             let until = deadline.min(Instant::now() + ASK_MAX);
             let error = match tokio::time::timeout_at(until.into(), call(client)).await {
                 Ok(Ok(answer)) if answer.get_ref().is_cut_off() => "no quorum".to_owned(),
@@ -189,8 +189,8 @@ impl Routes {
     }
 
     /// Where other groups serve a topic, as far as known here.
-    pub fn cached(&self, topic: &v2::Resource) -> Vec<TopicRouteGroup> {
-        let key = (topic.resource_namespace.clone(), topic.name.clone());
+    pub fn cached(&self, topic: &Resource) -> Vec<TopicRouteGroup> {
+        let key = (topic.namespace.clone(), topic.name.clone());
         let groups = self.topics.lock().get(&key).cloned();
         self.of_others(groups.unwrap_or_default())
     }
@@ -219,9 +219,9 @@ impl Routes {
     }
 
     /// The same, asked of the name servers.
-    pub async fn look_up(&self, topic: &v2::Resource, deadline: Instant) -> Vec<TopicRouteGroup> {
+    pub async fn look_up(&self, topic: &Resource, deadline: Instant) -> Vec<TopicRouteGroup> {
         let request = GetTopicRouteRequest {
-            namespace: topic.resource_namespace.clone(),
+            namespace: topic.namespace.clone(),
             name: topic.name.clone(),
             linearizable: false,
         };
@@ -235,7 +235,7 @@ impl Routes {
         let groups = self.of_others(route.groups.clone());
         if !groups.is_empty() {
             self.wanted.notify_one();
-            let key = (topic.resource_namespace.clone(), topic.name.clone());
+            let key = (topic.namespace.clone(), topic.name.clone());
             let mut topics = self.topics.lock();
             if topics.len() < TOPICS_MAX {
                 topics.insert(key, route.groups);
@@ -397,19 +397,21 @@ mod tests {
 
     use super::*;
 
-    fn verdict(code: v2::Code) -> GetClusterResponse {
+    fn verdict(code: ErrorCode) -> GetClusterResponse {
         let result = Some(AdminResult { code: code as i32, ..AdminResult::default() });
         GetClusterResponse { result, ..GetClusterResponse::default() }
     }
 
     /// Asks two name servers, of which the first is cut off; the calls never leave this process.
-    async fn ask(second: v2::Code) -> (Option<GetClusterResponse>, usize) {
+    async fn ask(second: ErrorCode) -> (Option<GetClusterResponse>, usize) {
         let addresses = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-        let servers = NameServers::new(addresses, Arc::new(Forward::new("n1".to_owned(), Duration::ZERO)));
+        let servers = NameServers::new(addresses, Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
         let asked = AtomicUsize::new(0);
         let call = |_| {
             let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
-            async move { Ok(tonic::Response::new(verdict(if first { v2::Code::HaNotAvailable } else { second }))) }
+            async move {
+                Ok(tonic::Response::new(verdict(if first { ErrorCode::HaNotAvailable } else { second })))
+            }
         };
         let answer = servers.ask(Instant::now() + Duration::from_secs(5), call).await;
         (answer, asked.load(Ordering::Relaxed))
@@ -418,10 +420,10 @@ mod tests {
     #[tokio::test]
     async fn name_servers_that_answers_name_are_asked_when_the_configured_ones_are_gone() {
         let addresses = vec!["127.0.0.1:1".to_owned()];
-        let servers = NameServers::new(addresses, Arc::new(Forward::new("n1".to_owned(), Duration::ZERO)));
+        let servers = NameServers::new(addresses, Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
         let named = |names: &[&str]| GetClusterResponse {
             name_servers: names.iter().map(|name| (*name).to_owned()).collect(),
-            ..verdict(v2::Code::Ok)
+            ..verdict(ErrorCode::Ok)
         };
         let first = named(&["127.0.0.1:1", "127.0.0.1:2"]);
         let answers = |answer: GetClusterResponse| {
@@ -443,7 +445,7 @@ mod tests {
 
     #[test]
     fn changes_of_routes_are_laid_over_what_is_known() {
-        let servers = NameServers::new(Vec::new(), Arc::new(Forward::new("n1".to_owned(), Duration::ZERO)));
+        let servers = NameServers::new(Vec::new(), Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
         let routes = Routes::new(Arc::new(servers), Box::new(|name| name == "own"));
         let route = |name: &str, groups: &[&str]| TopicRoute {
             topic: Some(mq_protocol::cluster::TopicInfo { name: name.into(), ..Default::default() }),
@@ -453,7 +455,7 @@ mod tests {
                 .collect(),
         };
         let known = |name: &str| {
-            let topic = v2::Resource { name: name.into(), ..v2::Resource::default() };
+            let topic = Resource { name: name.into(), ..Resource::default() };
             routes.cached(&topic).len()
         };
         routes.take_over(vec![route("a", &["x", "own"]), route("b", &["x"]), route("mine", &["own"])], false);
@@ -466,8 +468,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_server_that_is_cut_off_has_no_answer() {
-        let (answer, asked) = ask(v2::Code::Ok).await;
-        assert_eq!((answer, asked), (Some(verdict(v2::Code::Ok)), 2));
-        assert_eq!(ask(v2::Code::HaNotAvailable).await, (None, 2));
+        let (answer, asked) = ask(ErrorCode::Ok).await;
+        assert_eq!((answer, asked), (Some(verdict(ErrorCode::Ok)), 2));
+        assert_eq!(ask(ErrorCode::HaNotAvailable).await, (None, 2));
     }
 }

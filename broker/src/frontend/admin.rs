@@ -72,7 +72,9 @@ fn as_status<T>(error: Error) -> tonic::Result<T> {
 
 /// Decodes a transaction check from a leader of release 0.1.
 fn decode_check(request: CheckTransactionRequest) -> Option<model::CheckTransactionRequest> {
-    let Command::RecoverOrphanedTransactionCommand(check) = TelemetryCommand::decode(request.command).ok()?.command? else {
+    let Command::RecoverOrphanedTransactionCommand(check) =
+        TelemetryCommand::decode(request.command).ok()?.command?
+    else {
         return None;
     };
     Some(model::CheckTransactionRequest {

@@ -23,7 +23,9 @@ pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, In
     let (metadata, peer) = (request.metadata(), request.extensions().get::<Peer>());
     let text = |name| header(metadata, name);
     let invalid = || InvalidRequest::BadRequest("grpc-timeout must be 1 to 8 digits and a unit".into());
-    let timeout = metadata.get(headers::TIMEOUT).map(|value| value.to_str().ok().and_then(parse_timeout).ok_or_else(invalid));
+    let timeout = metadata
+        .get(headers::TIMEOUT)
+        .map(|value| value.to_str().ok().and_then(parse_timeout).ok_or_else(invalid));
     let client = ClientInfo {
         id: text(headers::CLIENT_ID).unwrap_or("").to_owned(),
         language: truncated(text(headers::LANGUAGE).unwrap_or("")),
@@ -34,8 +36,11 @@ pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, In
     let mut cx = RequestContext::new(client, timeout.transpose()?);
     if let Some(node) = text(headers::FORWARDED).filter(|_| peer.is_some_and(|peer| peer.port == Port::Api)) {
         cx.forwarding = Forwarding::AlreadyForwarded(node.to_owned());
-        cx.client.address = text(headers::CLIENT_ADDRESS).and_then(|address| address.parse().ok()).or(cx.client.address);
-        let user = metadata.get_bin(headers::PRINCIPAL).and_then(|user| String::from_utf8(user.to_bytes().ok()?.into()).ok());
+        cx.client.address =
+            text(headers::CLIENT_ADDRESS).and_then(|address| address.parse().ok()).or(cx.client.address);
+        let user = metadata
+            .get_bin(headers::PRINCIPAL)
+            .and_then(|user| String::from_utf8(user.to_bytes().ok()?.into()).ok());
         cx.principal = user.map_or(Principal::Anonymous, Principal::User);
     } else if text(headers::NO_FORWARD) == Some("1") {
         cx.forwarding = Forwarding::Disabled;
@@ -53,7 +58,10 @@ mod tests {
     /// Returns the context of a request that node b2, at 10.0.0.2, forwards for a client at 10.0.0.9.
     fn forwarded(port: Port, language: String) -> RequestContext {
         let client = ClientInfo { address: "10.0.0.9:9".parse().ok(), language, ..ClientInfo::default() };
-        let cx = RequestContext { principal: Principal::User("用户".into()), ..RequestContext::new(client, None) };
+        let cx = RequestContext {
+            principal: Principal::User("用户".into()),
+            ..RequestContext::new(client, None)
+        };
         let mut request = tonic::Request::new(());
         *request.metadata_mut() = Forwarder::new("b2".into(), Duration::ZERO).metadata(&cx);
         request.extensions_mut().insert(Peer { address: "10.0.0.2:2".parse().expect("address"), port });
@@ -64,7 +72,10 @@ mod tests {
     fn forwarding_carries_the_address_and_the_principal() {
         let cx = forwarded(Port::Api, String::new());
         assert_eq!(cx.forwarded_by(), Some("b2"));
-        assert_eq!((cx.client.address, cx.principal), ("10.0.0.9:9".parse().ok(), Principal::User("用户".into())));
+        assert_eq!(
+            (cx.client.address, cx.principal),
+            ("10.0.0.9:9".parse().ok(), Principal::User("用户".into()))
+        );
     }
 
     #[test]

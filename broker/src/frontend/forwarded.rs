@@ -24,9 +24,13 @@ pub(super) struct ForwardedFrontend {
 impl Forwarding for ForwardedFrontend {
     type ForwardStream = BoxStream<'static, Result<ForwardResponse, Status>>;
 
-    async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<Self::ForwardStream>, Status> {
+    async fn forward(
+        &self,
+        request: Request<ForwardRequest>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
         let cx = context::parse(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let operation = request.into_inner().operation.ok_or_else(|| Status::unimplemented("unknown operation"))?;
+        let operation =
+            request.into_inner().operation.ok_or_else(|| Status::unimplemented("unknown operation"))?;
         let (name, started) = (operations::name(&operation), Instant::now());
         let polls = matches!(operation, Operation::Pop(_) | Operation::Pull(_));
         let result = self.execute(&cx, operation, polls).await;
@@ -36,13 +40,23 @@ impl Forwarding for ForwardedFrontend {
             Err(error) => error.code,
         };
         self.service.metrics.rpc(name, code as i32, polls, started.elapsed());
-        let response = result.unwrap_or_else(|error| ForwardResponse { failure: Some(error.into()), ..Default::default() });
-        Ok(Response::new(if polls { self.pending.stream(vec![response], &cx) } else { Box::pin(stream::iter([Ok(response)])) }))
+        let response = result
+            .unwrap_or_else(|error| ForwardResponse { failure: Some(error.into()), ..Default::default() });
+        Ok(Response::new(if polls {
+            self.pending.stream(vec![response], &cx)
+        } else {
+            Box::pin(stream::iter([Ok(response)]))
+        }))
     }
 }
 
 impl ForwardedFrontend {
-    async fn execute(&self, cx: &RequestContext, operation: Operation, polls: bool) -> Result<ForwardResponse> {
+    async fn execute(
+        &self,
+        cx: &RequestContext,
+        operation: Operation,
+        polls: bool,
+    ) -> Result<ForwardResponse> {
         if polls {
             self.pending.admit()?;
         }
@@ -52,12 +66,16 @@ impl ForwardedFrontend {
             Operation::Pop(request) => service.pop(cx, request).await.map(Reply::encode),
             Operation::Pull(request) => service.pull(cx, request).await.map(Reply::encode),
             Operation::Ack(request) => service.ack(cx, request).await.map(Reply::encode),
-            Operation::ChangeInvisible(request) => service.change_invisible(cx, request).await.map(Reply::encode),
+            Operation::ChangeInvisible(request) => {
+                service.change_invisible(cx, request).await.map(Reply::encode)
+            }
             Operation::DeadLetter(request) => service.dead_letter(cx, request).await.map(Reply::encode),
             Operation::CommitOffset(request) => service.commit_offset(cx, request).await.map(Reply::encode),
             Operation::GetOffset(request) => service.get_offset(cx, request).await.map(Reply::encode),
             Operation::SearchOffset(request) => service.search_offset(cx, request).await.map(Reply::encode),
-            Operation::EndTransaction(request) => service.end_transaction(cx, request).await.map(Reply::encode),
+            Operation::EndTransaction(request) => {
+                service.end_transaction(cx, request).await.map(Reply::encode)
+            }
             Operation::Recall(request) => service.recall(cx, request).await.map(Reply::encode),
             Operation::Route(request) => service.route(cx, request).await.map(Reply::encode),
             Operation::Heartbeat(request) => service.heartbeat(cx, request).await.map(Reply::encode),

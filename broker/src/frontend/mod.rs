@@ -34,9 +34,11 @@ pub(crate) fn routes(admin: &Arc<AdminService>) -> (Routes, Routes) {
     }
     let service = Arc::clone(&admin.broker);
     let pending = Arc::new(PendingResponses::new(service.config.limits.unread_bytes_max));
-    let messaging = limited!(MessagingServiceServer::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending))));
+    let messaging =
+        limited!(MessagingServiceServer::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending))));
     let groups = Arc::clone(admin);
-    let members = mq_raft::member_admin(Arc::new(move |name: &str| Some(groups.group(name).ok()?.raft.clone())));
+    let members =
+        mq_raft::member_admin(Arc::new(move |name: &str| Some(groups.group(name).ok()?.raft.clone())));
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending })))

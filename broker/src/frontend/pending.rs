@@ -71,7 +71,9 @@ impl PendingResponses {
             responses.bytes -= expired.map(|(_, pending)| pending.evict()).sum::<u64>();
         }
         match responses.bytes {
-            value if value > limit => Err(BrokerError::Busy { what: "bytes of unread responses", value, limit }),
+            value if value > limit => {
+                Err(BrokerError::Busy { what: "bytes of unread responses", value, limit })
+            }
             _ => Ok(()),
         }
     }
@@ -86,18 +88,23 @@ impl PendingResponses {
         let deadline = if cx.explicit_deadline { cx.deadline } else { Instant::now() + DEFAULT_READ_TIMEOUT };
         let items = Arc::new(Mutex::new(items.into_iter()));
         let remaining = Arc::downgrade(&items);
-        let guard = self.insert(Pending { bytes, deadline, connection: cx.client.connection.clone(), _items: items });
+        let guard =
+            self.insert(Pending { bytes, deadline, connection: cx.client.connection.clone(), _items: items });
         Box::pin(stream::iter((0..count).map(move |_| {
             let _guard = &guard;
             let next = remaining.upgrade().and_then(|remaining| remaining.lock().next());
-            next.ok_or_else(|| Status::resource_exhausted("response not read in time: limits.unread_bytes_max is reached"))
+            next.ok_or_else(|| {
+                Status::resource_exhausted("response not read in time: limits.unread_bytes_max is reached")
+            })
         })))
     }
 
     fn insert(self: &Arc<Self>, pending: Pending) -> Guard {
         let mut responses = self.responses.lock();
         responses.bytes += pending.bytes;
-        while responses.bytes > 2 * self.limit && let Some((_, oldest)) = responses.by_age.pop_first() {
+        while responses.bytes > 2 * self.limit
+            && let Some((_, oldest)) = responses.by_age.pop_first()
+        {
             responses.bytes -= oldest.evict();
         }
         let id = responses.next_id;
@@ -120,7 +127,10 @@ mod tests {
         let closed = Arc::default();
         let respond = |seconds| {
             let client = ClientInfo { connection: Connection::new(&closed), ..ClientInfo::default() };
-            pending.stream(vec!["x".repeat(28); 2], &RequestContext::new(client, Some(Duration::from_secs(seconds))))
+            pending.stream(
+                vec!["x".repeat(28); 2],
+                &RequestContext::new(client, Some(Duration::from_secs(seconds))),
+            )
         };
         let (expired, oldest) = (respond(0), respond(60));
         assert!(pending.admit().is_ok());

@@ -3,6 +3,15 @@
 //! Answers are decided on the leader. A name that the leader does not know is looked up again behind a read barrier
 //! before "unknown" is said, because a deposed leader may not have heard of it yet.
 
+pub mod consume;
+pub mod delay;
+pub mod disk;
+pub(crate) mod outage;
+pub mod produce;
+pub mod ready;
+pub mod retention;
+pub mod transaction;
+
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -23,8 +32,8 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::group::consume::Consumer;
 use crate::group::disk::{DiskRoom, MajorityRoom};
-use crate::model::BrokerError;
 use crate::group::outage::Outage;
+use crate::model::BrokerError;
 use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
 
 /// What exists once the group is formed and its state is open.

@@ -19,9 +19,11 @@ pub use mq_protocol::forward::{
     PopRequest, ProducerSequence, PullRequest, Queue, RecallRequest, Resource, Route, RouteRequest,
     SearchOffsetRequest, SendRequest, SendResult, TerminateRequest,
 };
-// The log and the admin API store RocketMQ's numbers for these, whichever protocol the client speaks.
 pub use mq_protocol::{ClientType, ErrorCode, MessageType};
 pub use status::{Error, Outcome, Result};
+
+/// Maximum number of messages that a consumer group may have in flight in one queue.
+pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
 
 /// The result of a pull.
 #[derive(Clone, Debug, PartialEq)]

@@ -49,7 +49,9 @@ impl Error {
             Code::TooManyRequests => Outcome::Busy,
             Code::ProxyTimeout => Outcome::Unknown,
             Code::InvalidReceiptHandle | Code::InvalidTransactionId | Code::NotFound => Outcome::Final,
-            _ if matches!(code as i32, 40_000..=49_999 | 50_100..=50_199 | 50_500..=50_599) => Outcome::NotApplied,
+            _ if matches!(code as i32, 40_000..=49_999 | 50_100..=50_199 | 50_500..=50_599) => {
+                Outcome::NotApplied
+            }
             _ => Outcome::Final,
         };
         Self { code, message, outcome, reason: None, leader: None }
@@ -88,7 +90,9 @@ impl From<BrokerError> for Error {
             BrokerError::BelowFloor => converted.with_reason(headers::REASON_BELOW_FLOOR),
             BrokerError::OlderEpoch => converted.with_reason(headers::REASON_OLDER_EPOCH),
             // Another node may serve the request, but retrying on this one is pointless.
-            BrokerError::Damaged(_) | BrokerError::Stopped => Self { outcome: Outcome::NotApplied, ..converted },
+            BrokerError::Damaged(_) | BrokerError::Stopped => {
+                Self { outcome: Outcome::NotApplied, ..converted }
+            }
             _ => converted,
         }
     }
@@ -103,7 +107,11 @@ impl From<Failure> for Error {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self { code: error.code as i32, message: error.message, reason: error.reason.unwrap_or_default().to_owned() }
+        Self {
+            code: error.code as i32,
+            message: error.message,
+            reason: error.reason.unwrap_or_default().to_owned(),
+        }
     }
 }
 
@@ -156,7 +164,9 @@ fn broker_code(error: &BrokerError) -> Code {
         | BrokerError::NoQuorum
         | BrokerError::Damaged(_)
         | BrokerError::Stopped => Code::HaNotAvailable,
-        BrokerError::Busy { .. } | BrokerError::ReadTimeout { .. } | BrokerError::SequenceTooFar => Code::TooManyRequests,
+        BrokerError::Busy { .. } | BrokerError::ReadTimeout { .. } | BrokerError::SequenceTooFar => {
+            Code::TooManyRequests
+        }
         BrokerError::TooLarge { .. } => Code::PayloadTooLarge,
         BrokerError::Unknown { .. } | BrokerError::OlderEpoch | BrokerError::BelowFloor => Code::ProxyTimeout,
         BrokerError::UnknownTopic { .. } => Code::TopicNotFound,
@@ -196,7 +206,10 @@ mod tests {
     #[test]
     fn reason_survives_forwarding() {
         let error = Error::from(Failure::from(Error::from(BrokerError::BelowFloor)));
-        assert_eq!((error.code as i32, error.reason, error.outcome), (50_400, Some("below-floor"), Outcome::Final));
+        assert_eq!(
+            (error.code as i32, error.reason, error.outcome),
+            (50_400, Some("below-floor"), Outcome::Final)
+        );
     }
 
     #[test]

@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 
 use super::{Deps, Parts, StartError};
 use crate::config::{Config, GroupSection};
-use crate::consume::Consumer;
-use crate::disk::GroupRoom;
+use crate::group::consume::Consumer;
+use crate::group::disk::GroupRoom;
 use crate::group::{BrokerGroup, Open};
 use crate::state::{self, StateView};
 
@@ -77,7 +77,7 @@ impl Starting {
             let Some((name, started)) = ended else { return Ok(()) };
             served |= self.shared.take_in(&name, started)?;
         }
-        let tasks = self.shared.parts.messaging.tasks.clone();
+        let tasks = self.shared.parts.service.tasks.clone();
         tasks.clone().spawn("start broker groups", OnError::StopProcess, async move {
             let (stopping, shutdown) = (tasks.token(), tasks.shutdown().clone());
             while let Some(Some((name, started))) = stopping.run_until_cancelled(self.running.next()).await {
@@ -95,7 +95,7 @@ impl Shared {
     fn take_in(&self, name: &str, started: Result<Arc<BrokerGroup>, StartError>) -> Result<bool, StartError> {
         match started {
             Ok(group) => {
-                self.parts.attend(&group);
+                self.parts.add_group(&group);
                 Ok(true)
             }
             Err(error) if error.exit() == Exit::Damage => {
@@ -104,7 +104,7 @@ impl Shared {
                     return Err(error);
                 }
                 tracing::error!(group = name, "does not start, {left} other groups go on: {error}");
-                self.parts.messaging.groups.not_started(name, error.to_string());
+                self.parts.service.cluster.groups.not_started(name, error.to_string());
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -119,7 +119,7 @@ fn one_less(left: &AtomicUsize) -> usize {
 
 async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<BrokerGroup>, StartError> {
     let Shared { config, deps, transport, parts, left } = shared;
-    let (disk, tasks) = (&parts.disk, &parts.messaging.tasks);
+    let (disk, tasks) = (&parts.admin.disk, &parts.service.tasks);
     let (view_out, view) = oneshot::channel::<StateView>();
     let opened = Mutex::new((Some(view_out), None::<StateView>));
     let backend = deps.backend;

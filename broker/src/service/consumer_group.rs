@@ -20,14 +20,16 @@ impl BrokerService {
     ///
     /// Fails while a broker group that may have it is unreachable: the defaults would make an ordered group unordered.
     pub async fn consumer_group(&self, group: &Resource) -> Result<Option<Arc<SubscriptionGroup>>> {
-        let (Resource { namespace, name }, ClusterView { groups, routes, forwarder, .. }) = (group, &*self.cluster);
+        let (Resource { namespace, name }, ClusterView { groups, routes, forwarder, .. }) =
+            (group, &*self.cluster);
         let local = groups.iter().find_map(|group| group.subscription_group(namespace, name));
         if local.is_some() || name.is_empty() {
             return Ok(local);
         }
         let query = |(group, address): (String, String)| async move {
             let cx = RequestContext::new(ClientInfo::default(), Some(LOOKUP_TIMEOUT));
-            let request = ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
+            let request =
+                ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
             forwarder.try_send(&cx, &address, &request, LOOKUP_TIMEOUT).await
         };
         let mut all_responded = tokio::time::timeout(LOOKUP_TIMEOUT, routes.asked_once()).await.is_ok();

@@ -78,7 +78,10 @@ impl BrokerService {
                     by_group.entry(handle.broker_group.clone()).or_default().push((written.at, handle));
                 }
             }
-            futures::future::join_all(by_group.iter_mut().map(|(group, handles)| self.confirm(group, handles))).await;
+            futures::future::join_all(
+                by_group.iter_mut().map(|(group, handles)| self.confirm(group, handles)),
+            )
+            .await;
             by_group.retain(|_, handles| !handles.is_empty());
         }
     }
@@ -88,7 +91,8 @@ impl BrokerService {
         handles.retain(|(at, _)| at.elapsed() < self.deliveries.expiry);
         while !handles.is_empty() {
             let batch: Vec<_> = handles.iter().take(HANDLES_MAX).map(|(_, handle)| handle.clone()).collect();
-            if tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_batch(group, &batch)).await != Ok(Some(())) {
+            if tokio::time::timeout(CONFIRM_TIMEOUT, self.confirm_batch(group, &batch)).await != Ok(Some(()))
+            {
                 tracing::debug!(group, "failed to confirm deliveries");
                 break;
             }
@@ -100,11 +104,16 @@ impl BrokerService {
     async fn confirm_batch(&self, group: &str, handles: &[ReceiptHandle]) -> Option<()> {
         let cx = RequestContext::new(ClientInfo::default(), Some(CONFIRM_TIMEOUT));
         let target = self.cluster.named_target(group).ok()?;
-        if let Target::Local(local) = &target && local.leads() {
+        if let Target::Local(local) = &target
+            && local.leads()
+        {
             return local.open().ok()?.consumer.confirm(handles, cx.deadline).await.ok();
         }
         let leader = target.leadership().borrow().leader.clone()?;
-        let request = ConfirmDeliveriesRequest { group: group.to_owned(), handles: handles.iter().map(ReceiptHandle::encode).collect() };
+        let request = ConfirmDeliveriesRequest {
+            group: group.to_owned(),
+            handles: handles.iter().map(ReceiptHandle::encode).collect(),
+        };
         self.cluster.forwarder.try_send(&cx, &leader.api_address, &request, CONFIRM_TIMEOUT).await.map(drop)
     }
 }

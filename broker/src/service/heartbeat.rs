@@ -23,7 +23,9 @@ impl BrokerService {
             validate::client(request.client_type, &request.group)?;
             self.clients.seen(&cx.client.id, Client::new(cx, request.client_type, &request.group));
             // If too many are in progress this one is not relayed; the next heartbeat makes up for it.
-            if cx.forwarded_by().is_none() && let Ok(permit) = Arc::clone(&self.relayed_heartbeats).try_acquire_owned() {
+            if cx.forwarded_by().is_none()
+                && let Ok(permit) = Arc::clone(&self.relayed_heartbeats).try_acquire_owned()
+            {
                 let (cluster, cx) = (Arc::clone(&self.cluster), cx.clone());
                 self.tasks.spawn("relay heartbeat", OnError::Log, async move {
                     cluster.relay(&cx, &request, !request.group.name.is_empty()).await;
@@ -36,7 +38,12 @@ impl BrokerService {
     }
 
     /// Records the topics that a client publishes or subscribes to, replacing earlier ones.
-    pub fn announce(&self, cx: &RequestContext, client: &HeartbeatRequest, topics: Vec<TopicUse>) -> Result<()> {
+    pub fn announce(
+        &self,
+        cx: &RequestContext,
+        client: &HeartbeatRequest,
+        topics: Vec<TopicUse>,
+    ) -> Result<()> {
         validate::client(client.client_type, &client.group)?;
         self.clients.announced(&cx.client.id, Client::new(cx, client.client_type, &client.group), topics);
         Ok(())
@@ -75,7 +82,8 @@ impl ClusterView {
         if all_groups {
             addresses.extend(self.routes.leaders().into_iter().map(|(_, address)| address));
         }
-        let requests = addresses.iter().map(|address| self.forwarder.try_send(cx, address, request, RELAY_TIMEOUT));
+        let requests =
+            addresses.iter().map(|address| self.forwarder.try_send(cx, address, request, RELAY_TIMEOUT));
         futures::future::join_all(requests).await;
     }
 }

@@ -124,7 +124,11 @@ async fn serve<R: Operation>(
 }
 
 /// Runs a request in a span that identifies it and its client.
-async fn traced<T>(cx: &RequestContext, operation: &str, request: impl Future<Output = Result<T>>) -> Result<T> {
+async fn traced<T>(
+    cx: &RequestContext,
+    operation: &str,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let span = tracing::info_span!(
         "request",
         operation,

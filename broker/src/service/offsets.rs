@@ -4,7 +4,8 @@ use super::settle::subscription;
 use super::{BrokerService, serve, validate};
 use crate::group::consume::{QueueName, SearchBy};
 use crate::model::{
-    BrokerError, CommitOffsetRequest, Error, ErrorCode, GetOffsetRequest, RequestContext, Result, SearchOffsetRequest,
+    BrokerError, CommitOffsetRequest, Error, ErrorCode, GetOffsetRequest, RequestContext, Result,
+    SearchOffsetRequest,
 };
 
 impl BrokerService {
@@ -17,7 +18,11 @@ impl BrokerService {
             let result = self.cluster.on_leader(cx, &target, &request, |broker, term| async move {
                 self.require_subscription(cx, broker, group, &queue.topic, term).await?;
                 let names = subscription(group, &queue.topic);
-                Ok(broker.open()?.consumer.commit_offset(names, queue.id, *offset, self.commit_by(cx)).await?)
+                Ok(broker
+                    .open()?
+                    .consumer
+                    .commit_offset(names, queue.id, *offset, self.commit_by(cx))
+                    .await?)
             });
             result.await
         })
@@ -34,8 +39,11 @@ impl BrokerService {
                 self.require_subscription(cx, broker, group, &queue.topic, term).await?;
                 // A deposed leader would return a stale offset.
                 broker.barrier(self.commit_by(cx)).await?;
-                let offset = broker.open()?.consumer.committed(subscription(group, &queue.topic), queue.id)?;
-                offset.ok_or_else(|| Error::new(ErrorCode::OffsetNotFound, "the group has no offset in this queue yet".into()))
+                let offset =
+                    broker.open()?.consumer.committed(subscription(group, &queue.topic), queue.id)?;
+                offset.ok_or_else(|| {
+                    Error::new(ErrorCode::OffsetNotFound, "the group has no offset in this queue yet".into())
+                })
             });
             result.await
         })
@@ -55,8 +63,14 @@ impl BrokerService {
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, _| async move {
                 broker.barrier(self.commit_by(cx)).await?;
-                let name = QueueName { namespace: &queue.topic.namespace, topic: &queue.topic.name, queue: queue.id };
-                let found = tokio::time::timeout_at(cx.respond_by().into(), broker.open()?.consumer.search(name, by)).await;
+                let name = QueueName {
+                    namespace: &queue.topic.namespace,
+                    topic: &queue.topic.name,
+                    queue: queue.id,
+                };
+                let found =
+                    tokio::time::timeout_at(cx.respond_by().into(), broker.open()?.consumer.search(name, by))
+                        .await;
                 Ok(found.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset search" }))?)
             });
             result.await

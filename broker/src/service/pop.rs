@@ -12,8 +12,8 @@ use super::{BrokerService, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::consume::{Filter, Pull, Receive};
 use crate::model::{
-    BrokerError, ClientType, Delivery, FilterExpression, InvalidRequest, PopRequest, PullRequest, PullResponse,
-    RequestContext, Resource, Result,
+    BrokerError, ClientType, Delivery, FilterExpression, InvalidRequest, PopRequest, PullRequest,
+    PullResponse, RequestContext, Resource, Result,
 };
 use crate::state::Topic;
 
@@ -46,10 +46,14 @@ impl BrokerService {
             let poll = self.poll(cx, filter, request.batch, request.poll_ms)?;
             let invisible = self.invisible(&request)?;
             if request.attempt_id.len() > ATTEMPT_ID_MAX {
-                let text = format!("attempt id has {} bytes, the limit is {ATTEMPT_ID_MAX}", request.attempt_id.len());
+                let text = format!(
+                    "attempt id has {} bytes, the limit is {ATTEMPT_ID_MAX}",
+                    request.attempt_id.len()
+                );
                 return Err(InvalidRequest::BadRequest(text).into());
             }
-            let client_type = if request.auto_renew { ClientType::PushConsumer } else { ClientType::SimpleConsumer };
+            let client_type =
+                if request.auto_renew { ClientType::PushConsumer } else { ClientType::SimpleConsumer };
             let _permit = self.begin_poll(cx, client_type, group, TopicUse::new(topic, filter.clone()))?;
             let target = self.cluster.topic_target(&poll.cx, topic, request.broker_group.as_deref()).await?;
             let local = |broker, term| self.pop_local(&request, &poll, invisible, broker, term);
@@ -67,7 +71,8 @@ impl BrokerService {
             let poll = &self.poll(cx, filter, request.batch, request.poll_ms)?;
             let topic = TopicUse::new(&queue.topic, filter.clone());
             let _permit = self.begin_poll(cx, ClientType::PullConsumer, group, topic)?;
-            let target = self.cluster.topic_target(&poll.cx, &queue.topic, queue.broker_group.as_deref()).await?;
+            let target =
+                self.cluster.topic_target(&poll.cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(&poll.cx, &target, &request, |broker, term| async move {
                 self.clients.touch(&cx.client.id);
                 self.require_subscription(&poll.cx, broker, group, &queue.topic, term).await?;
@@ -133,21 +138,33 @@ impl BrokerService {
         term: Term,
     ) -> Result<Arc<Topic>> {
         let deadline = self.commit_by(cx);
-        let topic = broker.require_topic(lookup(topic, self.config.auto_create_topics, term, deadline)).await?;
-        broker.require_subscription_group(lookup(group, self.config.auto_create_groups, term, deadline)).await?;
+        let topic =
+            broker.require_topic(lookup(topic, self.config.auto_create_topics, term, deadline)).await?;
+        broker
+            .require_subscription_group(lookup(group, self.config.auto_create_groups, term, deadline))
+            .await?;
         Ok(topic)
     }
 
-    fn poll(&self, cx: &RequestContext, filter: &FilterExpression, batch: u32, poll_ms: Option<i64>) -> Result<Poll> {
-        let filter = if filter.sql { Filter::sql(&filter.expression) } else { Filter::tags(&filter.expression) }?;
+    fn poll(
+        &self,
+        cx: &RequestContext,
+        filter: &FilterExpression,
+        batch: u32,
+        poll_ms: Option<i64>,
+    ) -> Result<Poll> {
+        let filter =
+            if filter.sql { Filter::sql(&filter.expression) } else { Filter::tags(&filter.expression) }?;
         let (limits, now) = (&self.config.limits, Instant::now());
         let batch = if batch == 0 { limits.receive_batch_max } else { batch.min(limits.receive_batch_max) };
-        let left = if cx.explicit_deadline { cx.deadline.saturating_duration_since(now) } else { Duration::MAX };
+        let left =
+            if cx.explicit_deadline { cx.deadline.saturating_duration_since(now) } else { Duration::MAX };
         let requested = match poll_ms {
             Some(ms) => Duration::from_millis(ms.try_into().map_err(|_| InvalidRequest::PollingTime(ms))?),
             None => left.saturating_sub(DEFAULT_POLL_MARGIN),
         };
-        let until = now + requested.min(Duration::from_millis(limits.poll_ms_max)).min(left.saturating_sub(POLL_MARGIN));
+        let until = now
+            + requested.min(Duration::from_millis(limits.poll_ms_max)).min(left.saturating_sub(POLL_MARGIN));
         let deadline = if cx.explicit_deadline { cx.deadline } else { until + AFTER_POLL };
         Ok(Poll { cx: RequestContext { deadline, ..cx.clone() }, filter, batch: batch as usize, until })
     }
@@ -174,6 +191,10 @@ impl BrokerService {
             self.clients.received(&cx.client.id, Client::new(cx, client_type as i32, group), topic);
         }
         let limit = self.config.limits.waiting_receives_max.into();
-        self.long_polls.try_acquire().map_err(|_| BrokerError::Busy { what: "waiting receives", value: limit, limit })
+        self.long_polls.try_acquire().map_err(|_| BrokerError::Busy {
+            what: "waiting receives",
+            value: limit,
+            limit,
+        })
     }
 }

@@ -114,7 +114,11 @@ impl BrokerService {
     }
 
     /// Consults local state, then the leaders of the local broker groups, then the name servers.
-    pub(super) async fn find_routes(&self, cx: &RequestContext, request: &RouteRequest) -> Result<Vec<Route>> {
+    pub(super) async fn find_routes(
+        &self,
+        cx: &RequestContext,
+        request: &RouteRequest,
+    ) -> Result<Vec<Route>> {
         let (ClusterView { groups, routes, .. }, topic) = (&*self.cluster, &request.topic);
         let auto_create = self.config.auto_create_topics;
         let mut known = self.known_routes(topic);
@@ -125,7 +129,8 @@ impl BrokerService {
         if !known.is_empty() {
             return Ok(known);
         }
-        let reachable = groups.serving().filter(|group| cx.forwarding == Forwarding::Allowed || group.leads());
+        let reachable =
+            groups.serving().filter(|group| cx.forwarding == Forwarding::Allowed || group.leads());
         let targets: Vec<_> = reachable.map(|group| Target::Local(Arc::clone(group))).collect();
         let mut failure = None;
         for (index, target) in targets.iter().enumerate() {
@@ -141,7 +146,8 @@ impl BrokerService {
             }
         }
         failure.map_or(Ok(()), Err)?;
-        let remote: Vec<_> = routes.look_up(topic, cx.respond_by()).await.into_iter().filter_map(remote_route).collect();
+        let remote: Vec<_> =
+            routes.look_up(topic, cx.respond_by()).await.into_iter().filter_map(remote_route).collect();
         match (remote.is_empty(), targets.is_empty()) {
             (false, _) => Ok(remote),
             (true, true) => Err(NO_LEADER.into()),

@@ -15,22 +15,30 @@ use super::{BrokerService, ClusterView, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
 use crate::model::{
-    BrokerError, Forwarding, InvalidRequest, Message, MessageType, RecallRequest, RequestContext, Resource, Result,
-    Route, RouteRequest, SendRequest, SendResult, content_type, property,
+    BrokerError, Forwarding, InvalidRequest, Message, MessageType, RecallRequest, RequestContext, Resource,
+    Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
 };
 use crate::state::WRITE;
 
 impl BrokerService {
     /// Stores messages of one topic and returns one result per message. A message with an `Ok` result is on the disks of
     /// a quorum. If the only message of a request fails, the request fails.
-    pub async fn send(&self, cx: &RequestContext, mut request: SendRequest) -> Result<Vec<Result<SendResult>>> {
+    pub async fn send(
+        &self,
+        cx: &RequestContext,
+        mut request: SendRequest,
+    ) -> Result<Vec<Result<SendResult>>> {
         serve::<SendRequest>(cx, async {
             validate::send(&request, &self.config.limits)?;
             if request.broker_group.is_none() {
-                request.broker_group = choose_broker_group(self.broker_groups(cx, &request.topic).await?, &request)?;
+                request.broker_group =
+                    choose_broker_group(self.broker_groups(cx, &request.topic).await?, &request)?;
             }
-            let target = self.cluster.topic_target(cx, &request.topic, request.broker_group.as_deref()).await?;
-            self.cluster.on_leader(cx, &target, &request, |group, term| self.store(cx, &request, group, term)).await
+            let target =
+                self.cluster.topic_target(cx, &request.topic, request.broker_group.as_deref()).await?;
+            self.cluster
+                .on_leader(cx, &target, &request, |group, term| self.store(cx, &request, group, term))
+                .await
         })
         .await
     }
@@ -61,7 +69,8 @@ impl BrokerService {
             return Err(BrokerError::NotLeader { leader: None }.into());
         }
         let writable = |route: Route| (route.broker_group, route.permission & WRITE != 0);
-        let mut found: BTreeMap<_, _> = routes.cached(topic).into_iter().filter_map(remote_route).map(writable).collect();
+        let mut found: BTreeMap<_, _> =
+            routes.cached(topic).into_iter().filter_map(remote_route).map(writable).collect();
         // A group that has stopped here keeps its share of the sends, by its last state until the route cache has it.
         for group in groups.iter().filter(|group| !group.has_stopped() || !routes.shows(&group.name)) {
             let known = group.topic(&topic.namespace, &topic.name);
@@ -110,13 +119,17 @@ impl BrokerService {
 }
 
 /// Chooses the broker group by the first message, so that every node makes the same choice.
-fn choose_broker_group(groups: BTreeMap<String, bool>, request: &SendRequest) -> Result<Option<String>, InvalidRequest> {
+fn choose_broker_group(
+    groups: BTreeMap<String, bool>,
+    request: &SendRequest,
+) -> Result<Option<String>, InvalidRequest> {
     if groups.len() <= 1 {
         return Ok(groups.into_keys().next());
     }
     if request.sequence.is_some() {
         let (count, header) = (groups.len(), headers::BROKER_GROUP);
-        let text = format!("the topic is in {count} broker groups: an idempotent send must name one in {header}");
+        let text =
+            format!("the topic is in {count} broker groups: an idempotent send must name one in {header}");
         return Err(InvalidRequest::BadRequest(text));
     }
     let key = |first| property(first, name::SHARDING_KEY).or_else(|| property(first, name::UNIQ_KEY));
@@ -133,7 +146,9 @@ fn send_result(broker_group: &str, message: &Message, stored: &MessageResult) ->
     let broker_group = broker_group.to_owned();
     match content_type(message) {
         MessageType::Delay => result.recall_handle = RecallHandle { broker_group, index, item }.encode(),
-        MessageType::Transaction => result.transaction_id = TransactionId { broker_group, index, item }.encode(),
+        MessageType::Transaction => {
+            result.transaction_id = TransactionId { broker_group, index, item }.encode()
+        }
         _ => {}
     }
     result

@@ -9,8 +9,8 @@ use mq_protocol::token::ReceiptHandle;
 use super::{BrokerService, serve, validate};
 use crate::group::consume::Subscription;
 use crate::model::{
-    AckRequest, BrokerError, ChangeInvisibleRequest, DeadLetterRequest, Error, InvalidRequest, RequestContext, Resource,
-    Result,
+    AckRequest, BrokerError, ChangeInvisibleRequest, DeadLetterRequest, Error, InvalidRequest,
+    RequestContext, Resource, Result,
 };
 
 /// Maximum number of receipt handles in one ack.
@@ -49,11 +49,17 @@ impl BrokerService {
         .await
     }
 
-    async fn ack_in_group(&self, cx: &RequestContext, name: &str, request: &AckRequest) -> Result<Vec<Result<()>>> {
+    async fn ack_in_group(
+        &self,
+        cx: &RequestContext,
+        name: &str,
+        request: &AckRequest,
+    ) -> Result<Vec<Result<()>>> {
         let target = self.cluster.named_target(name)?;
         let result = self.cluster.on_leader(cx, &target, request, |broker, _| async move {
             self.clients.touch(&cx.client.id);
-            let (names, handles) = (subscription(&request.group, &request.topic), request.receipt_handles.clone());
+            let (names, handles) =
+                (subscription(&request.group, &request.topic), request.receipt_handles.clone());
             let results = broker.open()?.consumer.ack(names, handles, self.commit_by(cx)).await?;
             Ok(results.into_iter().map(|result| result.map_err(Error::from)).collect())
         });
@@ -61,20 +67,29 @@ impl BrokerService {
     }
 
     /// Changes when a delivery becomes visible again. Returns the receipt handle that replaces the old one.
-    pub async fn change_invisible(&self, cx: &RequestContext, mut request: ChangeInvisibleRequest) -> Result<String> {
+    pub async fn change_invisible(
+        &self,
+        cx: &RequestContext,
+        mut request: ChangeInvisibleRequest,
+    ) -> Result<String> {
         serve::<ChangeInvisibleRequest>(cx, async {
             if request.idempotency_key == 0 {
                 request.idempotency_key = mq_runtime::random::u64() | 1;
             }
             let ChangeInvisibleRequest { group, topic, receipt_handle, .. } = &request;
             validate::names(group, topic)?;
-            let duration = validate::invisible_duration(request.invisible_ms, 0, self.config.limits.invisible_ms_max)?;
+            let duration =
+                validate::invisible_duration(request.invisible_ms, 0, self.config.limits.invisible_ms_max)?;
             let key = NonZeroU64::new(request.idempotency_key);
             let target = self.cluster.named_target(&broker_group(receipt_handle)?)?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, _| async move {
                 self.clients.touch(&cx.client.id);
                 let (names, deadline) = (subscription(group, topic), self.commit_by(cx));
-                Ok(broker.open()?.consumer.change_invisible(names, receipt_handle, duration, key, deadline).await?)
+                Ok(broker
+                    .open()?
+                    .consumer
+                    .change_invisible(names, receipt_handle, duration, key, deadline)
+                    .await?)
             });
             result.await
         })
@@ -90,7 +105,11 @@ impl BrokerService {
             let result = self.cluster.on_leader(cx, &target, &request, |broker, _| async move {
                 self.clients.touch(&cx.client.id);
                 let (names, deadline) = (subscription(group, topic), self.commit_by(cx));
-                Ok(broker.open()?.consumer.forward_to_dead_letter_queue(names, receipt_handle, deadline).await?)
+                Ok(broker
+                    .open()?
+                    .consumer
+                    .forward_to_dead_letter_queue(names, receipt_handle, deadline)
+                    .await?)
             });
             result.await
         })
@@ -99,10 +118,16 @@ impl BrokerService {
 }
 
 pub(super) fn subscription<'a>(group: &'a Resource, topic: &'a Resource) -> Subscription<'a> {
-    Subscription { namespace: &topic.namespace, group_namespace: &group.namespace, group: &group.name, topic: &topic.name }
+    Subscription {
+        namespace: &topic.namespace,
+        group_namespace: &group.namespace,
+        group: &group.name,
+        topic: &topic.name,
+    }
 }
 
 fn broker_group(handle: &str) -> Result<String, InvalidRequest> {
-    let handle = ReceiptHandle::decode(handle).map_err(|_| InvalidRequest::Handle("it was not issued by this cluster"))?;
+    let handle = ReceiptHandle::decode(handle)
+        .map_err(|_| InvalidRequest::Handle("it was not issued by this cluster"))?;
     Ok(handle.broker_group)
 }

@@ -11,7 +11,8 @@ use super::{BrokerService, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::transaction::{CheckSender, End};
 use crate::model::{
-    CheckTransactionRequest, ClientCommand, ClientInfo, EndTransactionRequest, InvalidRequest, RequestContext, Result,
+    CheckTransactionRequest, ClientCommand, ClientInfo, EndTransactionRequest, InvalidRequest,
+    RequestContext, Result,
 };
 
 /// How long another node may take to pass a check to a producer.
@@ -23,7 +24,8 @@ impl BrokerService {
         serve::<EndTransactionRequest>(cx, async {
             let topic = &request.topic;
             validate::topic(topic)?;
-            let id = TransactionId::decode(&request.transaction_id).map_err(|_| InvalidRequest::TransactionId)?;
+            let id =
+                TransactionId::decode(&request.transaction_id).map_err(|_| InvalidRequest::TransactionId)?;
             let target = self.cluster.named_target(&id.broker_group)?;
             let Some(commit) = request.commit else { return Ok(()) };
             let end = if commit { End::Commit } else { End::Rollback };
@@ -46,7 +48,11 @@ impl BrokerService {
 
 impl CheckSender for BrokerService {
     /// Tries this node, then the group's other members, then every other broker.
-    fn send_check<'a>(&'a self, group: &'a BrokerGroup, check: CheckTransactionRequest) -> BoxFuture<'a, bool> {
+    fn send_check<'a>(
+        &'a self,
+        group: &'a BrokerGroup,
+        check: CheckTransactionRequest,
+    ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             if self.check_transaction(check.clone()) {
                 return true;

@@ -25,13 +25,17 @@ pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
         return Err(InvalidRequest::Batch("the request contains no message"));
     }
     if count > MESSAGES_MAX {
-        return Err(InvalidRequest::BadRequest(format!("{count} messages in one request, the limit is {MESSAGES_MAX}")));
+        return Err(InvalidRequest::BadRequest(format!(
+            "{count} messages in one request, the limit is {MESSAGES_MAX}"
+        )));
     }
     writable_topic(&request.topic)?;
     let limit = limits.body_bytes_max as usize;
     request.messages.iter().try_for_each(|message| match message.body.len() {
         0 => Err(Invalid::new(Field::Body, "", Problem::Blank).into()),
-        value if value > limit => Err(Invalid::new(Field::Body, "", Problem::TooLong { value, limit }).into()),
+        value if value > limit => {
+            Err(Invalid::new(Field::Body, "", Problem::TooLong { value, limit }).into())
+        }
         _ => Ok(()),
     })
 }
@@ -97,9 +101,14 @@ mod tests {
 
     #[test]
     fn clients_send_to_ordinary_topics_only() {
-        for name in ["../../x", "a b", "a.b", "", "TBW102", "rmq_sys_x", "%DLQ%g", "%RETRY%g", &"t".repeat(128)] {
+        for name in
+            ["../../x", "a b", "a.b", "", "TBW102", "rmq_sys_x", "%DLQ%g", "%RETRY%g", &"t".repeat(128)]
+        {
             let result = check(name, 1, "x");
-            assert!(matches!(result, Err(InvalidRequest::Invalid(Invalid { field: Field::Topic, .. }))), "{name:?}");
+            assert!(
+                matches!(result, Err(InvalidRequest::Invalid(Invalid { field: Field::Topic, .. }))),
+                "{name:?}"
+            );
         }
     }
 
@@ -108,14 +117,19 @@ mod tests {
         assert!(matches!(check("t", 0, "x"), Err(InvalidRequest::Batch(_))));
         assert_eq!(check("t", MESSAGES_MAX, "abc"), Ok(()));
         assert!(matches!(check("t", MESSAGES_MAX + 1, "x"), Err(InvalidRequest::BadRequest(_))));
-        assert!(matches!(check("t", 1, "abcd"), Err(InvalidRequest::Invalid(Invalid { field: Field::Body, .. }))));
+        assert!(matches!(
+            check("t", 1, "abcd"),
+            Err(InvalidRequest::Invalid(Invalid { field: Field::Body, .. }))
+        ));
     }
 
     #[test]
     fn client_has_a_valid_group_or_none() {
         let check = |namespace: &str, name: &str| client(0, &resource(namespace, name));
         assert_eq!((check(&"n".repeat(1_000), ""), check("", "g")), (Ok(()), Ok(())));
-        assert!(check("", "a b").is_err() && check("", &"g".repeat(1_000)).is_err() && check("a b", "g").is_err());
+        assert!(
+            check("", "a b").is_err() && check("", &"g".repeat(1_000)).is_err() && check("a b", "g").is_err()
+        );
         let lite = client(ClientType::LitePushConsumer as i32, &Resource::default());
         assert!(matches!(lite, Err(InvalidRequest::NotOffered(_))));
     }

@@ -25,8 +25,7 @@ use super::dead_letters::{DeadLetter, DeadLetterReason};
 use super::keys::{CURSORS, CorruptState, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
 use super::types::LogTime;
 
-/// Maximum in-flight messages per subscription group and queue.
-pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
+pub use crate::model::MAX_IN_FLIGHT_PER_QUEUE;
 /// Maximum in-flight messages per broker group.
 pub const MAX_IN_FLIGHT: u64 = 1_000_000;
 

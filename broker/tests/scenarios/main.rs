@@ -47,6 +47,7 @@ mod restart_waiting;
 mod retention;
 mod routes;
 mod sending;
+mod service;
 mod slow_clients;
 mod stale_leader;
 mod support;

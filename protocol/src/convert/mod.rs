@@ -20,7 +20,7 @@ mod time;
 
 pub use check::{MessageLimits, check_message};
 pub use deliver::{Delivery, deliver};
-pub use send::{Arrival, EncodedMessage, content_type, encode_message, encode_record};
+pub use send::{Arrival, EncodedMessage, content_type, encode_message, encode_properties, encode_record};
 pub use time::{duration, timestamp, timestamp_ms};
 
 #[cfg(test)]

@@ -113,6 +113,11 @@ pub fn encode_record(message: &v2::Message, arrival: &Arrival) -> Result<Vec<u8>
     .encode()
 }
 
+/// Encodes the system and user properties of a message as a record stores them.
+pub fn encode_properties(message: &v2::Message) -> Result<Vec<u8>, FormatError> {
+    properties(message, message.system_properties.as_ref().unwrap_or(&v2::SystemProperties::default()))
+}
+
 fn properties(message: &v2::Message, system: &v2::SystemProperties) -> Result<Vec<u8>, FormatError> {
     let mut out = PropertiesBuilder::new();
     let mut text = |key: &str, value: &str| if value.is_empty() { Ok(()) } else { out.push(key, value) };

@@ -53,7 +53,8 @@ async fn code<const IDEMPOTENT: bool>(results: &[Result<Batch>]) -> ErrorCode {
     let leader = Some(LeaderInfo { api_address: "127.0.0.1:1".to_owned(), ..LeaderInfo::default() });
     let mut codes = Vec::new();
     for me in [true, false] {
-        let (_sender, leadership) = watch::channel(Leadership { me, ready: me, leader: leader.clone(), term: Term(1) });
+        let (_sender, leadership) =
+            watch::channel(Leadership { me, ready: me, leader: leader.clone(), term: Term(1) });
         let request = Scripted::<IDEMPOTENT> { results: results.to_vec(), attempts: Arc::default() };
         let cx = RequestContext::new(ClientInfo::default(), None);
         let result = forwarder.on_leader(&cx, leadership, &request, async |_| request.next(), || ()).await;

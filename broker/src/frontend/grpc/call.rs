@@ -31,7 +31,18 @@ impl Call {
         };
         let (language, (headers, _, body)) = (Language::detect(&cx.client), request.into_parts());
         let response_headers = MetadataMap::new();
-        (Self { cx, language, headers, invalid_headers, response_headers, code: 0, started: Instant::now() }, body)
+        (
+            Self {
+                cx,
+                language,
+                headers,
+                invalid_headers,
+                response_headers,
+                code: 0,
+                started: Instant::now(),
+            },
+            body,
+        )
     }
 
     /// Runs the handler, unless the headers are malformed.
@@ -61,7 +72,10 @@ impl Call {
     }
 
     /// Encodes the status of a batch and those of its entries. The former is `MULTIPLE_RESULTS` if their codes differ.
-    pub(super) fn batch_status<T>(&mut self, results: &Result<Vec<Result<T>>>) -> (v2::Status, Vec<v2::Status>) {
+    pub(super) fn batch_status<T>(
+        &mut self,
+        results: &Result<Vec<Result<T>>>,
+    ) -> (v2::Status, Vec<v2::Status>) {
         let Ok(entries) = results else { return (self.status(results), Vec::new()) };
         let statuses: Vec<_> = entries.iter().map(|entry| self.status(entry)).collect();
         // The header applies to every failed entry.
@@ -70,7 +84,10 @@ impl Call {
             self.response_headers.remove(headers::REASON);
         }
         let common = statuses.first().filter(|first| statuses.iter().all(|status| status.code == first.code));
-        let mixed = || v2::Status { code: ErrorCode::MultipleResults as i32, message: "see the status of each entry".into() };
+        let mixed = || v2::Status {
+            code: ErrorCode::MultipleResults as i32,
+            message: "see the status of each entry".into(),
+        };
         let status = common.cloned().unwrap_or_else(mixed);
         self.code = status.code;
         (status, statuses)
@@ -92,13 +109,15 @@ mod tests {
     /// Returns the code and the reason header of a batch.
     fn batch(entries: &[Result<(), BrokerError>]) -> (i32, Option<String>) {
         let (mut call, ()) = Call::new(Request::new(()));
-        let (status, _) = call.batch_status(&Ok(entries.iter().map(|entry| entry.clone().map_err(Error::from)).collect()));
+        let (status, _) =
+            call.batch_status(&Ok(entries.iter().map(|entry| entry.clone().map_err(Error::from)).collect()));
         (status.code, context::header(&call.response_headers, headers::REASON).map(str::to_owned))
     }
 
     #[test]
     fn batch_has_the_code_and_the_reason_that_its_entries_share() {
-        let [below, older, other] = [BrokerError::BelowFloor, BrokerError::OlderEpoch, BrokerError::NoQuorum].map(Err);
+        let [below, older, other] =
+            [BrokerError::BelowFloor, BrokerError::OlderEpoch, BrokerError::NoQuorum].map(Err);
         assert_eq!(batch(&[Ok(()), Ok(())]), (20_000, None));
         assert_eq!(batch(&[below.clone(), below.clone()]), (50_400, Some("below-floor".into())));
         assert_eq!(batch(&[Ok(()), below.clone()]), (30_000, Some("below-floor".into())));

@@ -16,12 +16,19 @@ fn bad_request(text: impl ToString) -> Error {
     InvalidRequest::BadRequest(text.to_string()).into()
 }
 
-pub(super) fn send(messages: Vec<v2::Message>, metadata: &MetadataMap, limits: &Limits) -> Result<model::SendRequest> {
+pub(super) fn send(
+    messages: Vec<v2::Message>,
+    metadata: &MetadataMap,
+    limits: &Limits,
+) -> Result<model::SendRequest> {
     let topic = messages.first().and_then(|first| first.topic.clone());
     if messages.iter().any(|message| message.topic != topic) {
         return Err(InvalidRequest::Batch("the messages of one request must have one topic").into());
     }
-    let sequence = header(metadata, headers::PRODUCER).map(str::parse::<ProducerNumbers>).transpose().map_err(bad_request)?;
+    let sequence = header(metadata, headers::PRODUCER)
+        .map(str::parse::<ProducerNumbers>)
+        .transpose()
+        .map_err(bad_request)?;
     let limits = MessageLimits {
         body_bytes: limits.body_bytes_max as usize,
         properties_bytes: limits.properties_bytes_max as usize,
@@ -44,7 +51,8 @@ fn message(message: v2::Message, limits: &MessageLimits, chooses_queue: bool) ->
     let properties = convert::encode_properties(&message).map_err(format_error)?;
     let system = message.system_properties.unwrap_or_default();
     let compressed = if system.body_encoding() == v2::Encoding::Gzip { FLAG_COMPRESSED } else { 0 };
-    let half = if system.message_type() == v2::MessageType::Transaction { FLAG_TRANSACTION_PREPARED } else { 0 };
+    let half =
+        if system.message_type() == v2::MessageType::Transaction { FLAG_TRANSACTION_PREPARED } else { 0 };
     let check_after = system.orphaned_transaction_recovery_duration.as_ref().and_then(convert::duration);
     Ok(model::Message {
         body: message.body,
@@ -55,7 +63,9 @@ fn message(message: v2::Message, limits: &MessageLimits, chooses_queue: bool) ->
         born_timestamp: system.born_timestamp.as_ref().and_then(timestamp_ms),
         queue: system.queue_id.try_into().ok().filter(|_| chooses_queue),
         declared_type: system.message_type,
-        check_after_ms: check_after.filter(|after| !after.is_zero()).map(|after| after.as_millis().try_into().unwrap_or(u64::MAX)),
+        check_after_ms: check_after
+            .filter(|after| !after.is_zero())
+            .map(|after| after.as_millis().try_into().unwrap_or(u64::MAX)),
     })
 }
 
@@ -76,7 +86,8 @@ pub(super) fn pop(request: v2::ReceiveMessageRequest) -> Result<model::PopReques
 }
 
 pub(super) fn pull(request: v2::PullMessageRequest) -> Result<model::PullRequest> {
-    let negative = |_| BrokerError::OffsetOutOfRange { detail: format!("{}; it cannot be negative", request.offset) };
+    let negative =
+        |_| BrokerError::OffsetOutOfRange { detail: format!("{}; it cannot be negative", request.offset) };
     Ok(model::PullRequest {
         queue: queue(request.message_queue)?,
         offset: request.offset.try_into().map_err(negative)?,
@@ -93,7 +104,11 @@ pub(super) fn change_invisible(
 ) -> Result<model::ChangeInvisibleRequest> {
     no_lite_topic(request.lite_topic())?;
     let key = header(metadata, headers::CALL_KEY).map(|text| {
-        let invalid = HeaderError { header: headers::CALL_KEY, value: truncated(text), expected: "a number of 1 to 2^64 - 1" };
+        let invalid = HeaderError {
+            header: headers::CALL_KEY,
+            value: truncated(text),
+            expected: "a number of 1 to 2^64 - 1",
+        };
         text.parse().ok().filter(|key| *key != 0).ok_or_else(|| bad_request(invalid))
     });
     Ok(model::ChangeInvisibleRequest {
@@ -107,7 +122,8 @@ pub(super) fn change_invisible(
 
 pub(super) fn commit_offset(request: v2::UpdateOffsetRequest) -> Result<model::CommitOffsetRequest> {
     let v2::UpdateOffsetRequest { group, message_queue, offset } = request;
-    let offset = offset.try_into().map_err(|_| bad_request(format!("offset {offset}: it cannot be negative")))?;
+    let offset =
+        offset.try_into().map_err(|_| bad_request(format!("offset {offset}: it cannot be negative")))?;
     Ok(model::CommitOffsetRequest { group: decode_resource(group), queue: queue(message_queue)?, offset })
 }
 

@@ -34,7 +34,10 @@ impl Language {
     pub(super) fn known_code(self, code: Code) -> Code {
         match code {
             _ if self != Self::Rust500 => code,
-            Code::MessageBodyEmpty | Code::IllegalOffset | Code::IllegalLiteTopic | Code::InvalidClientProperties => Code::BadRequest,
+            Code::MessageBodyEmpty
+            | Code::IllegalOffset
+            | Code::IllegalLiteTopic
+            | Code::InvalidClientProperties => Code::BadRequest,
             Code::OffsetNotFound => Code::NotFound,
             Code::LiteTopicQuotaExceeded | Code::LiteSubscriptionQuotaExceeded => Code::TooManyRequests,
             _ => code,
@@ -50,7 +53,10 @@ mod tests {
     fn first_rust_client_gets_codes_that_it_knows() {
         for (code, known) in [(41_302, 40_000), (40_404, 40_400), (42_902, 42_900), (41_301, 41_301)] {
             let code = Code::try_from(code).expect("defined code");
-            assert_eq!((Language::Rust500.known_code(code) as i32, Language::Java.known_code(code)), (known, code));
+            assert_eq!(
+                (Language::Rust500.known_code(code) as i32, Language::Java.known_code(code)),
+                (known, code)
+            );
         }
     }
 }

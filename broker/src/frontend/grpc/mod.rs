@@ -52,9 +52,15 @@ impl GrpcFrontend {
     /// Acks the entries. Those of lite topics fail individually.
     async fn ack(&self, call: &Call, request: &v2::AckMessageRequest) -> Result<Vec<Result<()>>> {
         let supported = |entry: &v2::AckMessageEntry| decode::no_lite_topic(entry.lite_topic());
-        let handles = request.entries.iter().map(|entry| supported(entry).map_or(String::new(), |()| entry.receipt_handle.clone()));
+        let handles = request
+            .entries
+            .iter()
+            .map(|entry| supported(entry).map_or(String::new(), |()| entry.receipt_handle.clone()));
         let (group, topic) = (decode_resource(request.group.clone()), decode_resource(request.topic.clone()));
-        let results = self.service.ack(&call.cx, model::AckRequest { group, topic, receipt_handles: handles.collect() }).await?;
+        let results = self
+            .service
+            .ack(&call.cx, model::AckRequest { group, topic, receipt_handles: handles.collect() })
+            .await?;
         Ok(request.entries.iter().zip(results).map(|(entry, result)| supported(entry).and(result)).collect())
     }
 }
@@ -68,10 +74,16 @@ impl MessagingService for GrpcFrontend {
     async fn query_route(&self, request: Request<v2::QueryRouteRequest>) -> Reply<v2::QueryRouteResponse> {
         let (call, request) = Call::new(request);
         let result = call.run(self.queues(&call, decode_resource(request.topic), request.endpoints)).await;
-        self.reply(call, "QueryRoute", result, |status, message_queues| v2::QueryRouteResponse { status, message_queues })
+        self.reply(call, "QueryRoute", result, |status, message_queues| v2::QueryRouteResponse {
+            status,
+            message_queues,
+        })
     }
 
-    async fn query_assignment(&self, request: Request<v2::QueryAssignmentRequest>) -> Reply<v2::QueryAssignmentResponse> {
+    async fn query_assignment(
+        &self,
+        request: Request<v2::QueryAssignmentRequest>,
+    ) -> Reply<v2::QueryAssignmentResponse> {
         let (call, request) = Call::new(request);
         let result = call.run(async {
             let (topic, group) = (decode_resource(request.topic), decode_resource(request.group));
@@ -83,12 +95,18 @@ impl MessagingService for GrpcFrontend {
             route::assignments(queues, ordered, topic.name)
         });
         let result = result.await;
-        self.reply(call, "QueryAssignment", result, |status, assignments| v2::QueryAssignmentResponse { status, assignments })
+        self.reply(call, "QueryAssignment", result, |status, assignments| v2::QueryAssignmentResponse {
+            status,
+            assignments,
+        })
     }
 
     async fn heartbeat(&self, request: Request<v2::HeartbeatRequest>) -> Reply<v2::HeartbeatResponse> {
         let (call, request) = Call::new(request);
-        let request = model::HeartbeatRequest { client_type: request.client_type, group: decode_resource(request.group) };
+        let request = model::HeartbeatRequest {
+            client_type: request.client_type,
+            group: decode_resource(request.group),
+        };
         let result = call.run(self.service.heartbeat(&call.cx, request)).await;
         self.reply(call, "Heartbeat", result, |status, ()| v2::HeartbeatResponse { status })
     }
@@ -100,32 +118,56 @@ impl MessagingService for GrpcFrontend {
         let (call, request) = Call::new(request);
         let request = model::TerminateRequest { group: decode_resource(request.group) };
         let result = call.run(self.service.terminate(&call.cx, request)).await;
-        self.reply(call, "NotifyClientTermination", result, |status, ()| v2::NotifyClientTerminationResponse { status })
+        self.reply(call, "NotifyClientTermination", result, |status, ()| {
+            v2::NotifyClientTerminationResponse { status }
+        })
     }
 
     async fn send_message(&self, request: Request<v2::SendMessageRequest>) -> Reply<v2::SendMessageResponse> {
         let (mut call, v2::SendMessageRequest { messages }) = Call::new(request);
-        let ids: Vec<_> = messages.iter().map(|message| Some(message.system_properties.as_ref()?.message_id.clone())).collect();
+        let ids: Vec<_> = messages
+            .iter()
+            .map(|message| Some(message.system_properties.as_ref()?.message_id.clone()))
+            .collect();
         let request = decode::send(messages, &call.headers, &self.service.config.limits);
         let results = call.run(async { self.service.send(&call.cx, request?).await }).await;
         let (status, statuses) = call.batch_status(&results);
-        let entries = results.unwrap_or_default().into_iter().zip(statuses).zip(ids).map(|((result, status), id)| {
-            let offset = result.as_ref().map_or(0, |sent| sent.queue_offset.map_or(-1, signed));
-            let model::SendResult { recall_handle, transaction_id, .. } = result.unwrap_or_default();
-            v2::SendResultEntry { status: Some(status), message_id: id.unwrap_or_default(), transaction_id, offset, recall_handle }
-        });
+        let entries =
+            results.unwrap_or_default().into_iter().zip(statuses).zip(ids).map(|((result, status), id)| {
+                let offset = result.as_ref().map_or(0, |sent| sent.queue_offset.map_or(-1, signed));
+                let model::SendResult { recall_handle, transaction_id, .. } = result.unwrap_or_default();
+                v2::SendResultEntry {
+                    status: Some(status),
+                    message_id: id.unwrap_or_default(),
+                    transaction_id,
+                    offset,
+                    recall_handle,
+                }
+            });
         let response = v2::SendMessageResponse { status: Some(status), entries: entries.collect() };
         Ok(call.finish(&self.service.metrics, "SendMessage", response))
     }
 
-    async fn recall_message(&self, request: Request<v2::RecallMessageRequest>) -> Reply<v2::RecallMessageResponse> {
+    async fn recall_message(
+        &self,
+        request: Request<v2::RecallMessageRequest>,
+    ) -> Reply<v2::RecallMessageResponse> {
         let (call, request) = Call::new(request);
-        let request = model::RecallRequest { topic: decode_resource(request.topic), recall_handle: request.recall_handle };
+        let request = model::RecallRequest {
+            topic: decode_resource(request.topic),
+            recall_handle: request.recall_handle,
+        };
         let result = call.run(self.service.recall(&call.cx, request)).await;
-        self.reply(call, "RecallMessage", result, |status, message_id| v2::RecallMessageResponse { status, message_id })
+        self.reply(call, "RecallMessage", result, |status, message_id| v2::RecallMessageResponse {
+            status,
+            message_id,
+        })
     }
 
-    async fn end_transaction(&self, request: Request<v2::EndTransactionRequest>) -> Reply<v2::EndTransactionResponse> {
+    async fn end_transaction(
+        &self,
+        request: Request<v2::EndTransactionRequest>,
+    ) -> Reply<v2::EndTransactionResponse> {
         let (call, request) = Call::new(request);
         let commit = match request.resolution() {
             v2::TransactionResolution::Commit => Some(true),
@@ -138,7 +180,10 @@ impl MessagingService for GrpcFrontend {
         self.reply(call, "EndTransaction", result, |status, ()| v2::EndTransactionResponse { status })
     }
 
-    async fn receive_message(&self, request: Request<v2::ReceiveMessageRequest>) -> Reply<Self::ReceiveMessageStream> {
+    async fn receive_message(
+        &self,
+        request: Request<v2::ReceiveMessageRequest>,
+    ) -> Reply<Self::ReceiveMessageStream> {
         Ok(self.receive(request).await)
     }
 
@@ -152,12 +197,16 @@ impl MessagingService for GrpcFrontend {
         let (status, statuses) = call.batch_status(&results);
         // The Go client ignores the status, so a transient failure must be a gRPC error. It is not UNAVAILABLE, on which
         // that client closes its connection and cancels all its other requests.
-        let transient = status.code == ErrorCode::TooManyRequests as i32 || status.code >= ErrorCode::InternalError as i32;
+        let transient = status.code == ErrorCode::TooManyRequests as i32
+            || status.code >= ErrorCode::InternalError as i32;
         let aborted = (transient && call.language == Language::Go && call.cx.forwarded_by().is_none())
             .then(|| Status::aborted(format!("{} {}", status.code, status.message)));
-        let entries = request.entries.into_iter().zip(statuses).map(|(entry, status)| {
-            v2::AckMessageResultEntry { message_id: entry.message_id, receipt_handle: entry.receipt_handle, status: Some(status) }
-        });
+        let entries =
+            request.entries.into_iter().zip(statuses).map(|(entry, status)| v2::AckMessageResultEntry {
+                message_id: entry.message_id,
+                receipt_handle: entry.receipt_handle,
+                status: Some(status),
+            });
         let response = v2::AckMessageResponse { status: Some(status), entries: entries.collect() };
         let response = call.finish(&self.service.metrics, "AckMessage", response);
         aborted.map_or(Ok(response), Err)
@@ -170,7 +219,8 @@ impl MessagingService for GrpcFrontend {
         let (call, request) = Call::new(request);
         let old_handle = request.receipt_handle.clone();
         let request = decode::change_invisible(request, &call.headers);
-        let result = call.run(async { self.service.change_invisible(&call.cx, request?).await.map(Some) }).await;
+        let result =
+            call.run(async { self.service.change_invisible(&call.cx, request?).await.map(Some) }).await;
         // The official clients adopt the returned handle before they check the status.
         self.reply(call, "ChangeInvisibleDuration", result, |status, handle| {
             v2::ChangeInvisibleDurationResponse { status, receipt_handle: handle.unwrap_or(old_handle) }
@@ -192,16 +242,22 @@ impl MessagingService for GrpcFrontend {
         self.reply(call, "ForwardMessageToDeadLetterQueue", result, encode)
     }
 
-    async fn update_offset(&self, request: Request<v2::UpdateOffsetRequest>) -> Reply<v2::UpdateOffsetResponse> {
+    async fn update_offset(
+        &self,
+        request: Request<v2::UpdateOffsetRequest>,
+    ) -> Reply<v2::UpdateOffsetResponse> {
         let (call, request) = Call::new(request);
-        let result = call.run(async { self.service.commit_offset(&call.cx, decode::commit_offset(request)?).await }).await;
+        let result = call
+            .run(async { self.service.commit_offset(&call.cx, decode::commit_offset(request)?).await })
+            .await;
         self.reply(call, "UpdateOffset", result, |status, ()| v2::UpdateOffsetResponse { status })
     }
 
     async fn get_offset(&self, request: Request<v2::GetOffsetRequest>) -> Reply<v2::GetOffsetResponse> {
         let (call, request) = Call::new(request);
         let group = decode_resource(request.group);
-        let request = decode::queue(request.message_queue).map(|queue| model::GetOffsetRequest { group, queue });
+        let request =
+            decode::queue(request.message_queue).map(|queue| model::GetOffsetRequest { group, queue });
         let result = call.run(async { self.service.get_offset(&call.cx, request?).await.map(signed) }).await;
         self.reply(call, "GetOffset", result, |status, offset| v2::GetOffsetResponse { status, offset })
     }
@@ -209,11 +265,15 @@ impl MessagingService for GrpcFrontend {
     async fn query_offset(&self, request: Request<v2::QueryOffsetRequest>) -> Reply<v2::QueryOffsetResponse> {
         let (call, request) = Call::new(request);
         let request = decode::search_offset(request);
-        let result = call.run(async { self.service.search_offset(&call.cx, request?).await.map(signed) }).await;
+        let result =
+            call.run(async { self.service.search_offset(&call.cx, request?).await.map(signed) }).await;
         self.reply(call, "QueryOffset", result, |status, offset| v2::QueryOffsetResponse { status, offset })
     }
 
-    async fn telemetry(&self, request: Request<Streaming<v2::TelemetryCommand>>) -> Reply<Self::TelemetryStream> {
+    async fn telemetry(
+        &self,
+        request: Request<Streaming<v2::TelemetryCommand>>,
+    ) -> Reply<Self::TelemetryStream> {
         self.open_session(request).map(Response::new)
     }
 
@@ -223,6 +283,8 @@ impl MessagingService for GrpcFrontend {
     ) -> Reply<v2::SyncLiteSubscriptionResponse> {
         let ((call, _), rpc) = (Call::new(request), "SyncLiteSubscription");
         let result = validate::context(&call.cx).and(Err(InvalidRequest::NotOffered(rpc.to_owned())));
-        self.reply(call, rpc, result.map_err(Into::into), |status, ()| v2::SyncLiteSubscriptionResponse { status })
+        self.reply(call, rpc, result.map_err(Into::into), |status, ()| v2::SyncLiteSubscriptionResponse {
+            status,
+        })
     }
 }

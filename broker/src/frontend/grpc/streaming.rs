@@ -16,7 +16,10 @@ use crate::model::{BrokerError, Delivery, Error, ErrorCode, Outcome, Resource, R
 type Items<T> = Response<BoxStream<'static, tonic::Result<T>>>;
 
 impl GrpcFrontend {
-    pub(super) async fn receive(&self, request: Request<v2::ReceiveMessageRequest>) -> Items<v2::ReceiveMessageResponse> {
+    pub(super) async fn receive(
+        &self,
+        request: Request<v2::ReceiveMessageRequest>,
+    ) -> Items<v2::ReceiveMessageResponse> {
         let (mut call, request) = Call::new(request);
         // Only the node that holds the client's connection can see whether the response is written.
         let tracked = request.auto_renew && call.cx.forwarded_by().is_none();
@@ -26,7 +29,9 @@ impl GrpcFrontend {
             self.pending.admit()?;
             let topic = request.topic.clone();
             let deliveries = self.service.pop(&call.cx, request).await?;
-            handles.extend(deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()));
+            handles.extend(
+                deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
+            );
             encode_messages(&topic, deliveries)
         });
         let result = result.await;
@@ -43,7 +48,10 @@ impl GrpcFrontend {
         call.finish(&self.service.metrics, "ReceiveMessage", items)
     }
 
-    pub(super) async fn pull(&self, request: Request<v2::PullMessageRequest>) -> Items<v2::PullMessageResponse> {
+    pub(super) async fn pull(
+        &self,
+        request: Request<v2::PullMessageRequest>,
+    ) -> Items<v2::PullMessageResponse> {
         use v2::pull_message_response::Content;
         let (mut call, request) = Call::new(request);
         let mut next_offset = None;
@@ -73,7 +81,11 @@ impl GrpcFrontend {
 
 /// Encodes the result of a receive. An unknown outcome is reported as an empty poll, because any messages that were taken
 /// are redelivered. Only the missing delivery timestamp distinguishes it.
-fn receive_items(call: &mut Call, result: Result<Vec<v2::Message>>, now_ms: u64) -> Vec<v2::ReceiveMessageResponse> {
+fn receive_items(
+    call: &mut Call,
+    result: Result<Vec<v2::Message>>,
+    now_ms: u64,
+) -> Vec<v2::ReceiveMessageResponse> {
     use v2::receive_message_response::Content;
     let unknown = result.as_ref().is_err_and(|error| error.outcome == Outcome::Unknown);
     let result = if unknown { Ok(Vec::new()) } else { result }.and_then(non_empty);
@@ -101,13 +113,15 @@ mod tests {
     use super::*;
 
     fn contents(code: ErrorCode) -> Vec<Content> {
-        let items = receive_items(&mut Call::new(Request::new(())).0, Err(Error::new(code, String::new())), 1);
+        let items =
+            receive_items(&mut Call::new(Request::new(())).0, Err(Error::new(code, String::new())), 1);
         items.into_iter().filter_map(|item| item.content).collect()
     }
 
     #[test]
     fn empty_response_has_a_timestamp_only_if_nothing_was_taken() {
-        let [Content::Status(status), Content::DeliveryTimestamp(_)] = &contents(ErrorCode::Forbidden)[..] else {
+        let [Content::Status(status), Content::DeliveryTimestamp(_)] = &contents(ErrorCode::Forbidden)[..]
+        else {
             panic!("a rejection is a status and a timestamp");
         };
         assert_eq!(status.code(), ErrorCode::Forbidden);

@@ -1,5 +1,4 @@
-//! Telemetry: a stream per client that carries its settings, completed by the server. Nothing else in the broker
-//! depends on it: a client whose stream is gone, or never came, is served all the same.
+//! Telemetry: one stream per client, which carries its settings and the broker's commands. Other requests do not depend on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,69 +10,73 @@ use mq_runtime::tasks::OnError;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Streaming};
+use tonic::{Request, Streaming};
 
-use super::MessagingApi;
-use super::context::{CallContext, Language, own_group, served_type};
-use crate::api::status;
-use crate::service::clients::{Client, Use};
-use crate::model::InvalidRequest;
+use super::call::Call;
+use super::language::Language;
+use super::{GrpcFrontend, decode};
+use crate::cluster::convert::{decode_resource, encode_check, encode_duration, signed};
+use crate::frontend::context;
+use crate::model::{ClientCommand, FilterExpression, HeartbeatRequest, InvalidRequest, Resource, Result};
+use crate::service::clients::TopicUse;
+use crate::service::clients::producers::{CommandSink, Registration};
+use crate::service::{BrokerService, validate};
 use crate::state::{DEFAULT_BACKOFF_MS, DEFAULT_MAX_ATTEMPTS, SubscriptionGroup};
-use crate::streams::{Outgoing, StreamEntry};
 
-/// The same settings are pushed again this long after the first answer: a client that fetches several routes at its
-/// start can lose the first one.
-const PUSH_AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
-/// Bytes of settings; they are kept as long as the stream.
+/// The settings are sent again after these delays: a client that fetches several routes at startup can lose the first copy.
+const RESEND_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
+/// Maximum size of a client's settings, which are kept as long as the stream.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
-/// Commands that may wait in one stream.
-const WAITING_MAX: usize = 16;
-/// A client that does not read is given up after this long.
-const WRITE_MAX: Duration = Duration::from_secs(10);
-
-/// Attempts of a send including the first.
+/// Maximum number of commands queued per stream.
+const QUEUE_MAX: usize = 16;
+/// The stream of a client that does not read is closed after this time.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A producer's attempts per send, including the first.
 const SEND_ATTEMPTS: i32 = 3;
 
-impl MessagingApi {
-    pub(super) async fn telemetry_call(
+type Item = tonic::Result<v2::TelemetryCommand>;
+pub(super) type Outgoing = ReceiverStream<Item>;
+
+impl GrpcFrontend {
+    pub(super) fn open_session(
         &self,
         request: Request<Streaming<v2::TelemetryCommand>>,
-    ) -> Result<Response<ReceiverStream<Outgoing>>, tonic::Status> {
-        let call = CallContext::of(&request)
-            .map_err(|refusal| tonic::Status::invalid_argument(refusal.to_string()))?;
-        let (out, stream) = mpsc::channel(WAITING_MAX);
-        if let Err(refusal) = call.admit() {
-            let command = v2::TelemetryCommand { status: Some(status::of(&refusal.into())), command: None };
-            let _ = out.try_send(Ok(command));
-            return Ok(Response::new(ReceiverStream::new(stream)));
+    ) -> tonic::Result<Outgoing> {
+        context::parse(&request).map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
+        let (mut call, incoming) = Call::new(request);
+        let (out, stream) = mpsc::channel(QUEUE_MAX);
+        if let Err(error) = validate::context(&call.cx) {
+            let status = Some(call.status::<()>(&Err(error.into())));
+            let _ = out.try_send(Ok(v2::TelemetryCommand { status, command: None }));
+            return Ok(stream.into());
         }
-        let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.sessions).try_acquire_owned() else {
             return Err(tonic::Status::resource_exhausted("too many streams: limits.clients_max is reached"));
         };
-        let entry = StreamEntry::new(&self.producers);
-        let session = Session { api: self.clone(), call, out, entry, last: None };
-        let incoming = request.into_inner();
-        self.tasks.spawn("telemetry stream", OnError::Log, async move {
+        let session =
+            Session { service: Arc::clone(&self.service), call, out, registration: None, settings: None };
+        self.service.tasks.spawn("telemetry stream", OnError::Log, async move {
             session.run(incoming).await;
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(stream.into())
     }
 }
 
 struct Session {
-    api: MessagingApi,
-    call: CallContext,
-    out: mpsc::Sender<Outgoing>,
-    entry: StreamEntry,
-    /// The client's last settings; the answer to them is made anew each time, for its group may have changed.
-    last: Option<v2::Settings>,
+    service: Arc<BrokerService>,
+    call: Call,
+    out: mpsc::Sender<Item>,
+    registration: Option<Registration>,
+    /// The client's latest settings. They are completed for every push, because its group may have changed.
+    settings: Option<v2::Settings>,
 }
 
 impl Session {
     async fn run(mut self, mut incoming: Streaming<v2::TelemetryCommand>) {
-        let mut again = PUSH_AGAIN.iter();
-        let mut began = None;
+        let mut resend = RESEND_AFTER.iter();
+        let stopping = self.service.tasks.token();
+        let mut first_command = None;
         let mut next = None;
         loop {
             let push = async {
@@ -85,22 +88,22 @@ impl Session {
             tokio::select! {
                 command = incoming.message() => {
                     let Ok(Some(command)) = command else { return };
-                    if !self.received(command).await {
+                    if !self.handle(command).await {
                         return;
                     }
-                    if began.is_none() {
+                    if first_command.is_none() {
                         let now = tokio::time::Instant::now();
-                        began = Some(now);
-                        next = again.next().map(|pause| now + *pause);
+                        first_command = Some(now);
+                        next = resend.next().map(|delay| now + *delay);
                     }
                 }
                 () = push => {
-                    if !self.answer_settings().await {
+                    if !self.push_settings().await {
                         return;
                     }
-                    next = began.zip(again.next()).map(|(began, pause)| began + *pause);
+                    next = first_command.zip(resend.next()).map(|(first_command, delay)| first_command + *delay);
                 }
-                () = self.api.stopping.cancelled() => {
+                () = stopping.cancelled() => {
                     self.end(tonic::Status::unavailable("the broker is stopping")).await;
                     return;
                 }
@@ -108,104 +111,114 @@ impl Session {
         }
     }
 
-    /// Handles one command of the client; false ends the stream.
-    async fn received(&mut self, command: v2::TelemetryCommand) -> bool {
-        match command.command {
+    /// Handles a command from the client. Returns false to close the stream.
+    async fn handle(&mut self, command: v2::TelemetryCommand) -> bool {
+        let problem = match command.command {
             Some(Command::Settings(settings)) if settings.pub_sub.is_some() => {
-                let group = match own_group_of(&settings) {
-                    Ok(group) => group,
-                    Err(refusal) => {
-                        let status = Some(status::of(&refusal.into()));
-                        self.write(Ok(v2::TelemetryCommand { status, command: None })).await;
-                        return false;
-                    }
-                };
-                self.note(&settings, &group);
-                let topics = match &settings.pub_sub {
-                    Some(PubSub::Publishing(publishing)) => Some(publishing.topics.clone()),
-                    _ => None,
-                };
-                self.last = Some(settings);
-                let answered = self.answer_settings().await;
-                // Commands come behind the first answer.
-                if let Some(topics) = topics.filter(|_| answered) {
-                    self.entry.announce(&self.out, &topics);
-                }
-                answered
+                return self.update(settings).await;
             }
-            Some(Command::Settings(_)) => {
-                self.end(tonic::Status::invalid_argument(
-                    "settings have neither publishing nor subscription",
-                ))
-                .await;
-                false
-            }
-            _ if self.last.is_none() => {
-                self.end(tonic::Status::invalid_argument("the first command must be settings")).await;
-                false
-            }
-            // Answers to commands: none is waited for.
-            _ => true,
-        }
+            Some(Command::Settings(_)) => "settings have neither publishing nor subscription",
+            _ if self.settings.is_none() => "the first command must be settings",
+            // A reply to a command, which nothing waits for.
+            _ => return true,
+        };
+        self.end(tonic::Status::invalid_argument(problem)).await;
+        false
     }
 
-    fn note(&self, settings: &v2::Settings, group: &str) {
-        let client = Client::of(&self.call, settings.client_type.unwrap_or_default(), group.to_owned());
-        let uses: Vec<Use> = match &settings.pub_sub {
-            Some(PubSub::Subscription(subscription)) => {
-                let entries = subscription.subscriptions.iter();
-                entries.map(|entry| Use::of(entry.topic.as_ref(), entry.expression.as_ref())).collect()
+    async fn update(&mut self, settings: v2::Settings) -> bool {
+        let published = match self.announce(&settings) {
+            Ok(published) => published,
+            error => {
+                let status = Some(self.call.status(&error));
+                self.write(Ok(v2::TelemetryCommand { status, command: None })).await;
+                return false;
+            }
+        };
+        self.settings = Some(settings);
+        let open = self.push_settings().await;
+        // Registered last, so that commands follow the settings.
+        if let Some(topics) = published.filter(|_| open) {
+            let out = self.out.clone();
+            let sink: CommandSink = Arc::new(move |ClientCommand::CheckTransaction(check)| {
+                out.try_reserve().is_ok_and(|slot| {
+                    encode_check(check.clone()).map(|command| slot.send(Ok(command))).is_ok()
+                })
+            });
+            self.registration = Some(self.service.producers.register(topics, &sink));
+        }
+        open
+    }
+
+    /// Reports the client to the service. Returns its topics if it is a producer.
+    fn announce(&self, settings: &v2::Settings) -> Result<Option<Vec<Resource>>> {
+        check_size(settings)?;
+        let mut client =
+            HeartbeatRequest { client_type: settings.client_type.unwrap_or_default(), ..Default::default() };
+        let (mut uses, mut published) = (Vec::new(), None);
+        match settings.pub_sub.clone() {
+            Some(PubSub::Subscription(v2::Subscription { group, subscriptions, .. })) => {
+                client.group = decode_resource(group);
+                let entries = subscriptions.into_iter();
+                uses.extend(entries.map(|entry| {
+                    TopicUse::new(&decode_resource(entry.topic), decode::filter(entry.expression))
+                }));
             }
             Some(PubSub::Publishing(publishing)) => {
-                publishing.topics.iter().map(|topic| Use::of(Some(topic), None)).collect()
+                let topics: Vec<_> = publishing.topics.into_iter().map(Some).map(decode_resource).collect();
+                uses.extend(topics.iter().map(|topic| TopicUse::new(topic, FilterExpression::default())));
+                published = Some(topics);
             }
-            None => Vec::new(),
-        };
-        self.api.clients.announced(&self.call.client_id, client, uses);
+            None => {}
+        }
+        self.service.announce(&self.call.cx, &client, uses)?;
+        Ok(published)
     }
 
-    async fn answer_settings(&self) -> bool {
-        let Some(settings) = &self.last else { return true };
-        // The client keeps what it was told before, or waits for the next push.
-        let Some(settings) = self.api.complete(&self.call, settings.clone()).await else { return true };
-        let command = Some(Command::Settings(settings));
-        self.write(Ok(v2::TelemetryCommand { status: Some(status::ok()), command })).await
+    /// Sends the completed settings. Returns false to close the stream.
+    async fn push_settings(&mut self) -> bool {
+        let Some(settings) = self.settings.clone() else { return true };
+        // The client keeps its previous settings, or waits for the next push.
+        let Some(settings) = self.complete(settings).await else { return true };
+        let status = Some(self.call.status(&Ok(())));
+        self.write(Ok(v2::TelemetryCommand { status, command: Some(Command::Settings(settings)) })).await
     }
 
     async fn end(&self, status: tonic::Status) {
         self.write(Err(status)).await;
     }
 
-    async fn write(&self, item: Outgoing) -> bool {
-        matches!(tokio::time::timeout(WRITE_MAX, self.out.send(item)).await, Ok(Ok(())))
+    async fn write(&self, item: Item) -> bool {
+        matches!(tokio::time::timeout(WRITE_TIMEOUT, self.out.send(item)).await, Ok(Ok(())))
     }
-}
 
-impl MessagingApi {
-    /// The client's settings with everything filled that any official client reads; the rest as sent. `None` while its
-    /// group cannot be looked up.
-    async fn complete(&self, call: &CallContext, mut settings: v2::Settings) -> Option<v2::Settings> {
+    /// Fills in every field that an official client reads. Returns `None` if the consumer group cannot be looked up.
+    async fn complete(&self, mut settings: v2::Settings) -> Option<v2::Settings> {
+        let limits = &self.service.config.limits;
         settings.request_timeout.get_or_insert(seconds(3));
         let endpoints = settings.access_point.clone().filter(|point| !point.addresses.is_empty());
-        settings.metric =
-            Some(v2::Metric { on: false, endpoints: endpoints.or_else(|| self.own_endpoints()) });
+        settings.metric = Some(v2::Metric {
+            on: false,
+            endpoints: endpoints.or_else(|| Some(super::route::endpoints(&self.service.client_address))),
+        });
         match &mut settings.pub_sub {
             Some(PubSub::Subscription(subscription)) => {
                 let group = match &subscription.group {
-                    Some(name) => self.subscription_group(name).await.ok()?,
+                    Some(name) => {
+                        self.service.consumer_group(&decode_resource(Some(name.clone()))).await.ok()?
+                    }
                     None => None,
                 };
                 subscription.fifo = Some(group.as_ref().is_some_and(|group| group.ordered));
-                subscription.receive_batch_size =
-                    Some(i32::try_from(self.limits.receive_batch_max).unwrap_or(32));
-                let poll = i64::try_from(self.limits.poll_ms_max / 1_000).unwrap_or(20).max(5);
+                subscription.receive_batch_size = Some(i32::try_from(limits.receive_batch_max).unwrap_or(32));
+                let poll = i64::try_from(limits.poll_ms_max / 1_000).unwrap_or(20).max(5);
                 subscription.long_polling_timeout = Some(seconds(poll));
                 subscription.lite_subscription_quota = Some(0);
                 subscription.max_lite_topic_size = Some(64);
-                settings.backoff_policy = Some(consumer_policy(call.language, group.as_deref()));
+                settings.backoff_policy = Some(consumer_policy(self.call.language, group.as_deref()));
             }
             Some(PubSub::Publishing(publishing)) => {
-                publishing.max_body_size = i32::try_from(self.limits.body_bytes_max).unwrap_or(i32::MAX);
+                publishing.max_body_size = i32::try_from(limits.body_bytes_max).unwrap_or(i32::MAX);
                 publishing.validate_message_type = true;
                 settings.backoff_policy = Some(v2::RetryPolicy {
                     max_attempts: SEND_ATTEMPTS,
@@ -216,51 +229,42 @@ impl MessagingApi {
         }
         Some(settings)
     }
+}
 
-    fn own_endpoints(&self) -> Option<v2::Endpoints> {
-        Some(super::route::endpoints(&self.client_address))
+fn check_size(settings: &v2::Settings) -> Result<(), InvalidRequest> {
+    match settings.encoded_len() {
+        ..=SETTINGS_BYTES_MAX => Ok(()),
+        bytes => Err(InvalidRequest::BadRequest(format!(
+            "settings have {bytes} bytes, the limit is {SETTINGS_BYTES_MAX}"
+        ))),
     }
 }
 
-/// The group that settings name, if they are such as can be kept.
-fn own_group_of(settings: &v2::Settings) -> Result<String, InvalidRequest> {
-    let bytes = settings.encoded_len();
-    if bytes > SETTINGS_BYTES_MAX {
-        let text = format!("settings of {bytes} bytes, allowed are {SETTINGS_BYTES_MAX}");
-        return Err(InvalidRequest::BadRequest(text));
-    }
-    served_type(settings.client_type.unwrap_or_default())?;
-    match &settings.pub_sub {
-        Some(PubSub::Subscription(subscription)) => own_group(subscription.group.as_ref()),
-        _ => Ok(String::new()),
-    }
-}
-
-/// The group's policy in the shape that the client understands: Python a list only, Node growing pauses only, the others
-/// both. What a client asks for too early is put off by the policy itself.
+/// Encodes the group's retry policy in a form that the client supports. The broker enforces the real policy if a client
+/// retries too early.
 fn consumer_policy(language: Language, group: Option<&SubscriptionGroup>) -> v2::RetryPolicy {
-    let own_list = group.map(|group| &group.retry_pauses_ms).filter(|pauses| !pauses.is_empty());
-    let list = own_list.map_or(&DEFAULT_BACKOFF_MS[..], |pauses| pauses);
-    let growing = group.and_then(|group| group.exponential);
-    let of_list = |pauses: Vec<u64>| {
-        let next = pauses.into_iter().map(milliseconds).collect();
+    let own_list = group.map(|group| &group.retry_pauses_ms).filter(|delays| !delays.is_empty());
+    let list = own_list.map_or(&DEFAULT_BACKOFF_MS[..], |delays| delays);
+    let backoff = group.and_then(|group| group.exponential);
+    let customized = |delays: Vec<u64>| {
+        let next = delays.into_iter().map(milliseconds).collect();
         Strategy::CustomizedBackoff(v2::CustomizedBackoff { next })
     };
-    let strategy = match (language, growing) {
+    let strategy = match (language, backoff) {
         (Language::Python, Some(_)) => {
-            let pauses = (1..=DEFAULT_BACKOFF_MS.len()).map(|attempt| attempt as u32);
-            of_list(group.map(|group| pauses.map(|at| group.backoff_ms(at)).collect()).unwrap_or_default())
+            let delays = (1..=DEFAULT_BACKOFF_MS.len()).map(|attempt| attempt as u32);
+            customized(group.map(|group| delays.map(|at| group.backoff_ms(at)).collect()).unwrap_or_default())
         }
-        (_, Some(growing)) => exponential(
-            milliseconds(growing.initial_ms),
-            milliseconds(growing.max_ms),
-            growing.multiplier_percent as f32 / 100.0,
+        (_, Some(backoff)) => exponential(
+            milliseconds(backoff.initial_ms),
+            milliseconds(backoff.max_ms),
+            backoff.multiplier_percent as f32 / 100.0,
         ),
         (Language::Node, None) => {
             let (first, last) = (list.first().copied().unwrap_or(1), list.last().copied().unwrap_or(1));
             exponential(milliseconds(first), milliseconds(first.max(last)), 2.0)
         }
-        (_, None) => of_list(list.to_vec()),
+        (_, None) => customized(list.to_vec()),
     };
     let max_attempts = group.map_or(DEFAULT_MAX_ATTEMPTS, |group| group.max_attempts);
     v2::RetryPolicy {
@@ -279,8 +283,7 @@ fn seconds(seconds: i64) -> prost_types::Duration {
 }
 
 fn milliseconds(ms: u64) -> prost_types::Duration {
-    let nanos = i32::try_from(ms % 1_000 * 1_000_000).unwrap_or(0);
-    prost_types::Duration { seconds: i64::try_from(ms / 1_000).unwrap_or(i64::MAX), nanos }
+    encode_duration(signed(ms))
 }
 
 #[cfg(test)]
@@ -288,25 +291,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_cannot_be_kept_are_refused() {
-        let of = |group: &str, agent: usize| {
-            let group = Some(v2::Resource { resource_namespace: String::new(), name: group.into() });
-            let subscription = v2::Subscription { group, ..Default::default() };
-            own_group_of(&v2::Settings {
-                user_agent: Some(v2::Ua { hostname: "h".repeat(agent), ..Default::default() }),
-                pub_sub: Some(PubSub::Subscription(subscription)),
-                ..Default::default()
-            })
+    fn oversized_settings_are_rejected() {
+        let check = |bytes: usize| {
+            let user_agent = Some(v2::Ua { hostname: "h".repeat(bytes), ..Default::default() });
+            check_size(&v2::Settings { user_agent, ..Default::default() })
         };
-        assert_eq!(of("g", 10), Ok("g".to_owned()));
-        assert!(matches!(of("a b", 10), Err(InvalidRequest::Invalid(_))));
-        assert!(matches!(of("g", 64 << 10), Err(InvalidRequest::BadRequest(_))));
-        let lite = v2::ClientType::LitePushConsumer as i32;
-        let lite = v2::Settings { client_type: Some(lite), ..Default::default() };
-        assert!(matches!(own_group_of(&lite), Err(InvalidRequest::NotOffered(_))));
+        assert_eq!(check(10), Ok(()));
+        assert!(matches!(check(64 << 10), Err(InvalidRequest::BadRequest(_))));
     }
 
-    /// RB-66
     #[test]
     fn consumers_get_the_policy_that_their_client_understands() {
         let mut group = SubscriptionGroup {
@@ -325,28 +318,28 @@ mod tests {
         };
         let list = |policy: v2::RetryPolicy| match policy.strategy {
             Some(Strategy::CustomizedBackoff(list)) => {
-                list.next.iter().map(|pause| pause.seconds).collect::<Vec<_>>()
+                list.next.iter().map(|delay| delay.seconds).collect::<Vec<_>>()
             }
             other => panic!("a list expected, got {other:?}"),
         };
-        let grows = |policy: v2::RetryPolicy| match policy.strategy {
-            Some(Strategy::ExponentialBackoff(pauses)) => {
-                (pauses.initial.unwrap_or_default().seconds, pauses.max.unwrap_or_default().seconds)
+        let bounds = |policy: v2::RetryPolicy| match policy.strategy {
+            Some(Strategy::ExponentialBackoff(delays)) => {
+                (delays.initial.unwrap_or_default().seconds, delays.max.unwrap_or_default().seconds)
             }
-            other => panic!("growing pauses expected, got {other:?}"),
+            other => panic!("exponential backoff expected, got {other:?}"),
         };
         let unknown = consumer_policy(Language::Python, None);
         assert_eq!(unknown.max_attempts, 17);
-        assert_eq!((list(unknown).len(), grows(consumer_policy(Language::Node, None))), (18, (1, 7_200)));
+        assert_eq!((list(unknown).len(), bounds(consumer_policy(Language::Node, None))), (18, (1, 7_200)));
         for language in [Language::Python, Language::Other] {
             let policy = consumer_policy(language, Some(&group));
             assert_eq!((policy.max_attempts, list(policy)), (4, vec![1, 5, 10]));
         }
-        assert_eq!(grows(consumer_policy(Language::Node, Some(&group))), (1, 10));
+        assert_eq!(bounds(consumer_policy(Language::Node, Some(&group))), (1, 10));
         group.retry_pauses_ms.clear();
         group.exponential =
             Some(crate::state::Exponential { initial_ms: 3_000, max_ms: 20_000, multiplier_percent: 300 });
-        assert_eq!(grows(consumer_policy(Language::Other, Some(&group))), (3, 20));
+        assert_eq!(bounds(consumer_policy(Language::Other, Some(&group))), (3, 20));
         assert_eq!(list(consumer_policy(Language::Python, Some(&group)))[..4], [3, 9, 20, 20]);
     }
 }

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{DeliverCommand, ItemResult, QueueRef, item_result::Code};
-use mq_protocol::convert::{self, Delivery};
+use mq_protocol::command;
 use mq_protocol::token::ReceiptHandle;
-use mq_protocol::{command, v2};
 use mq_raft::{Lost, ProposeError, Proposed, RaftGroup};
 use mq_runtime::tasks;
 use mq_store::item::EncodedItem;
@@ -17,8 +16,8 @@ use super::hold::Hold;
 use super::pick::QueuePick;
 use super::read::{self, Stored};
 use super::receive::Subject;
-use super::{Consumer, Delivered, Receive, slow_files};
-use crate::model::{BrokerError, in_flight_limit};
+use super::{Consumer, Receive, slow_files};
+use crate::model::{BrokerError, Delivery};
 use crate::state::keys::ProgressKey;
 
 /// Pause between two tries to learn what became of a `deliver` whose outcome is unknown.
@@ -59,7 +58,7 @@ impl Consumer {
         call: &Receive,
         subject: &Subject,
         mut hold: Hold,
-    ) -> Result<Vec<Delivered>, BrokerError> {
+    ) -> Result<Vec<Delivery>, BrokerError> {
         // Without a filter nothing is waited for between pick and log: proposals that overtake each other are rejected.
         let places = call.filter.is_all().then(|| places(&hold.picks));
         let filtered = match places {
@@ -150,7 +149,7 @@ impl Consumer {
         subject: &Subject,
         sending: &[Sending],
         accepted: Accepted,
-    ) -> Result<Option<Delivered>, BrokerError> {
+    ) -> Result<Option<Delivery>, BrokerError> {
         let Accepted { queue, position, attempt, deliver_index } = accepted;
         let found = sending.iter().find(|sending| sending.queue == queue && sending.position == position);
         let Some(Sending { stored, .. }) = found else {
@@ -169,19 +168,11 @@ impl Consumer {
             position,
             deliver_index,
         };
-        let delivery = Delivery {
-            topic: v2::Resource { resource_namespace: call.namespace.clone(), name: call.topic.clone() },
-            queue_id: queue.queue,
-            queue_offset: position,
-            store_time_ms: stored.store_time,
+        Ok(Some(Delivery {
             receipt_handle: handle.encode(),
-            invisible: self.invisible(call),
-            attempt: attempt.saturating_add(stored.attempts_before),
-            overlay: stored.overlay.clone(),
-        };
-        let message = convert::deliver(&stored.record, delivery)
-            .map_err(|error| BrokerError::Internal { detail: format!("stored record: {error}") })?;
-        Ok(Some(Delivered { message }))
+            invisible_ms: self.invisible(call).as_millis().try_into().unwrap_or(u64::MAX),
+            ..stored.delivery(queue.queue, position, attempt)
+        }))
     }
 }
 
@@ -300,7 +291,7 @@ fn accepted(proposed: &Proposed, hold: Hold) -> Result<Vec<Accepted>, BrokerErro
     }
     let refused = results.iter().find(|result| result.code() == Code::InFlightLimit);
     if accepted.is_empty() && refused.is_some() {
-        return Err(in_flight_limit());
+        return Err(BrokerError::in_flight_limit());
     }
     Ok(accepted)
 }

@@ -5,7 +5,6 @@
 
 mod ack;
 mod budget;
-mod config;
 mod dead_letter;
 mod deliver;
 mod entry;
@@ -30,17 +29,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_protocol::token::ReceiptHandle;
-use mq_protocol::v2;
 use mq_raft::{Leadership, RaftGroup};
 use mq_store::Term;
 use tokio::sync::{Semaphore, watch};
 
+pub use crate::config::ConsumeSection;
 pub use ack::Subscription;
-pub use config::ConsumeSection;
 pub use filter::Filter;
 pub(crate) use notices::{Contradiction, loses_order};
 pub use offset::{QueueName, ResetTo, SearchBy};
-pub use pull::{Pull, Pulled};
+pub use pull::Pull;
 
 use crate::model::BrokerError;
 use crate::state::StateView;
@@ -50,7 +48,7 @@ use unwanted::Unwanted;
 
 /// The refusal of a receive whose files did not answer before its deadline; nothing was proposed.
 fn slow_files() -> BrokerError {
-    BrokerError::Busy { what: "receives that wait for files beyond their deadline", value: 1, limit: 0 }
+    BrokerError::ReadTimeout { operation: "receive" }
 }
 
 /// Messages of one answer, at most.
@@ -87,13 +85,6 @@ pub struct Receive {
     pub poll_until: Instant,
     /// Until when the answer must be there.
     pub deadline: Instant,
-}
-
-/// A message that is handed out.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Delivered {
-    /// The message with its receipt handle.
-    pub message: v2::Message,
 }
 
 /// Deliveries of one broker group.

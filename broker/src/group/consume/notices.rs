@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mq_protocol::v2::MessageType;
+use mq_protocol::MessageType;
 use parking_lot::Mutex;
 
 use super::filter::Filter;

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use mq_protocol::MessageType;
 use mq_protocol::cluster::Redelivery;
 use mq_protocol::message::properties::{self, name};
-use mq_protocol::v2;
 use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -93,7 +93,7 @@ impl Picker {
         let mut by_queue: FxHashMap<u32, QueuePick> = FxHashMap::default();
         let turn = reservations.turn;
         // The queue of a PRIORITY topic is its messages' priority: higher ones first. Else the queues take turns.
-        let by_priority = wanted.topic.message_type == v2::MessageType::Priority as u32;
+        let by_priority = wanted.topic.message_type == MessageType::Priority as u32;
         let order = || {
             (0..queues).map(|step| match by_priority {
                 true => queues - 1 - step,

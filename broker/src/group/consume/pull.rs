@@ -3,15 +3,13 @@
 use std::pin::pin;
 use std::time::Instant;
 
-use mq_protocol::convert::{self, Delivery};
-use mq_protocol::v2;
 use mq_store::{QueueId, QueueOffset, StoreError, Unit};
 
 use super::offset::queue_id;
 use super::picker::ANSWER_BYTES;
 use super::read;
 use super::{Consumer, Filter, MAX_BATCH, MAX_RECEIVES, Subscription, slow_files};
-use crate::model::BrokerError;
+use crate::model::{BrokerError, Delivery, PullResponse};
 
 /// Units that one look passes over at most.
 const SCAN_UNITS: usize = 1_024;
@@ -41,23 +39,12 @@ pub struct Pull {
     pub deadline: Instant,
 }
 
-/// What a pull found.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Pulled {
-    /// The messages; none when there were none in time.
-    pub messages: Vec<v2::Message>,
-    /// Where to go on.
-    pub next_offset: u64,
-    /// The queue does not have the position that was asked for: go on at `next_offset`.
-    pub out_of_range: bool,
-}
-
 impl Consumer {
     /// Reads messages, or waits for some until `poll_until`.
     ///
     /// # Errors
     /// Unknown or unreadable names; files that cannot be read or are too slow.
-    pub async fn pull(&self, call: Pull) -> Result<Pulled, BrokerError> {
+    pub async fn pull(&self, call: Pull) -> Result<PullResponse, BrokerError> {
         let limit = MAX_RECEIVES as u64;
         let _permit = self.receives.try_acquire().map_err(|_| BrokerError::Busy {
             what: "receives that wait",
@@ -92,14 +79,14 @@ impl Consumer {
             }
             if !(min..=end).contains(&at) {
                 let next_offset = at.clamp(min, end);
-                return Ok(Pulled { messages: Vec::new(), next_offset, out_of_range: true });
+                return Ok(PullResponse { messages: Vec::new(), next_offset, out_of_range: true });
             }
             let looking = self.look(&call, id, at);
             let looked = tokio::time::timeout_at(call.deadline.into(), looking).await;
             let (messages, next_offset) = looked.map_err(|_| slow_files())??;
             let nothing = messages.is_empty();
             if !nothing || Instant::now() >= call.poll_until {
-                return Ok(Pulled { messages, next_offset, out_of_range: false });
+                return Ok(PullResponse { messages, next_offset, out_of_range: false });
             }
             if next_offset > at {
                 at = next_offset;
@@ -111,7 +98,7 @@ impl Consumer {
                 // The next round says what it means; when the group is gone nobody says it any more.
                 changed = leadership.changed() => {
                     if changed.is_err() {
-                        return Ok(Pulled { messages: Vec::new(), next_offset: at, out_of_range: false });
+                        return Ok(PullResponse { messages: Vec::new(), next_offset: at, out_of_range: false });
                     }
                 }
             }
@@ -119,12 +106,7 @@ impl Consumer {
     }
 
     /// The wanted messages from `from` on that one look finds, and where it ended.
-    async fn look(
-        &self,
-        call: &Pull,
-        id: QueueId,
-        from: u64,
-    ) -> Result<(Vec<v2::Message>, u64), BrokerError> {
+    async fn look(&self, call: &Pull, id: QueueId, from: u64) -> Result<(Vec<Delivery>, u64), BrokerError> {
         let batch = call.batch.clamp(1, MAX_BATCH);
         let scan = if call.filter.is_all() { batch } else { SCAN_UNITS };
         let units = self.units(id, from, scan).await?;
@@ -148,22 +130,7 @@ impl Consumer {
             if !call.filter.matches(&stored.properties()?) {
                 continue;
             }
-            let delivery = Delivery {
-                topic: v2::Resource { resource_namespace: call.namespace.clone(), name: call.topic.clone() },
-                queue_id: id.queue,
-                queue_offset: position,
-                store_time_ms: stored.store_time,
-                attempt: stored.attempts_before.saturating_add(1),
-                overlay: stored.overlay.clone(),
-                ..Delivery::default()
-            };
-            let mut message = convert::deliver(&stored.record, delivery)
-                .map_err(|error| BrokerError::Internal { detail: format!("stored record: {error}") })?;
-            if let Some(system) = &mut message.system_properties {
-                // Nothing was handed out.
-                (system.receipt_handle, system.invisible_duration) = (None, None);
-            }
-            messages.push(message);
+            messages.push(stored.delivery(id.queue, position, 1));
         }
         Ok((messages, next))
     }

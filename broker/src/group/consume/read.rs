@@ -8,7 +8,7 @@ use mq_protocol::message::{MessageItem, Place, Record, properties};
 use mq_store::{ItemRead, LogOffset, StoreError};
 
 use super::pick::PickError;
-use crate::model::BrokerError;
+use crate::model::{BrokerError, Delivery};
 use crate::state::RecordReader;
 
 /// A stored message, as its queue shows it.
@@ -25,6 +25,19 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
+    /// Returns the message as a delivery without a receipt handle. `attempt` counts deliveries from this queue.
+    pub(crate) fn delivery(&self, queue_id: u32, queue_offset: u64, attempt: u32) -> Delivery {
+        Delivery {
+            record: self.record.clone(),
+            overlay: self.overlay.clone(),
+            queue_id,
+            queue_offset,
+            store_time_ms: self.store_time,
+            attempt: attempt.saturating_add(self.attempts_before),
+            ..Delivery::default()
+        }
+    }
+
     /// The encoded properties, with those of a pointer.
     pub(crate) fn properties(&self) -> Result<Cow<'_, [u8]>, BrokerError> {
         let properties =

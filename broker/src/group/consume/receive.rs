@@ -8,8 +8,8 @@ use mq_store::Term;
 
 use super::hold::Hold;
 use super::pick::{PickError, PickKey, Picked, Wanted};
-use super::{Consumer, Delivered, MAX_BATCH, MAX_RECEIVES, Receive, Subscription, slow_files};
-use crate::model::{BrokerError, in_flight_limit};
+use super::{Consumer, MAX_BATCH, MAX_RECEIVES, Receive, Subscription, slow_files};
+use crate::model::{BrokerError, Delivery};
 use crate::state::keys::GroupRef;
 use crate::state::{SubscriptionGroup, Topic};
 
@@ -37,7 +37,7 @@ impl Consumer {
     /// # Errors
     /// `NotLeader` only while nothing was proposed. `Unknown` when the deadline passed with messages on the way to the
     /// caller: they come again after their invisible time.
-    pub async fn receive(&self, call: Receive) -> Result<Vec<Delivered>, BrokerError> {
+    pub async fn receive(&self, call: Receive) -> Result<Vec<Delivery>, BrokerError> {
         let limit = MAX_RECEIVES as u64;
         let _permit = self.receives.try_acquire().map_err(|_| BrokerError::Busy {
             what: "receives that wait",
@@ -78,7 +78,7 @@ impl Consumer {
                     rejected = 6.min(rejected + 1);
                 }
             } else if limited {
-                return Err(in_flight_limit());
+                return Err(BrokerError::in_flight_limit());
             } else {
                 if Instant::now() >= call.poll_until {
                     return Ok(Vec::new());

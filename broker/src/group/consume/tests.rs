@@ -27,7 +27,7 @@ mod pull;
 mod push;
 mod slow_files;
 
-use super::{ConsumeSection, Consumer, Delivered, Filter, Receive, Subscription};
+use super::{ConsumeSection, Consumer, Filter, Receive, Subscription};
 use crate::model::BrokerError;
 use crate::state::{self, StateView};
 
@@ -164,7 +164,12 @@ impl Node {
                 Err(BrokerError::NotLeader { .. }) if Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                outcome => return outcome.expect("received"),
+                outcome => {
+                    let deliveries = outcome.expect("received").into_iter();
+                    return deliveries
+                        .map(|delivery| Delivered { message: encode(&receive.topic, delivery) })
+                        .collect();
+                }
             }
         }
     }
@@ -228,6 +233,17 @@ fn poll(poll_ms: u64) -> Receive {
         poll_until: soon(poll_ms),
         deadline: soon(poll_ms + 10_000),
     }
+}
+
+/// A delivery as a RocketMQ 5 client sees it.
+#[derive(Clone, Debug, PartialEq)]
+struct Delivered {
+    message: v2::Message,
+}
+
+fn encode(topic: &str, delivery: crate::model::Delivery) -> v2::Message {
+    crate::cluster::convert::encode_delivery(&crate::model::resource("", topic), delivery)
+        .expect("valid record")
 }
 
 fn bodies(delivered: &[Delivered]) -> Vec<String> {

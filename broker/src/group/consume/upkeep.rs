@@ -19,9 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Consumer;
 use super::ack::{item, queue_of, queue_ref};
-use crate::service::clients::Clients;
-use crate::model::BrokerError;
 use crate::group::BrokerGroup;
+use crate::model::BrokerError;
 use crate::state::delivery::InFlight;
 use crate::state::keys::{GroupRef, ProgressKey};
 
@@ -37,7 +36,11 @@ const ROUNDS: usize = 16;
 const COMMIT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Looks after the deliveries of a broker group while this node leads it.
-pub(crate) async fn run(group: Arc<BrokerGroup>, clients: Arc<Clients>, stopping: CancellationToken) {
+pub(crate) async fn run(
+    group: Arc<BrokerGroup>,
+    seen_within: impl Fn(&str, Duration) -> bool,
+    stopping: CancellationToken,
+) {
     let mut leading: Option<(Term, Instant)> = None;
     while tokio::time::timeout(EVERY, stopping.cancelled()).await.is_err() {
         let Ok(open) = group.open() else { continue };
@@ -48,7 +51,7 @@ pub(crate) async fn run(group: Arc<BrokerGroup>, clients: Arc<Clients>, stopping
         };
         leading = Some((term, since));
         // The next look tries again. What cannot be renewed comes to others.
-        if let Err(error) = open.consumer.renew(term, since, &clients).await {
+        if let Err(error) = open.consumer.renew(term, since, &seen_within).await {
             tracing::debug!(group = group.name, %error, "deliveries were not renewed");
         }
         if let Err(error) = open.consumer.bury(term).await {
@@ -70,7 +73,12 @@ impl Consumer {
 
     /// Renews what ends soon and whose client was heard of lately; a leader that is new has heard of nobody yet and takes
     /// all to be there at first.
-    async fn renew(&self, term: Term, leading_since: Instant, clients: &Clients) -> Result<(), BrokerError> {
+    async fn renew(
+        &self,
+        term: Term,
+        leading_since: Instant,
+        seen_within: &impl Fn(&str, Duration) -> bool,
+    ) -> Result<(), BrokerError> {
         let silence = Duration::from_millis(self.settings.client_silence_ms);
         for _ in 0..ROUNDS {
             let now = self.raft.lease_now();
@@ -83,7 +91,7 @@ impl Consumer {
                     young
                         && entry.received
                         && *known.entry(Arc::clone(&entry.client)).or_insert_with(|| {
-                            leading_since.elapsed() < silence || clients.heard_within(&entry.client, silence)
+                            leading_since.elapsed() < silence || seen_within(&entry.client, silence)
                         })
                 },
             );

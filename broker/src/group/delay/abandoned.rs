@@ -9,9 +9,9 @@ use mq_protocol::command;
 use mq_store::Term;
 use tokio::sync::watch;
 
-use super::delay::{COMMIT_MAX, POINTERS};
-use crate::model::BrokerError;
+use super::{COMMIT_MAX, POINTERS};
 use crate::group::{BrokerGroup, encode_command};
+use crate::model::BrokerError;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::Entry;
 

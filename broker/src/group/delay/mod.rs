@@ -1,6 +1,8 @@
 //! Shows delayed messages when they are due. The leader looks which are, by the group's due time, and proposes this time
 //! with their pointers; apply checks each again, so that none is shown early, or twice, whoever leads.
 
+mod abandoned;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +15,10 @@ use mq_store::item::EncodedItem;
 use mq_store::{LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
-use super::abandoned::Abandoned;
+use self::abandoned::Abandoned;
 use crate::group::consume::read;
-use crate::model::BrokerError;
 use crate::group::{BrokerGroup, encode_command};
+use crate::model::BrokerError;
 use crate::state::Topic;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::{Due, Entry, time_key};

@@ -5,16 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::GetStatusRequest;
-use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_protocol::cluster::GetStatusResponse;
 use mq_raft::{GroupState, GroupStatusView};
 use mq_store::{LogIndex, LogOffset};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio_util::sync::CancellationToken;
-use tonic::Request;
 
-use crate::cluster::forward::{Forward, MESSAGE_BYTES_MAX};
 use crate::group::{BrokerGroup, Groups};
 
 /// Pause between two rounds of questions.
@@ -110,7 +107,12 @@ impl MembersRoom {
     }
 
     /// Asks all other members of the groups, and acts on what they say, until stopped.
-    pub async fn watch(self: Arc<Self>, groups: Arc<Groups>, forward: Arc<Forward>, stop: CancellationToken) {
+    pub async fn watch<F: Future<Output = Option<GetStatusResponse>>>(
+        self: Arc<Self>,
+        groups: Arc<Groups>,
+        fetch_status: impl Fn(String, Duration) -> F,
+        stop: CancellationToken,
+    ) {
         let mut moved: FxHashMap<String, Instant> = FxHashMap::default();
         while tokio::time::timeout(EVERY, stop.cancelled()).await.is_err() {
             let statuses: Vec<_> = groups.iter().map(|group| (group, group.raft.status())).collect();
@@ -121,7 +123,9 @@ impl MembersRoom {
             self.told.lock().retain(|address, _| others.contains(address));
             self.took_part.lock().retain(|(_, address), _| others.contains(address));
             self.applied.lock().retain(|(_, address), _| others.contains(address));
-            let asked = others.into_iter().map(|address| self.ask(address, &groups, &forward));
+            let asked = others
+                .into_iter()
+                .map(|address| self.ask(fetch_status(address.clone(), ANSWER_MAX), address, &groups));
             tokio::select! {
                 _ = futures::future::join_all(asked) => {}
                 () = stop.cancelled() => return,
@@ -138,15 +142,13 @@ impl MembersRoom {
         }
     }
 
-    async fn ask(&self, address: String, groups: &Groups, forward: &Forward) {
-        let Ok(channel) = forward.channel(&address) else { return };
-        let mut client = BrokerAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let mut request = Request::new(GetStatusRequest::default());
-        request.set_timeout(ANSWER_MAX);
-        let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_MAX, client.get_status(request)).await else {
-            return;
-        };
-        let answer = answer.into_inner();
+    async fn ask(
+        &self,
+        status: impl Future<Output = Option<GetStatusResponse>>,
+        address: String,
+        groups: &Groups,
+    ) {
+        let Some(answer) = status.await else { return };
         let told = Told {
             at: Instant::now(),
             used_percent: answer.disk_used_percent,

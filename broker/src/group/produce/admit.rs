@@ -12,11 +12,16 @@ const CHECK_AFTER_MS_MAX: u64 = 3_600_000;
 
 /// Returns the message's type, or a description of how its properties and its declared type conflict.
 fn message_type(message: &Message) -> Result<T, &'static str> {
-    let (fifo, delay) = (property(message, name::SHARDING_KEY).is_some(), property(message, name::TIMER_DELIVER_MS).is_some());
+    let (fifo, delay) = (
+        property(message, name::SHARDING_KEY).is_some(),
+        property(message, name::TIMER_DELIVER_MS).is_some(),
+    );
     let content = content_type(message);
     match message.declared_type.try_into() {
         _ if fifo && delay => Err("both FIFO and DELAY (message group and delivery time)"),
-        _ if content == T::Transaction && (fifo || delay) => Err("TRANSACTION with a message group or a delivery time"),
+        _ if content == T::Transaction && (fifo || delay) => {
+            Err("TRANSACTION with a message group or a delivery time")
+        }
         Ok(T::Fifo) if content != T::Fifo => Err("FIFO without a message group"),
         Ok(T::Delay) if content != T::Delay => Err("DELAY without a delivery time"),
         Ok(T::Priority) if content != T::Priority => Err("PRIORITY without a priority"),
@@ -56,7 +61,8 @@ pub(super) struct Bounds {
 /// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
 pub(super) fn release(message: &Message, bounds: &Bounds) -> Result<Release, InvalidRequest> {
     if property(message, name::TRAN_MSG).is_some() {
-        let check_after_ms = message.check_after_ms.map_or(bounds.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
+        let check_after_ms =
+            message.check_after_ms.map_or(bounds.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
         return Ok(Release::Commit { check_after_ms });
     }
     let Some(time) = property(message, name::TIMER_DELIVER_MS) else { return Ok(Release::AtOnce) };
@@ -112,7 +118,11 @@ mod tests {
         ];
         for (sent, property) in types {
             for (topic, _) in types {
-                assert_eq!(conflicts(topic, &message(sent, &[property])), topic != sent, "{sent:?} to {topic:?}");
+                assert_eq!(
+                    conflicts(topic, &message(sent, &[property])),
+                    topic != sent,
+                    "{sent:?} to {topic:?}"
+                );
             }
         }
     }
@@ -121,7 +131,8 @@ mod tests {
     fn delivery_time_is_bounded_and_a_past_one_means_now() {
         let (now, day) = (1_000_000_000_000_i64, 86_400_000);
         let bounds = Bounds { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
-        let release = |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &bounds);
+        let release =
+            |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &bounds);
         for due in [now + 1, now + 39 * day] {
             assert_eq!(release(due.into()), Ok(Release::Due(due as u64)));
         }
@@ -131,7 +142,10 @@ mod tests {
         for rejected in [(now + 41 * day).into(), i64::MAX.into(), i128::MAX, i128::MIN] {
             let result = release(rejected);
             let field = Field::DeliveryTime;
-            assert!(matches!(&result, Err(InvalidRequest::Invalid(invalid)) if invalid.field == field), "{result:?}");
+            assert!(
+                matches!(&result, Err(InvalidRequest::Invalid(invalid)) if invalid.field == field),
+                "{result:?}"
+            );
         }
     }
 }

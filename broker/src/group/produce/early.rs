@@ -10,8 +10,8 @@ use mq_store::{QueueId, Term};
 use tokio::sync::Mutex;
 
 use super::Produce;
-use crate::model::BrokerError;
 use crate::group::BrokerGroup;
+use crate::model::BrokerError;
 
 /// What a call came to.
 pub(super) enum Outcome {

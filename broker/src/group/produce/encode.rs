@@ -1,80 +1,87 @@
-//! A message becomes an item of the log, once: record, trailer, item header with its CRC.
+//! Encodes a message as a log item: its record, its trailer and the item header with the CRC.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use mq_protocol::convert::{Arrival, encode_message};
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::convert::Arrival;
+use mq_protocol::message::RecordBuilder;
+use mq_protocol::message::properties::name;
 use mq_protocol::message::send_key::{SendIdentity, send_key};
 use mq_protocol::message::trailer::{NativeSend, Origin, Release, Trailer};
-use mq_protocol::names::{Field, Invalid, Problem};
-use mq_protocol::{FormatError, command, v2};
+use mq_protocol::names::{Field, Invalid, Problem, resource_key};
+use mq_protocol::{FormatError, command};
 use mq_store::item::EncodedItem;
 
 use super::Produce;
-use crate::model::BrokerError;
-use crate::model::{Error, InvalidRequest};
+use crate::model::{BrokerError, Error, Message, property};
 
-/// The born host of a call that came from nowhere we know.
-const UNKNOWN_HOST: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// The born host of a request without a client address.
+const UNKNOWN_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// The `at`-th message of a call as an item.
-pub fn item(
-    call: &Produce<'_>,
-    at: u64,
-    message: &v2::Message,
-    (queue, release): (u32, Release),
+/// Encodes the message at `index` of a request.
+pub(super) fn item(
+    request: &Produce<'_>,
+    index: u64,
+    message: &Message,
+    queue_id: u32,
+    release: Release,
 ) -> Result<EncodedItem, Error> {
-    let arrival = Arrival {
-        queue_id: queue,
-        received_ms: call.received_ms,
-        peer: call.born_host.unwrap_or(UNKNOWN_HOST),
-        store_host: call.store_host,
+    let topic = &request.topic;
+    let origin = match request.producer {
+        Some(sequence) => Origin::Native(NativeSend {
+            producer_id: sequence.producer_id,
+            epoch: sequence.epoch,
+            floor: sequence.floor,
+            sequence: sequence.first_sequence + index,
+        }),
+        // The leader computes the key, so that a retry through any node has the same one.
+        None => Origin::SendKey(send_key(&SendIdentity {
+            client_id: request.client_id,
+            message_id: property(message, name::UNIQ_KEY).unwrap_or(""),
+            namespace: &topic.namespace,
+            topic: &topic.name,
+            topic_id: topic.id,
+            incarnation: topic.incarnation,
+            body: &message.body,
+        })),
     };
-    let trailer = Trailer {
-        topic_id: call.topic.id,
-        incarnation: call.topic.incarnation,
-        origin: match call.producer {
-            Some(numbers) => native(numbers, at),
-            None => Origin::SendKey(key(call, message)),
-        },
-        release,
-    };
-    let encoded = encode_message(message, &arrival, &trailer).map_err(refused)?;
-    Ok(EncodedItem::new(command::MESSAGE, encoded.flags, command::VERSION, &encoded.parts()))
+    let trailer = Trailer { topic_id: topic.id, incarnation: topic.incarnation, origin, release };
+    let peer = request.born_host.unwrap_or(UNKNOWN_HOST);
+    let arrival =
+        Arrival { queue_id, received_ms: request.received_ms, peer, store_host: request.store_host };
+    let record = encode_record(&resource_key(&topic.namespace, &topic.name), message, &arrival)
+        .map_err(format_error)?;
+    Ok(EncodedItem::new(command::MESSAGE, trailer.flags(), command::VERSION, &[&record, &trailer.encode()]))
 }
 
-fn native(numbers: ProducerNumbers, at: u64) -> Origin {
-    Origin::Native(NativeSend {
-        producer_id: numbers.producer_id,
-        epoch: numbers.epoch,
-        floor: numbers.floor,
-        sequence: numbers.first_sequence + at,
-    })
-}
-
-/// Made by the leader, so that a call means the same whichever node it came through (P15).
-fn key(call: &Produce<'_>, message: &v2::Message) -> [u8; 16] {
-    let message_id = message.system_properties.as_ref().map_or("", |system| &system.message_id);
-    send_key(&SendIdentity {
-        client_id: call.client_id,
-        message_id,
-        namespace: &call.topic.namespace,
-        topic: &call.topic.name,
-        topic_id: call.topic.id,
-        incarnation: call.topic.incarnation,
+pub(crate) fn encode_record(
+    topic: &str,
+    message: &Message,
+    arrival: &Arrival,
+) -> Result<Vec<u8>, FormatError> {
+    let record = RecordBuilder {
+        queue_id: arrival.queue_id,
+        flag: message.flag,
+        system_flag: message.system_flag,
+        born_timestamp: message.born_timestamp.unwrap_or(arrival.received_ms.cast_signed()),
+        born_host: arrival.peer,
+        store_host: arrival.store_host,
+        reconsume_times: message.reconsume_times,
+        prepared_offset: 0,
         body: &message.body,
-    })
+        topic,
+        properties: &message.properties,
+    };
+    record.encode()
 }
 
-/// What the checks on the request let pass and a record cannot hold.
-fn refused(error: FormatError) -> Error {
+/// Converts the error for properties that pass validation but do not fit into a record.
+pub(crate) fn format_error(error: FormatError) -> Error {
     match error {
         FormatError::TooLong { value, limit, .. } => {
-            InvalidRequest::Invalid(Invalid::new(Field::Properties, "", Problem::TooLong { value, limit })).into()
+            Invalid::new(Field::Properties, "", Problem::TooLong { value, limit }).into()
         }
         FormatError::Separator { key } => {
-            let problem = Problem::Character { found: '\u{1}', position: 0 };
-            InvalidRequest::Invalid(Invalid::new(Field::PropertyKey, &key, problem)).into()
+            Invalid::new(Field::PropertyKey, &key, Problem::Character { found: '\u{1}', position: 0 }).into()
         }
         other => BrokerError::Internal { detail: other.to_string() }.into(),
     }

@@ -1,14 +1,9 @@
 //! From a checked send to the group's log: admission by state and load, encoding (once), proposal, result.
 
-mod abandoned;
-pub mod admit;
-pub mod delay;
+mod admit;
 #[cfg(feature = "seeded-bugs")]
 mod early;
 mod encode;
-pub mod other_brokers;
-mod silence;
-pub mod transaction;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use mq_protocol::cluster::MessageResult;
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::message::properties::name;
 use mq_protocol::placement::queue_of_message_group;
-use mq_protocol::v2;
 use mq_store::Term;
 use tokio::sync::SemaphorePermit;
 
-use crate::model::BrokerError;
+pub(crate) use self::encode::{encode_record, format_error};
 use crate::group::{BrokerGroup, decode_result};
-use crate::model::Error;
+use crate::model::{BrokerError, Error, Message, ProducerSequence, property};
 use crate::state::{PRODUCER_WINDOW, Topic};
 
 /// Messages of one topic that are to be stored together.
@@ -32,12 +26,12 @@ use crate::state::{PRODUCER_WINDOW, Topic};
 pub struct Produce<'a> {
     /// The topic as the leader knows it.
     pub topic: Arc<Topic>,
-    /// Checked by [`admit::request`].
-    pub messages: &'a [v2::Message],
+    /// The validated messages.
+    pub messages: &'a [Message],
     /// Who sends.
     pub client_id: &'a str,
     /// Numbers of a native producer.
-    pub producer: Option<ProducerNumbers>,
+    pub producer: Option<ProducerSequence>,
     /// Where the call came from, as far as known.
     pub born_host: Option<SocketAddr>,
     /// Node that stores.
@@ -71,7 +65,7 @@ impl BrokerGroup {
         let bounds = admit::Bounds { now, latest, check_after_ms: call.check_after_ms };
         let mut releases = Vec::with_capacity(call.messages.len());
         for message in call.messages {
-            admit::fits(&topic.name, topic.message_type, message)?;
+            admit::check_type(&topic.name, topic.message_type, message)?;
             releases.push(admit::release(message, &bounds)?);
         }
         if let Some(numbers) = call.producer {
@@ -80,12 +74,10 @@ impl BrokerGroup {
         self.disk.admit()?;
         self.disk_of_majority.admit()?;
         let _in_flight = self.take_bytes(call.messages)?;
-        let native = call.producer.is_some();
-        let queues: Vec<u32> =
-            call.messages.iter().map(|message| self.queue_for(topic, message, native)).collect();
+        let queues: Vec<u32> = call.messages.iter().map(|message| self.queue_for(topic, message)).collect();
         let mut items = Vec::with_capacity(call.messages.len());
         for (((at, message), queue), release) in (0..).zip(call.messages).zip(&queues).zip(releases) {
-            items.push(encode::item(call, at, message, (*queue, release))?);
+            items.push(encode::item(call, at, message, *queue, release)?);
         }
         #[cfg(feature = "seeded-bugs")]
         let proposed = match early::propose(self, call, items, &queues).await? {
@@ -111,7 +103,7 @@ impl BrokerGroup {
     }
 
     /// Takes room for the bodies until their commit, or says "busy".
-    fn take_bytes(&self, messages: &[v2::Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
+    fn take_bytes(&self, messages: &[Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
         let bytes: usize = messages.iter().map(|message| message.body.len() + 1_024).sum();
         let busy = || BrokerError::Busy {
             what: "bytes of sends in flight",
@@ -123,26 +115,21 @@ impl BrokerGroup {
     }
 
     /// A message group has one queue, a priority as well; else a native producer chose it, or the queues take turns.
-    fn queue_for(&self, topic: &Topic, message: &v2::Message, native: bool) -> u32 {
+    fn queue_for(&self, topic: &Topic, message: &Message) -> u32 {
         let queues = topic.queues.max(1);
-        let system = message.system_properties.as_ref();
-        let message_group = system.map_or("", |system| system.message_group());
-        if !message_group.is_empty() {
+        if let Some(message_group) = property(message, name::SHARDING_KEY) {
             return queue_of_message_group(message_group, queues);
         }
-        if let Some(priority) = system.and_then(|system| system.priority) {
-            return u32::try_from(priority).unwrap_or(0).min(queues - 1);
+        if let Some(priority) = property(message, name::PRIORITY) {
+            return priority.parse().unwrap_or(0).min(queues - 1);
         }
-        let asked = system.and_then(|system| u32::try_from(system.queue_id).ok());
-        match asked {
-            Some(queue) if native && queue < queues => queue,
-            _ => self.turn.fetch_add(1, Ordering::Relaxed) % queues,
-        }
+        let requested = message.queue.filter(|queue| *queue < queues);
+        requested.unwrap_or_else(|| self.turn.fetch_add(1, Ordering::Relaxed) % queues)
     }
 }
 
 /// Refuses what apply would refuse for certain, before anything is proposed.
-fn check_window(numbers: ProducerNumbers, messages: usize) -> Result<(), BrokerError> {
+fn check_window(numbers: ProducerSequence, messages: usize) -> Result<(), BrokerError> {
     let next = numbers.first_sequence.checked_add(messages as u64);
     match next {
         Some(next) if next <= numbers.floor.saturating_add(PRODUCER_WINDOW) => Ok(()),
@@ -156,10 +143,10 @@ mod tests {
 
     #[test]
     fn a_sequence_too_far_above_the_floor_is_refused_before_it_is_proposed() {
-        let numbers = ProducerNumbers { producer_id: 1, epoch: 0, floor: 10, first_sequence: 1_033 };
+        let numbers = ProducerSequence { producer_id: 1, epoch: 0, floor: 10, first_sequence: 1_033 };
         assert!(check_window(numbers, 1).is_ok());
         assert!(matches!(check_window(numbers, 2), Err(BrokerError::SequenceTooFar)));
-        let last = ProducerNumbers { first_sequence: u64::MAX, ..numbers };
+        let last = ProducerSequence { first_sequence: u64::MAX, ..numbers };
         assert!(matches!(check_window(last, 2), Err(BrokerError::SequenceTooFar)));
     }
 }

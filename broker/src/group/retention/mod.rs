@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{DiskSection, RetentionSection};
 use crate::group::disk::members::MembersRoom;
-use crate::model::BrokerError;
 use crate::group::{BrokerGroup, decode_result, encode_command};
+use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
 use policy::{Facts, Manual, Why, decide};
 

@@ -11,8 +11,8 @@ use mq_raft::ProposeError;
 use mq_store::item::EncodedItem;
 use mq_store::{CommitLog, ItemRead, LogOffset, StoreError, Term};
 
-use crate::model::BrokerError;
 use crate::group::BrokerGroup;
+use crate::model::BrokerError;
 use crate::state::{RecordPin, SealedSegment, StateView};
 
 /// Share of the log, in percent, that may stay because of single records in it.

@@ -1,44 +1,35 @@
 //! Ends of transactions, and the checks that ask producers for them. All of it on the leader; what it decides is in the log.
 
+mod backoff;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
-use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use futures::future::{BoxFuture, join_all};
 use mq_protocol::cluster::end_transaction_command::Resolution;
-use mq_protocol::cluster::{
-    CheckTransactionCommand, CheckTransactionRequest, EndTransactionCommand, ItemRef, item_result::Code,
-};
-use mq_protocol::convert::{self, Delivery};
+use mq_protocol::cluster::{CheckTransactionCommand, EndTransactionCommand, ItemRef, item_result::Code};
+use mq_protocol::command;
 use mq_protocol::message::place::Source;
 use mq_protocol::token::TransactionId;
-use mq_protocol::v2::telemetry_command::Command;
-use mq_protocol::{command, v2};
 use mq_store::item::EncodedItem;
 use mq_store::{StoreError, Term};
-use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use super::other_brokers::OtherBrokers;
-use super::silence::Silence;
+use self::backoff::Silence;
 use crate::group::consume::read;
-use crate::model::BrokerError;
-use crate::cluster::forward::Forward;
 use crate::group::{BrokerGroup, decode_result, encode_command};
+use crate::model::{BrokerError, CheckTransactionRequest, resource};
 use crate::state::Topic;
 use crate::state::pointers::Outcome;
 use crate::state::schedule::{Due, Entry};
 use crate::state::transactions::HalfMessage;
 use crate::state::types::ItemId;
-use crate::streams::Streams;
 
 /// Half messages that one look takes.
 const CHECKS: usize = 64;
 /// Longest wait for the commit of one frame.
 const COMMIT_MAX: Duration = Duration::from_secs(5);
-/// How long another node may take to send a check.
-const ASK_MAX: Duration = Duration::from_secs(1);
 /// After a look that failed; doubles up to 64 times that while they fail, because producers may have been asked in vain.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Pause for producers that have as many commands as they take.
@@ -64,7 +55,8 @@ impl BrokerGroup {
         topic: &Topic,
         message: ItemRef,
         end: End,
-        (term, deadline): (Term, Instant),
+        term: Term,
+        deadline: Instant,
     ) -> Result<(), BrokerError> {
         let at = ItemId { index: message.index, item: message.item };
         let resolution = match end {
@@ -151,17 +143,22 @@ enum Check {
     NobodyToAsk { topic_id: u32 },
 }
 
+/// Delivers transaction checks to producers.
+pub trait CheckSender: Send + Sync {
+    /// Sends the check to a producer of its topic on any broker. Returns false if there is none.
+    fn send_check<'a>(
+        &'a self,
+        group: &'a BrokerGroup,
+        check: CheckTransactionRequest,
+    ) -> BoxFuture<'a, bool>;
+}
+
 /// Asks the producers of one group's half messages.
-#[derive(Clone, Debug)]
 pub struct Checks {
     /// The broker group.
     pub group: Arc<BrokerGroup>,
-    /// Producers that are connected here.
-    pub streams: Arc<Streams>,
-    /// Way to other nodes.
-    pub forward: Arc<Forward>,
-    /// Brokers outside of the group.
-    pub others: Arc<OtherBrokers>,
+    /// Delivers the checks.
+    pub sender: Arc<dyn CheckSender>,
     /// Pause between two checks of a transaction.
     pub interval_ms: u64,
     /// Checks, after which it is given up.
@@ -315,61 +312,19 @@ impl Checks {
     /// Sends a check to a producer of the topic, at this node, another member or any broker of the cluster; false when there
     /// is none.
     async fn ask(&self, topic: &Topic, half: &HalfMessage, at: ItemId) -> Result<bool, BrokerError> {
-        let command = self.command(topic, half, at).await?;
-        let Some(command) = command else { return Ok(false) };
-        if self.streams.offer(&topic.namespace, &topic.name, &command) {
-            return Ok(true);
-        }
-        let request = CheckTransactionRequest {
-            namespace: topic.namespace.clone(),
-            topic: topic.name.clone(),
-            command: command.encode_to_vec().into(),
-        };
-        let status = self.group.raft.status();
-        for member in status.members.iter().filter(|member| member.id != status.node_id) {
-            if self.ask_at(&member.api_address, &request).await {
-                return Ok(true);
-            }
-        }
-        let members = status.members.iter().map(|member| member.api_address.as_str()).collect();
-        for address in self.others.beside(&members).await {
-            if self.ask_at(&address, &request).await {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Whether another node sent the check.
-    async fn ask_at(&self, address: &str, request: &CheckTransactionRequest) -> bool {
-        let Ok(channel) = self.forward.channel(address) else { return false };
-        let mut client = BrokerAdminClient::new(channel);
-        let asking = tokio::time::timeout(ASK_MAX, client.check_transaction(request.clone())).await;
-        asking.is_ok_and(|answer| answer.is_ok_and(|answer| answer.into_inner().sent))
-    }
-
-    async fn command(
-        &self,
-        topic: &Topic,
-        half: &HalfMessage,
-        at: ItemId,
-    ) -> Result<Option<v2::TelemetryCommand>, BrokerError> {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();
-        let Some(stored) = stored else { return Ok(None) };
-        let delivery = Delivery {
-            topic: v2::Resource { resource_namespace: topic.namespace.clone(), name: topic.name.clone() },
-            queue_id: half.target.queue.queue,
-            store_time_ms: stored.store_time,
-            attempt: half.checks + 1,
-            ..Delivery::default()
+        let Some(stored) = stored else { return Ok(false) };
+        let check = CheckTransactionRequest {
+            topic: resource(&topic.namespace, &topic.name),
+            transaction_id: TransactionId {
+                broker_group: self.group.name.clone(),
+                index: at.index,
+                item: at.item,
+            }
+            .encode(),
+            half_message: stored.delivery(half.target.queue.queue, 0, half.checks + 1),
         };
-        let message = convert::deliver(&stored.record, delivery)
-            .map_err(|error| BrokerError::Internal { detail: format!("stored record: {error}") })?;
-        let id =
-            TransactionId { broker_group: self.group.name.clone(), index: at.index, item: at.item }.encode();
-        let recover = v2::RecoverOrphanedTransactionCommand { message: Some(message), transaction_id: id };
-        let command = Some(Command::RecoverOrphanedTransactionCommand(recover));
-        Ok(Some(v2::TelemetryCommand { status: None, command }))
+        Ok(self.sender.send_check(&self.group, check).await)
     }
 }

@@ -3,23 +3,103 @@
 use std::time::Instant;
 
 use mq_protocol::cluster::{
-    AdminResult, ExponentialPauses, ItemResult, PutSubscriptionGroupRequest, PutTopicRequest,
+    AdminResult, DeleteSubscriptionGroupRequest, DeleteTopicRequest, ExponentialPauses, ItemResult,
+    ListTopicsRequest, ListTopicsResponse, PutSubscriptionGroupRequest, PutTopicRequest, QueueInfo,
     SubscriptionGroupCommand, TopicCommand, item_result, subscription_group_command, topic_command,
 };
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
-use mq_protocol::v2;
+use mq_store::QueueId;
 
-use super::{AdminApi, done};
-use crate::api::status;
-use crate::model::BrokerError;
+use super::{AdminService, ok};
+use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
-use crate::group::produce::admit;
-use crate::model::InvalidRequest;
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result, resource};
+use crate::service::validate;
 use crate::state::MAX_QUEUES;
 
-impl AdminApi {
+impl AdminService {
+    /// Creates or updates a topic.
+    pub async fn put_topic(&self, cx: &RequestContext, request: &PutTopicRequest) -> Result<AdminResult> {
+        let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
+            let command = command_of_topic(request)?;
+            self.lives_in_one_broker_group(&group, request, deadline).await?;
+            changed(&group.put_topic(&command, term, deadline).await?, &command.name)
+        });
+        result.await
+    }
+
+    /// Deletes a topic with its messages.
+    pub async fn delete_topic(
+        &self,
+        cx: &RequestContext,
+        request: &DeleteTopicRequest,
+    ) -> Result<AdminResult> {
+        let command = &TopicCommand {
+            action: topic_command::Action::Delete as i32,
+            namespace: request.namespace.clone(),
+            name: request.name.clone(),
+            ..TopicCommand::default()
+        };
+        let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
+            changed(&group.put_topic(command, term, deadline).await?, &command.name)
+        });
+        result.await
+    }
+
+    /// Lists the topics of a broker group.
+    pub async fn list_topics(
+        &self,
+        cx: &RequestContext,
+        request: &ListTopicsRequest,
+    ) -> Result<ListTopicsResponse> {
+        let result = self.on_leader(cx, &request.group, request, |group, _, _| async move {
+            let view = &group.open()?.view;
+            let mut topics: Vec<_> = view.topics().into_iter().map(|topic| topic_info(&topic)).collect();
+            for topic in topics.iter_mut().filter(|_| request.with_queues) {
+                for queue in 0..topic.queues {
+                    let (min_offset, max_offset) =
+                        view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
+                    topic.queue_info.push(QueueInfo { queue, min_offset, max_offset });
+                }
+            }
+            Ok(ListTopicsResponse { result: Some(ok(false)), topics })
+        });
+        result.await
+    }
+
+    /// Creates or updates a consumer group.
+    pub async fn put_subscription_group(
+        &self,
+        cx: &RequestContext,
+        request: &PutSubscriptionGroupRequest,
+    ) -> Result<AdminResult> {
+        let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
+            let command = command_of_group(request.clone())?;
+            changed(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
+        });
+        result.await
+    }
+
+    /// Deletes a consumer group with its progress.
+    pub async fn delete_subscription_group(
+        &self,
+        cx: &RequestContext,
+        request: &DeleteSubscriptionGroupRequest,
+    ) -> Result<AdminResult> {
+        let command = &SubscriptionGroupCommand {
+            action: subscription_group_command::Action::Delete as i32,
+            namespace: request.namespace.clone(),
+            name: request.name.clone(),
+            ..SubscriptionGroupCommand::default()
+        };
+        let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
+            changed(&group.put_subscription_group(command, term, deadline).await?, &command.name)
+        });
+        result.await
+    }
+
     /// A FIFO topic lives in one broker group (D20): clients of different languages choose different ones for a message group.
-    pub(super) async fn lives_in_one_broker_group(
+    async fn lives_in_one_broker_group(
         &self,
         group: &BrokerGroup,
         request: &PutTopicRequest,
@@ -30,14 +110,14 @@ impl AdminApi {
         if !becomes || request.allow_several_broker_groups {
             return Ok(());
         }
-        let topic =
-            v2::Resource { resource_namespace: request.namespace.clone(), name: request.name.clone() };
-        let here = self.groups.serving().find(|other| {
-            other.name != group.name && other.topic(&topic.resource_namespace, &topic.name).is_some()
-        });
+        let topic = resource(&request.namespace, &request.name);
+        let here =
+            self.broker.cluster.groups.serving().find(|other| {
+                other.name != group.name && other.topic(&topic.namespace, &topic.name).is_some()
+            });
         let mut elsewhere = here.map(|other| other.name.clone());
         if elsewhere.is_none() {
-            let routes = self.routes.look_up(&topic, deadline).await;
+            let routes = self.broker.cluster.routes.look_up(&topic, deadline).await;
             let others = routes.into_iter().map(|route| route.broker_group);
             elsewhere = others.into_iter().find(|other| *other != group.name);
         }
@@ -52,22 +132,23 @@ impl AdminApi {
     }
 }
 
-pub(super) fn changed(result: &ItemResult, name: &str) -> AdminResult {
+fn changed(result: &ItemResult, name: &str) -> Result<AdminResult> {
     if result.code() == item_result::Code::Exists {
-        let status = status::of(&BrokerError::Exists { name: name.to_owned() }.into());
-        return AdminResult { code: status.code, message: status.message, changed: false };
+        return Err(BrokerError::Exists { name: name.to_owned() }.into());
     }
-    done(result.topic.as_ref().is_none_or(|topic| topic.changed))
+    Ok(ok(result.topic.as_ref().is_none_or(|topic| topic.changed)))
 }
 
-pub(super) fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
-    let name = v2::Resource { resource_namespace: request.namespace.clone(), name: request.name.clone() };
-    admit::topic_to_send_to(&name)?;
+fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
+    let name = resource(&request.namespace, &request.name);
+    validate::writable_topic(&name)?;
     if let Some(queues) = request.queues.filter(|queues| !(1..=MAX_QUEUES).contains(queues)) {
         return Err(InvalidRequest::BadRequest(format!("{queues} queues; allowed are 1 to {MAX_QUEUES}")));
     }
     if let Some(permission) = request.permission.filter(|permission| !matches!(permission, 0 | 2 | 4 | 6)) {
-        return Err(InvalidRequest::BadRequest(format!("permission {permission}; allowed are 0, 2, 4 and 6")));
+        return Err(InvalidRequest::BadRequest(format!(
+            "permission {permission}; allowed are 0, 2, 4 and 6"
+        )));
     }
     if let Some(kind) = request.message_type.filter(|number| !topic_type::is_known(*number)) {
         return Err(InvalidRequest::BadRequest(format!(
@@ -87,11 +168,11 @@ pub(super) fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand
     })
 }
 
-pub(super) fn command_of_group(
+fn command_of_group(
     request: PutSubscriptionGroupRequest,
 ) -> Result<SubscriptionGroupCommand, InvalidRequest> {
-    let name = v2::Resource { resource_namespace: request.namespace.clone(), name: request.name.clone() };
-    admit::group_name(&name)?;
+    let name = resource(&request.namespace, &request.name);
+    validate::group(&name)?;
     if request.max_attempts == Some(0) {
         return Err(InvalidRequest::BadRequest("max_attempts 0; at least one delivery is needed".into()));
     }

@@ -8,27 +8,47 @@ use mq_protocol::cluster::{
     ListSubscriptionGroupsResponse, ResetOffsetRequest, ResetOffsetResponse, SubscriptionGroupInfo,
     reset_offset_request::To,
 };
-use mq_protocol::{names, v2};
+use mq_protocol::names;
 
-use super::done;
-use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
+use super::{AdminService, ok};
 use crate::group::BrokerGroup;
-use crate::group::produce::admit;
-use crate::model::{Error, InvalidRequest};
+use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
+use crate::model::{Error, InvalidRequest, RequestContext, Result, resource};
+use crate::service::validate;
 use crate::state::{StateView, SubscriptionGroup};
 
+impl AdminService {
+    /// Lists the consumer groups of a broker group, or the named one.
+    pub async fn list_subscription_groups(
+        &self,
+        cx: &RequestContext,
+        request: &ListSubscriptionGroupsRequest,
+    ) -> Result<ListSubscriptionGroupsResponse> {
+        self.on_leader(cx, &request.group, request, |group, _, _| async move { list(&group, request) }).await
+    }
+
+    /// Moves a consumer group's offsets.
+    pub async fn reset_offset(
+        &self,
+        cx: &RequestContext,
+        request: &ResetOffsetRequest,
+    ) -> Result<ResetOffsetResponse> {
+        self.on_leader(cx, &request.group, request, |group, _, deadline| async move {
+            reset_offset(&group, request, deadline).await
+        })
+        .await
+    }
+}
+
 /// All subscription groups, with what somebody should know of them; or the attributes of the named one.
-pub(super) fn list(
+fn list(
     group: &BrokerGroup,
     request: &ListSubscriptionGroupsRequest,
 ) -> Result<ListSubscriptionGroupsResponse, Error> {
     let view = &group.open()?.view;
     if !request.name.is_empty() {
         let named = view.group(&request.namespace, &request.name).map(|group| info(&group, Vec::new()));
-        return Ok(ListSubscriptionGroupsResponse {
-            result: Some(done(false)),
-            groups: Vec::from_iter(named),
-        });
+        return Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: Vec::from_iter(named) });
     }
     let mut received = received(view);
     let contradictions = group.open()?.consumer.contradictions();
@@ -41,7 +61,7 @@ pub(super) fn list(
         info.contradicting_filters = own.map(contradicting).collect();
         info
     });
-    Ok(ListSubscriptionGroupsResponse { result: Some(done(false)), groups: groups.collect() })
+    Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: groups.collect() })
 }
 
 /// Topics of which each group life has a position.
@@ -95,22 +115,26 @@ fn info(group: &SubscriptionGroup, unordered_fifo_topics: Vec<String>) -> Subscr
 }
 
 /// Moves a group's positions; on the leader.
-pub(super) async fn reset_offset(
+async fn reset_offset(
     group: &BrokerGroup,
-    request: ResetOffsetRequest,
+    request: &ResetOffsetRequest,
     deadline: Instant,
 ) -> Result<ResetOffsetResponse, Error> {
-    let name =
-        |name: &str| v2::Resource { resource_namespace: request.namespace.clone(), name: name.to_owned() };
-    admit::topic_name(&name(&request.topic))?;
-    admit::group_name(&name(&request.subscription_group))?;
+    validate::topic(&resource(&request.namespace, &request.topic))?;
+    validate::group(&resource(&request.namespace, &request.subscription_group))?;
     let to = match request.to {
         Some(To::StoreTime(time)) => ResetTo::StoredAt(time),
         Some(To::Offset(offset)) if request.queue.is_some() => ResetTo::Offset(offset),
         Some(To::Offset(_)) => {
-            return Err(InvalidRequest::BadRequest("an offset is one of a queue: name the queue".into()).into());
+            return Err(
+                InvalidRequest::BadRequest("an offset is one of a queue: name the queue".into()).into()
+            );
         }
-        None => return Err(InvalidRequest::BadRequest("neither a store time nor an offset is given".into()).into()),
+        None => {
+            return Err(
+                InvalidRequest::BadRequest("neither a store time nor an offset is given".into()).into()
+            );
+        }
     };
     let subscription = Subscription {
         namespace: &request.namespace,
@@ -119,5 +143,5 @@ pub(super) async fn reset_offset(
         topic: &request.topic,
     };
     let queues = group.open()?.consumer.reset(subscription, request.queue, to, deadline).await?;
-    Ok(ResetOffsetResponse { result: Some(done(true)), queues })
+    Ok(ResetOffsetResponse { result: Some(ok(true)), queues })
 }

@@ -13,12 +13,12 @@ use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{MessageItem, Place, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
-use super::done;
 use super::queues::record;
+use super::{AdminService, ok};
+use crate::group::BrokerGroup;
 use crate::group::consume::read::read_one;
 use crate::model::BrokerError;
-use crate::group::BrokerGroup;
-use crate::model::{Error, InvalidRequest};
+use crate::model::{Error, InvalidRequest, RequestContext, Result};
 use crate::state::{Shared, Topic};
 
 /// Messages of an answer when the call names no number, and at most.
@@ -29,16 +29,28 @@ const BYTES_MAX: usize = 3 << 20;
 /// Longest key or id.
 const KEY_MAX: usize = 16 << 10;
 
+impl AdminService {
+    /// Finds messages by key, message id or physical offset.
+    pub async fn find_messages(
+        &self,
+        cx: &RequestContext,
+        request: &FindMessagesRequest,
+    ) -> Result<FindMessagesResponse> {
+        let read = |group: Arc<BrokerGroup>, deadline| async move { find(&group, request, deadline).await };
+        self.read(cx, &request.group, request.local, request, read).await
+    }
+}
+
 /// What this member has of the messages that are asked for.
-pub(super) async fn find(
+async fn find(
     group: &BrokerGroup,
-    request: FindMessagesRequest,
+    request: &FindMessagesRequest,
     deadline: Instant,
 ) -> Result<FindMessagesResponse, Error> {
     let view = group.open()?.view.clone();
     let applied_index = view.applied().index.0;
     let shared = view.shared();
-    let look = Look::of(&shared, &request)?;
+    let look = Look::of(&shared, request)?;
     let reading = tokio::task::spawn_blocking(move || look.run(&shared, deadline)).await;
     let found = reading.map_err(BrokerError::from)?;
     let Found { messages, more, .. } = found.map_err(|error| match error {
@@ -49,7 +61,7 @@ pub(super) async fn find(
         other => other,
     })?;
     let node_id = group.raft.node_id();
-    Ok(FindMessagesResponse { result: Some(done(false)), node_id, applied_index, messages, more })
+    Ok(FindMessagesResponse { result: Some(ok(false)), node_id, applied_index, messages, more })
 }
 
 /// What is looked for.

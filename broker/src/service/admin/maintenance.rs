@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{
     AdminResult, ConfirmDeliveriesRequest, DeleteExpiredCommitLogRequest, DeleteExpiredCommitLogResponse,
-    DigestMarkCommand, DigestPart, GetConfigRequest, GetConfigResponse, GetStatusRequest, GetStatusResponse, GroupStatus,
-    MarkDigestRequest, MarkDigestResponse, ReadDigestRequest, ReadDigestResponse, TransferLeadershipRequest,
+    DigestMarkCommand, DigestPart, GetConfigRequest, GetConfigResponse, GetStatusRequest, GetStatusResponse,
+    GroupStatus, MarkDigestRequest, MarkDigestResponse, ReadDigestRequest, ReadDigestResponse,
+    TransferLeadershipRequest,
 };
 use mq_protocol::command;
 use mq_protocol::token::ReceiptHandle;
@@ -24,10 +25,15 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl AdminService {
     /// Returns the status of this node's members of the named broker group, or of all.
-    pub async fn get_status(&self, cx: &RequestContext, request: &GetStatusRequest) -> Result<GetStatusResponse> {
+    pub async fn get_status(
+        &self,
+        cx: &RequestContext,
+        request: &GetStatusRequest,
+    ) -> Result<GetStatusResponse> {
         let (config, ClusterView { groups, routes, .. }) = (&self.broker.config, &*self.broker.cluster);
         traced(cx, "get_status", async {
-            let started = groups.iter().filter(|group| request.group.is_empty() || group.name == request.group);
+            let started =
+                groups.iter().filter(|group| request.group.is_empty() || group.name == request.group);
             let started = started.map(|group| GroupStatus {
                 uses_name_servers: routes.may_learn(),
                 name_server_error: routes.name_server_error().unwrap_or_default(),
@@ -59,8 +65,12 @@ impl AdminService {
     }
 
     /// Appends a mark at which every member computes digests of its state.
-    pub async fn mark_digest(&self, cx: &RequestContext, request: &MarkDigestRequest) -> Result<MarkDigestResponse> {
-        let (mark, MarkDigestRequest { log_from, log_to, .. }) = (self.random.u64(), *request);
+    pub async fn mark_digest(
+        &self,
+        cx: &RequestContext,
+        request: &MarkDigestRequest,
+    ) -> Result<MarkDigestResponse> {
+        let (mark, log_from, log_to) = (self.random.u64(), request.log_from, request.log_to);
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
             let item = encode_command(command::DIGEST_MARK, &DigestMarkCommand { mark, log_from, log_to });
             let result = group.propose_one(item, "digest mark", term, deadline).await?;
@@ -70,7 +80,11 @@ impl AdminService {
     }
 
     /// Returns this member's digests at a mark. If there are none, the response says why and whether to retry.
-    pub async fn read_digest(&self, cx: &RequestContext, request: &ReadDigestRequest) -> Result<ReadDigestResponse> {
+    pub async fn read_digest(
+        &self,
+        cx: &RequestContext,
+        request: &ReadDigestRequest,
+    ) -> Result<ReadDigestResponse> {
         traced(cx, "read_digest", async {
             let (group, mark) = (self.group(&request.group)?, request.mark);
             let view = group.open().ok().map(|open| &open.view);
@@ -78,18 +92,30 @@ impl AdminService {
             let computing = view.is_some_and(|view| view.shared().digests.is_computing(mark));
             let Some(report) = view.and_then(|view| view.digest(mark)) else {
                 let error = match view.and_then(|view| view.shared().digests.error(mark)) {
-                    None => Error::new(ErrorCode::NotFound, format!("mark {mark} is not computed here (yet)")),
-                    Some(error @ DigestError::Outdated(_)) => Error::new(ErrorCode::PreconditionFailed, error.to_string()),
-                    Some(error) => Error::new(ErrorCode::InternalServerError, format!("cannot compute digests: {error}")),
+                    None => {
+                        Error::new(ErrorCode::NotFound, format!("mark {mark} is not computed here (yet)"))
+                    }
+                    Some(error @ DigestError::Outdated(_)) => {
+                        Error::new(ErrorCode::PreconditionFailed, error.to_string())
+                    }
+                    Some(error) => {
+                        Error::new(ErrorCode::InternalServerError, format!("cannot compute digests: {error}"))
+                    }
                 };
-                return Ok(ReadDigestResponse { result: Some(error.into()), computing, ..Default::default() });
+                return Ok(ReadDigestResponse {
+                    result: Some(error.into()),
+                    computing,
+                    ..Default::default()
+                });
             };
             let parts = report.parts.into_iter();
             Ok(ReadDigestResponse {
                 result: Some(ok(false)),
                 node_id: group.raft.node_id(),
                 index: report.index,
-                parts: parts.map(|part| DigestPart { name: part.name, count: part.count, digest: part.digest.into() }).collect(),
+                parts: parts
+                    .map(|part| DigestPart { name: part.name, count: part.count, digest: part.digest.into() })
+                    .collect(),
                 computing: false,
             })
         })
@@ -116,14 +142,20 @@ impl AdminService {
     }
 
     /// Transfers leadership to the given member, or to any that is caught up.
-    pub async fn transfer_leadership(&self, cx: &RequestContext, request: &TransferLeadershipRequest) -> Result<AdminResult> {
+    pub async fn transfer_leadership(
+        &self,
+        cx: &RequestContext,
+        request: &TransferLeadershipRequest,
+    ) -> Result<AdminResult> {
         let target = Some(request.target).filter(|target| *target != 0);
         let result = self.on_leader(cx, &request.group, request, |group, _, _| async move {
             match group.raft.transfer_leadership(target, Instant::now() + TRANSFER_TIMEOUT).await {
                 Ok(()) => Ok(ok(true)),
                 Err(TransferError::NotLeader { leader }) => Err(BrokerError::NotLeader { leader }.into()),
                 Err(TransferError::NoTarget(text)) => Err(InvalidRequest::BadRequest(text).into()),
-                Err(TransferError::Deadline) => Err(BrokerError::Unknown { reason: "no new leader in time" }.into()),
+                Err(TransferError::Deadline) => {
+                    Err(BrokerError::Unknown { reason: "no new leader in time" }.into())
+                }
                 Err(TransferError::Stopped) => Err(BrokerError::Stopped.into()),
             }
         });
@@ -131,14 +163,23 @@ impl AdminService {
     }
 
     /// Records that deliveries reached their consumers through another node. The request is not forwarded.
-    pub async fn confirm_deliveries(&self, cx: &RequestContext, request: &ConfirmDeliveriesRequest) -> Result<AdminResult> {
+    pub async fn confirm_deliveries(
+        &self,
+        cx: &RequestContext,
+        request: &ConfirmDeliveriesRequest,
+    ) -> Result<AdminResult> {
         traced(cx, "confirm_deliveries", async {
             if request.handles.len() > HANDLES_MAX {
                 let text = format!("{} handles, the limit is {HANDLES_MAX}", request.handles.len());
                 return Err(InvalidRequest::BadRequest(text).into());
             }
-            let handles: Vec<_> = request.handles.iter().filter_map(|text| ReceiptHandle::decode(text).ok()).collect();
-            self.group(&request.group)?.open()?.consumer.confirm(&handles, Instant::now() + CONFIRM_TIMEOUT).await?;
+            let handles: Vec<_> =
+                request.handles.iter().filter_map(|text| ReceiptHandle::decode(text).ok()).collect();
+            self.group(&request.group)?
+                .open()?
+                .consumer
+                .confirm(&handles, Instant::now() + CONFIRM_TIMEOUT)
+                .await?;
             Ok(ok(false))
         })
         .await

@@ -12,12 +12,12 @@ use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{Record, fill_positions};
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueTable, StoreError, Unit};
 
-use super::done;
+use super::{AdminService, ok};
+use crate::cluster::registration::topic_info;
+use crate::group::BrokerGroup;
 use crate::group::consume::read::{self, Stored};
 use crate::model::BrokerError;
-use crate::group::BrokerGroup;
-use crate::model::{Error, InvalidRequest};
-use crate::cluster::registration::topic_info;
+use crate::model::{Error, InvalidRequest, RequestContext, Result};
 use crate::state::{StateView, Topic};
 
 /// Records of one answer, at most.
@@ -25,11 +25,30 @@ const RECORDS_MAX: usize = 1_000;
 /// Bytes of records in one answer, unless the first one alone is longer.
 const BYTES_MAX: u64 = 3 << 20;
 
+impl AdminService {
+    /// Reads records of a queue by offset.
+    pub async fn read_queue(
+        &self,
+        cx: &RequestContext,
+        request: &ReadQueueRequest,
+    ) -> Result<ReadQueueResponse> {
+        let read = |group: Arc<BrokerGroup>, _| async move { read_queue(&group, request).await };
+        self.read(cx, &request.group, request.local, request, read).await
+    }
+
+    /// Returns the offset range of each queue of a topic.
+    pub async fn queue_offsets(
+        &self,
+        cx: &RequestContext,
+        request: &QueueOffsetsRequest,
+    ) -> Result<QueueOffsetsResponse> {
+        let read = |group: Arc<BrokerGroup>, _| async move { queue_offsets(&group, request).await };
+        self.read(cx, &request.group, request.local, request, read).await
+    }
+}
+
 /// What this member has of one queue.
-pub(super) async fn read_queue(
-    group: &BrokerGroup,
-    request: ReadQueueRequest,
-) -> Result<ReadQueueResponse, Error> {
+async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<ReadQueueResponse, Error> {
     let view = &group.open()?.view;
     let topic = known(view, &request.namespace, &request.topic)?;
     if request.queue >= topic.queues {
@@ -46,7 +65,7 @@ pub(super) async fn read_queue(
     let records = stored.into_iter().zip(&run.units).zip(run.first..);
     let records = records.map(|((stored, unit), offset)| record(&stored, unit.offset, offset, request.raw));
     Ok(ReadQueueResponse {
-        result: Some(done(false)),
+        result: Some(ok(false)),
         node_id: group.raft.node_id(),
         applied_index,
         topic_id: topic.id,
@@ -58,9 +77,9 @@ pub(super) async fn read_queue(
 }
 
 /// First and next positions of all queues of a topic here, and when their last messages were stored.
-pub(super) async fn queue_offsets(
+async fn queue_offsets(
     group: &BrokerGroup,
-    request: QueueOffsetsRequest,
+    request: &QueueOffsetsRequest,
 ) -> Result<QueueOffsetsResponse, Error> {
     let view = &group.open()?.view;
     let topic = known(view, &request.namespace, &request.topic)?;
@@ -75,7 +94,7 @@ pub(super) async fn queue_offsets(
         info.queue_info.push(QueueInfo { queue, min_offset: run.min, max_offset: run.max });
     }
     Ok(QueueOffsetsResponse {
-        result: Some(done(false)),
+        result: Some(ok(false)),
         node_id: group.raft.node_id(),
         applied_index,
         topic: Some(info),

@@ -3,11 +3,12 @@
 use mq_protocol::cluster::{GivenUp, ListGivenUpRequest, ListGivenUpResponse};
 use mq_protocol::message::properties::{Properties, name};
 
-use super::done;
+use super::{AdminService, ok};
+use crate::group::BrokerGroup;
 use crate::group::consume::read::read_one;
 use crate::model::BrokerError;
-use crate::group::BrokerGroup;
-use crate::model::{Error, InvalidRequest};
+use crate::model::{Error, InvalidRequest, RequestContext, Result};
+use crate::service::traced;
 use crate::state::Shared;
 use crate::state::schedule::Entry;
 use crate::state::transactions::HalfMessage;
@@ -16,11 +17,19 @@ use crate::state::transactions::HalfMessage;
 const MAX: usize = 32;
 const MAX_MAX: usize = 64;
 
+impl AdminService {
+    /// Lists the expired transactions that this member knows.
+    pub async fn list_given_up(
+        &self,
+        cx: &RequestContext,
+        request: &ListGivenUpRequest,
+    ) -> Result<ListGivenUpResponse> {
+        traced(cx, "list_given_up", async { list(&*self.group(&request.group)?, request).await }).await
+    }
+}
+
 /// The oldest of those that this member knows as given up and whose messages the log still has.
-pub(super) async fn list(
-    group: &BrokerGroup,
-    request: ListGivenUpRequest,
-) -> Result<ListGivenUpResponse, Error> {
+async fn list(group: &BrokerGroup, request: &ListGivenUpRequest) -> Result<ListGivenUpResponse, Error> {
     let max = match request.max as usize {
         0 => MAX,
         max if max <= MAX_MAX => max,
@@ -35,7 +44,7 @@ pub(super) async fn list(
     });
     let listed = reading.await;
     let transactions = listed.map_err(BrokerError::from)??;
-    Ok(ListGivenUpResponse { result: Some(done(false)), transactions, total })
+    Ok(ListGivenUpResponse { result: Some(ok(false)), transactions, total })
 }
 
 fn given_up(shared: &Shared, entry: &Entry) -> Result<Option<GivenUp>, BrokerError> {

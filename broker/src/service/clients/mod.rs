@@ -1,14 +1,17 @@
 //! Who is connected: soft state from heartbeats, settings and receives. It is never replicated and may vanish at any time;
 //! no call depends on it. It serves metrics and administrators, and says for whom deliveries are renewed.
 
+pub mod producers;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use mq_protocol::v2;
+use mq_node::listener::Connection;
+use mq_protocol::names::resource_key;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-use crate::api::grpc::context::{CallContext, Link};
+use crate::model::{ClientType, FilterExpression, RequestContext, Resource};
 
 /// A client is forgotten this long after its last sign of life (heartbeats come every 10 to 30 s).
 const EXPIRY: Duration = Duration::from_secs(90);
@@ -17,7 +20,7 @@ const USES_BYTES_MAX: usize = 2 << 10;
 
 /// A topic that a client reads from, or sends to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Use {
+pub struct TopicUse {
     /// `namespace%name`.
     pub topic: String,
     /// What it wants of it; empty for producers.
@@ -26,12 +29,14 @@ pub struct Use {
     pub sql: bool,
 }
 
-impl Use {
+impl TopicUse {
     /// A topic with the filter of a subscription, if there is one.
-    pub fn of(topic: Option<&v2::Resource>, filter: Option<&v2::FilterExpression>) -> Self {
-        let sql = filter.is_some_and(|filter| filter.r#type == v2::FilterType::Sql as i32);
-        let expression = filter.map_or("", |filter| filter.expression.as_str()).to_owned();
-        Self { topic: crate::api::grpc::context::resource_text(topic), expression, sql }
+    pub fn new(topic: &Resource, filter: FilterExpression) -> Self {
+        Self {
+            topic: resource_key(&topic.namespace, &topic.name),
+            expression: filter.expression,
+            sql: filter.sql,
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -53,38 +58,41 @@ pub struct Client {
     /// Node that holds the client's connection when it is another one.
     pub node: Option<String>,
     /// Topics, as far as they are kept.
-    pub uses: Vec<Use>,
+    pub uses: Vec<TopicUse>,
     /// How many are not kept.
     pub left_out: u32,
     /// Whether it said by heartbeat or settings that it is there; else only its receives are known.
     announced: bool,
     peer: Option<SocketAddr>,
-    link: Link,
+    connection: Connection,
     seen: Instant,
 }
 
 impl Client {
     /// A client as its call shows it.
-    pub fn of(call: &CallContext, client_type: i32, group: String) -> Self {
+    pub fn new(cx: &RequestContext, client_type: i32, group: &Resource) -> Self {
         Self {
-            language: call.language_text.clone(),
-            version: call.version.clone(),
+            language: cx.client.language.clone(),
+            version: cx.client.version.clone(),
             client_type,
-            group,
-            node: call.forwarded.clone(),
+            group: if group.name.is_empty() {
+                String::new()
+            } else {
+                resource_key(&group.namespace, &group.name)
+            },
+            node: cx.forwarded_by().map(str::to_owned),
             uses: Vec::new(),
             left_out: 0,
             announced: true,
-            // Of a call that was passed on it is the other node's.
-            peer: call.peer.filter(|_| call.forwarded.is_none()),
-            link: call.link.clone(),
+            peer: cx.client.address.filter(|_| cx.forwarded_by().is_none()),
+            connection: cx.client.connection.clone(),
             seen: Instant::now(),
         }
     }
 
     /// True for the client types that receive messages.
     pub fn is_consumer(&self) -> bool {
-        use v2::ClientType as T;
+        use ClientType as T;
         matches!(
             T::try_from(self.client_type),
             Ok(T::PushConsumer
@@ -107,10 +115,10 @@ impl Client {
 
     /// Whether its connection stands, as far as this node can tell.
     fn connected(&self) -> bool {
-        self.node.is_some() || self.link.stands()
+        self.node.is_some() || self.connection.is_open()
     }
 
-    fn take_uses(&mut self, uses: impl IntoIterator<Item = Use>) {
+    fn take_uses(&mut self, uses: impl IntoIterator<Item = TopicUse>) {
         (self.uses, self.left_out) = (Vec::new(), 0);
         let mut bytes = 0;
         for one in uses {
@@ -122,14 +130,14 @@ impl Client {
         }
     }
 
-    fn add_use(&mut self, one: Use) {
+    fn add_use(&mut self, one: TopicUse) {
         if let Some(known) = self.uses.iter_mut().find(|known| known.topic == one.topic) {
             if *known != one && one.bytes() <= USES_BYTES_MAX {
                 *known = one;
             }
             return;
         }
-        let bytes: usize = self.uses.iter().map(Use::bytes).sum();
+        let bytes: usize = self.uses.iter().map(TopicUse::bytes).sum();
         if bytes + one.bytes() <= USES_BYTES_MAX {
             self.uses.push(one);
         }
@@ -173,12 +181,12 @@ impl Clients {
     }
 
     /// The same of one that says which topics it uses: these and no others.
-    pub fn announced(&self, id: &str, client: Client, uses: impl IntoIterator<Item = Use>) {
+    pub fn announced(&self, id: &str, client: Client, uses: impl IntoIterator<Item = TopicUse>) {
         self.enter(id, client, |client| client.take_uses(uses));
     }
 
     /// The same of one of which only a receive is known; what it announced, if it did, stays.
-    pub fn received(&self, id: &str, mut client: Client, one: Use) {
+    pub fn received(&self, id: &str, mut client: Client, one: TopicUse) {
         client.announced = false;
         self.enter(id, client, |client| client.add_use(one));
     }
@@ -186,7 +194,7 @@ impl Clients {
     fn enter(&self, id: &str, mut client: Client, change: impl FnOnce(&mut Client)) {
         let mut known = self.known.lock();
         if let Some(before) = known.get_mut(id) {
-            if client.node.is_some() && before.node.is_none() && before.link.stands() {
+            if client.node.is_some() && before.node.is_none() && before.connection.is_open() {
                 // Connected to several nodes: what it says here is worth more than what another one tells.
                 before.seen = client.seen;
                 before.announced |= client.announced;
@@ -215,19 +223,19 @@ impl Clients {
     }
 
     /// Notes that a known client called.
-    pub fn called(&self, id: &str) {
+    pub fn touch(&self, id: &str) {
         if let Some(client) = self.known.lock().get_mut(id) {
             client.seen = Instant::now();
         }
     }
 
     /// Whether a client that announced itself gave a sign of life lately.
-    pub fn heard_within(&self, id: &str, within: Duration) -> bool {
+    pub fn seen_within(&self, id: &str, within: Duration) -> bool {
         self.known.lock().get(id).is_some_and(|client| client.announced && client.seen.elapsed() < within)
     }
 
     /// Forgets a client that said goodbye.
-    pub fn gone(&self, id: &str) -> Option<Client> {
+    pub fn remove(&self, id: &str) -> Option<Client> {
         self.known.lock().remove(id)
     }
 
@@ -261,16 +269,18 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::model::{ClientInfo, resource};
 
     /// A call over a connection that lasts as long as `connected`.
-    pub(crate) fn call(connected: &Arc<tokio::sync::Notify>) -> CallContext {
-        let mut request = tonic::Request::new(());
-        request.extensions_mut().insert(Link::of(connected));
-        CallContext::of(&request).expect("headers")
+    pub(crate) fn context(connected: &Arc<tokio::sync::Notify>) -> RequestContext {
+        RequestContext::new(
+            ClientInfo { connection: Connection::new(connected), ..ClientInfo::default() },
+            None,
+        )
     }
 
-    fn one(topic: &str, expression: &str) -> Use {
-        Use { topic: topic.into(), expression: expression.into(), sql: false }
+    fn one(topic: &str, expression: &str) -> TopicUse {
+        TopicUse { topic: topic.into(), expression: expression.into(), sql: false }
     }
 
     /// RB-52
@@ -279,7 +289,8 @@ pub(crate) mod tests {
         let clients = Clients::new(2);
         let connected = Arc::default();
         for id in ["a", "b", "a", "c"] {
-            let producer = Client::of(&call(&connected), v2::ClientType::Producer as i32, String::new());
+            let producer =
+                Client::new(&context(&connected), ClientType::Producer as i32, &Resource::default());
             clients.announced(id, producer, [one("t", "")]);
         }
         let mut ids = Vec::new();
@@ -291,7 +302,7 @@ pub(crate) mod tests {
         let (shown, more) = clients.connected(Wanted::Topic("t"), "a", 1);
         assert_eq!((shown.len(), shown[0].0.as_str(), more), (1, "b", false));
         assert!(clients.connected(Wanted::Topic("u"), "", 9).0.is_empty());
-        assert!(clients.gone("a").is_some() && clients.gone("a").is_none());
+        assert!(clients.remove("a").is_some() && clients.remove("a").is_none());
         drop(connected);
         assert!(clients.connected(Wanted::Topic("t"), "", 9).0.is_empty(), "its connection is closed");
     }
@@ -299,27 +310,26 @@ pub(crate) mod tests {
     #[test]
     fn what_a_client_announced_stays_when_it_receives() {
         let (clients, connected) = (Clients::new(9), Arc::default());
-        let of = |client_type: v2::ClientType| Client::of(&call(&connected), client_type as i32, "g".into());
+        let of = |client_type: ClientType| {
+            Client::new(&context(&connected), client_type as i32, &resource("", "g"))
+        };
         let shown = || clients.connected(Wanted::Group("g"), "", 9).0.remove(0).1;
-        clients.received("c", of(v2::ClientType::SimpleConsumer), one("t", "a"));
+        clients.received("c", of(ClientType::SimpleConsumer), one("t", "a"));
         assert!(
-            !clients.heard_within("c", EXPIRY),
+            !clients.seen_within("c", EXPIRY),
             "nothing is renewed for one that never said that it is there"
         );
-        clients.received("c", of(v2::ClientType::SimpleConsumer), one("t", "b"));
-        clients.received("c", of(v2::ClientType::SimpleConsumer), one("u", "*"));
+        clients.received("c", of(ClientType::SimpleConsumer), one("t", "b"));
+        clients.received("c", of(ClientType::SimpleConsumer), one("u", "*"));
         assert_eq!(shown().uses, [one("t", "b"), one("u", "*")]);
-        clients.announced("c", of(v2::ClientType::PushConsumer), [one("v", "c")]);
-        clients.received("c", of(v2::ClientType::SimpleConsumer), one("v", "c"));
-        clients.seen("c", of(v2::ClientType::PushConsumer));
+        clients.announced("c", of(ClientType::PushConsumer), [one("v", "c")]);
+        clients.received("c", of(ClientType::SimpleConsumer), one("v", "c"));
+        clients.seen("c", of(ClientType::PushConsumer));
         let client = shown();
-        assert_eq!(
-            (client.client_type, client.uses),
-            (v2::ClientType::PushConsumer as i32, vec![one("v", "c")])
-        );
-        assert!(clients.heard_within("c", EXPIRY));
+        assert_eq!((client.client_type, client.uses), (ClientType::PushConsumer as i32, vec![one("v", "c")]));
+        assert!(clients.seen_within("c", EXPIRY));
         let many = (0..100).map(|number| one(&format!("topic-{number:02}"), &"x".repeat(92)));
-        clients.announced("c", of(v2::ClientType::PushConsumer), many);
+        clients.announced("c", of(ClientType::PushConsumer), many);
         let client = shown();
         assert_eq!((client.uses.len(), client.left_out), (20, 80), "2,048 bytes at 100 each");
     }

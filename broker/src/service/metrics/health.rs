@@ -6,8 +6,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::{BrokerGroupLabel, signed};
-use crate::group::Groups;
 use crate::cluster::routes::Routes;
+use crate::group::Groups;
 
 #[derive(Debug, Default)]
 pub(crate) struct HealthMetrics {

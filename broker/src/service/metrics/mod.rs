@@ -8,7 +8,7 @@ mod refresh;
 
 use std::time::Duration;
 
-use mq_protocol::v2;
+use mq_protocol::message::Record;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -19,6 +19,7 @@ use prometheus_client::registry::Registry;
 use rustc_hash::FxHashSet;
 
 use crate::config::Config;
+use crate::model::{Delivery, Message, MessageType, content_type};
 use crate::state::Topic;
 
 /// Longest label value that a client can bring.
@@ -385,7 +386,7 @@ impl Metrics {
     }
 
     /// A message was stored, or answered as a repeat.
-    pub fn stored(&self, group: &str, topic: &Topic, message: &v2::Message, repeat: bool) {
+    pub fn stored(&self, group: &str, topic: &Topic, message: &Message, repeat: bool) {
         if repeat {
             self.repeats.get_or_create(&BrokerGroupLabel { group: group.to_owned() }).inc();
             return;
@@ -393,7 +394,7 @@ impl Metrics {
         let labels = In {
             node_id: group.to_owned(),
             topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
-            message_type: message_type_label(mq_protocol::convert::content_type(message)),
+            message_type: message_type_label(content_type(message)),
             is_system: "false",
         };
         let bytes = message.body.len() as u64;
@@ -408,17 +409,18 @@ impl Metrics {
     }
 
     /// A message was handed out.
-    pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, message: &v2::Message) {
-        let attempt = message.system_properties.as_ref().and_then(|system| system.delivery_attempt);
+    pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, delivery: &Delivery) {
         let labels = Out {
             node_id: broker_group.to_owned(),
             topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
             consumer_group: group.to_owned(),
             is_system: "false",
-            is_retry: if attempt.is_some_and(|attempt| attempt > 1) { "true" } else { "false" },
+            is_retry: if delivery.attempt > 1 { "true" } else { "false" },
         };
         self.messages_out.get_or_create(&labels).inc();
-        self.bytes_out.get_or_create(&labels).inc_by(message.body.len() as u64);
+        self.bytes_out
+            .get_or_create(&labels)
+            .inc_by(Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64));
         let mut used = self.used.lock();
         if !used.outs.contains(&labels) {
             used.outs.insert(labels);
@@ -438,15 +440,15 @@ impl Metrics {
     }
 }
 
-fn message_type_label(message_type: v2::MessageType) -> &'static str {
+fn message_type_label(message_type: MessageType) -> &'static str {
     match message_type {
-        v2::MessageType::Unspecified => "unspecified",
-        v2::MessageType::Normal => "normal",
-        v2::MessageType::Fifo => "fifo",
-        v2::MessageType::Delay => "delay",
-        v2::MessageType::Transaction => "transaction",
-        v2::MessageType::Lite => "lite",
-        v2::MessageType::Priority => "priority",
+        MessageType::Unspecified => "unspecified",
+        MessageType::Normal => "normal",
+        MessageType::Fifo => "fifo",
+        MessageType::Delay => "delay",
+        MessageType::Transaction => "transaction",
+        MessageType::Lite => "lite",
+        MessageType::Priority => "priority",
     }
 }
 

@@ -8,8 +8,8 @@ use super::{
     BrokerGroupLabel, Connection, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel, TransferLabel,
     UNKNOWN_GROUP, label_value, signed,
 };
-use crate::service::clients::Clients;
 use crate::group::Groups;
+use crate::service::clients::Clients;
 use crate::state::{StateView, SubscriptionGroup};
 
 impl Metrics {

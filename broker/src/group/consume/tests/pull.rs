@@ -18,8 +18,11 @@ fn pull(offset: u64, poll_ms: u64) -> Pull {
     }
 }
 
-fn texts(messages: &[v2::Message]) -> Vec<String> {
-    messages.iter().map(|message| String::from_utf8_lossy(&message.body).into_owned()).collect()
+fn texts(messages: &[crate::model::Delivery]) -> Vec<String> {
+    messages
+        .iter()
+        .map(|message| String::from_utf8_lossy(&encode("t", message.clone()).body).into_owned())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,7 +32,7 @@ async fn a_pull_reads_from_a_position_and_leaves_nothing_in_flight() {
     node.send((0..5).map(|number| (0, if number == 4 { "x" } else { "" }, number.to_string()))).await;
     let found = node.consumer.pull(pull(1, 2_000)).await.expect("read");
     assert_eq!((texts(&found.messages), found.next_offset), (vec!["1".into(), "2".into(), "3".into()], 4));
-    let system = found.messages[0].system_properties.as_ref().expect("always there");
+    let system = encode("t", found.messages[0].clone()).system_properties.expect("always there");
     assert_eq!((system.queue_offset(), system.receipt_handle.as_ref()), (1, None));
     let tagged = Pull { filter: Filter::tags("x").expect("a tag"), ..pull(0, 2_000) };
     let found = node.consumer.pull(tagged).await.expect("read");
@@ -77,7 +80,9 @@ async fn positions_are_found_by_time() {
     for number in 0..6 {
         node.send([(0, "", number.to_string())]).await;
         let stored = node.consumer.pull(pull(number, 2_000)).await.expect("read");
-        let time = stored.messages[0].system_properties.clone().and_then(|system| system.store_timestamp);
+        let time = encode("t", stored.messages[0].clone())
+            .system_properties
+            .and_then(|system| system.store_timestamp);
         times.push(mq_protocol::convert::timestamp_ms(&time.expect("stored")).expect("valid") as u64);
         tokio::time::sleep(Duration::from_millis(3)).await;
     }

@@ -1,12 +1,12 @@
 //! Push consumers: renewal, pauses, and where groups begin.
 
 use super::*;
-use crate::service::clients::tests::call;
-use crate::service::clients::{Client, Clients};
 use crate::group::consume::upkeep;
 use crate::group::disk::DiskRoom;
 use crate::group::disk::headroom::Headroom;
 use crate::group::{BrokerGroup, Open};
+use crate::service::clients::tests::context;
+use crate::service::clients::{Client, Clients};
 
 /// Renewals within two seconds instead of a minute.
 fn fast() -> ConsumeSection {
@@ -34,7 +34,11 @@ pub(super) fn keep(node: &mut Node, settings: ConsumeSection) -> Kept {
         Arc::new(BrokerGroup::new("broker-a".into(), node.raft.clone(), 64 << 20, disk, Arc::default()));
     group.opened(Open { view: node.view.clone(), consumer: Arc::clone(&node.consumer) });
     let (clients, stopping) = (Arc::new(Clients::new(10)), tokio_util::sync::CancellationToken::new());
-    mq_runtime::tasks::spawn("upkeep", upkeep::run(group, Arc::clone(&clients), stopping.clone()));
+    let known = Arc::clone(&clients);
+    mq_runtime::tasks::spawn(
+        "upkeep",
+        upkeep::run(group, move |id, within| known.seen_within(id, within), stopping.clone()),
+    );
     Kept { clients, stopping }
 }
 
@@ -71,7 +75,11 @@ async fn deliveries_are_renewed_while_their_client_is_heard_of_and_not_longer() 
     node.send([(0, "", "m".to_owned())]).await;
     let connected = Arc::default();
     let beat = || {
-        let client = Client::of(&call(&connected), v2::ClientType::PushConsumer as i32, "g".into());
+        let client = Client::new(
+            &context(&connected),
+            v2::ClientType::PushConsumer as i32,
+            &crate::model::resource("", "g"),
+        );
         kept.clients.seen("push", client);
     };
     beat();

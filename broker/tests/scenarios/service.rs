@@ -1,0 +1,65 @@
+//! Uses `BrokerService` directly, as a front end of any protocol would.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mq_broker::model::{
+    AckRequest, ClientInfo, Forwarding, Message, MessageType, Outcome, PopRequest, RequestContext,
+    SendRequest, resource,
+};
+use mq_protocol::message::Record;
+
+use crate::support::{leader, put_group, put_topic, started, stop};
+
+fn context(address: SocketAddr) -> RequestContext {
+    let client = ClientInfo { id: "client".into(), address: Some(address), ..ClientInfo::default() };
+    RequestContext::new(client, Some(Duration::from_secs(30)))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_sends_pops_and_acks() {
+    let (_directory, configs, brokers) = started(3).await;
+    put_topic(&configs[0], "orders", MessageType::Normal).await;
+    put_group(&configs[0], "billing").await;
+    let leader = leader(&brokers).expect("a leader");
+    let service = brokers[(leader + 1) % 3].service();
+    let (topic, group, address) =
+        (resource("", "orders"), resource("", "billing"), ([192, 0, 2, 7], 4_321).into());
+
+    // RocketMQ 5 cannot carry the flag or the reconsume times.
+    let message = Message {
+        body: "hello".into(),
+        properties: "UNIQ_KEY\u{1}id\u{2}".into(),
+        flag: 42,
+        reconsume_times: 3,
+        queue: Some(1),
+        ..Message::default()
+    };
+    let send = SendRequest { topic: topic.clone(), messages: vec![message], ..SendRequest::default() };
+    let direct = RequestContext { forwarding: Forwarding::Disabled, ..context(address) };
+    let rejected = service.send(&direct, send.clone()).await.expect_err("the node is a follower");
+    assert_eq!(rejected.outcome, Outcome::NoLeader);
+    let sent = service.send(&context(address), send).await.expect("forwarded").remove(0).expect("stored");
+    assert_eq!(sent.queue_offset, Some(0));
+
+    let pop = PopRequest {
+        group: group.clone(),
+        topic: topic.clone(),
+        invisible_ms: Some(10_000),
+        ..PopRequest::default()
+    };
+    let deliveries = service.pop(&context(address), pop.clone()).await.expect("popped");
+    let [delivery] = &deliveries[..] else { panic!("expected one delivery: {deliveries:?}") };
+    let record = Record::parse(&delivery.record).expect("valid record");
+    assert_eq!((record.body, record.flag, record.reconsume_times), (&b"hello"[..], 42, 3));
+    assert_eq!((delivery.queue_id, delivery.attempt), (1, 1));
+    assert_eq!(record.born_host, address, "the leader sees the client's address, not the follower's");
+
+    let ack =
+        AckRequest { group, topic, receipt_handles: vec![delivery.receipt_handle.clone(), "forged".into()] };
+    let acked = service.ack(&context(address), ack).await.expect("acked");
+    assert!(matches!(acked[..], [Ok(()), Err(_)]), "{acked:?}");
+    let after_invisible_duration = PopRequest { poll_ms: Some(11_000), ..pop };
+    assert_eq!(service.pop(&context(address), after_invisible_duration).await.expect("polled"), []);
+    stop(brokers).await;
+}
