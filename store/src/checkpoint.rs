@@ -1,28 +1,26 @@
-//! Checkpoints of a group's state, and the restart from them.
+//! Checkpoints of a group's state, and restart from them.
 //!
 //! ```text
-//! <group>/state/live/               the open RocksDB; thrown away by every restart
-//! <group>/state/cp-<C>/state/       the state after entry C (20 digits), nothing later
-//! <group>/state/cp-<C>/record       vote, log end, chain value: see `checkpoint/record.rs`
-//! <group>/state/cp-<C>/files        what is in `state`, with checksums, and the queues' ranges: `checkpoint/list.rs`
-//! <group>/state/cp-<C>.tmp          being made, or being removed
+//! <group>/state/live/               the open RocksDB; discarded on restart
+//! <group>/state/cp-<C>/state/       the state exactly after entry C (20 digits)
+//! <group>/state/cp-<C>/record       vote, log end and chain value (`record.rs`)
+//! <group>/state/cp-<C>/files        checksums of `state`, and queue ranges (`list.rs`)
+//! <group>/state/cp-<C>.tmp          being created or deleted
 //! ```
 //!
-//! What always holds: a checkpoint that has its name is valid for ever: its files never change, and the ConsumeQueues
-//! are on disk up to its next offsets. Hence the order of making one:
+//! Invariant: a checkpoint under its final name is immutable, and the ConsumeQueues are durable up to its
+//! next offsets. It is therefore created in this order:
 //!
-//! 1. state into `cp-<C>.tmp/state`, synced; record beside it, synced; both names synced.
-//!    Crash: a leftover `.tmp`, removed by the restart.
-//! 2. ConsumeQueues synced. Crash between 2 and 3: the queues are longer than the older checkpoint knows; cut.
-//! 3. renamed to `cp-<C>`, `state/` synced. Renaming before 2 could make a checkpoint valid whose queues are not
-//!    there: the restart would find them shorter than C's next offsets.
-//! 4. what is older than the newest two and not pinned is renamed to `.tmp`, then removed.
+//! 1. Write and sync the state and record in `cp-<C>.tmp`. A restart deletes a leftover `.tmp`.
+//! 2. Sync the ConsumeQueues. After a crash here, they are truncated to the previous checkpoint.
+//! 3. Rename to `cp-<C>` and sync `state/`. Before step 2, the queues could be shorter than C requires.
+//! 4. Rename unpinned checkpoints older than the newest two to `.tmp`, then delete them.
 //!
-//! A restart compares every byte of the newest checkpoint with its list. When it is damaged the older one is used, and
-//! the log behind it is applied again; without one the group does not start here: [`StoreError::StateDamaged`].
+//! A restart verifies every byte of the newest checkpoint. If it is corrupt, the log is replayed from the
+//! older one; if none is usable, the open fails with [`StoreError::StateDamaged`].
 //!
-//! RocksDB never opens a checkpoint itself: it would write into it. Table files are shared by hard link, as nobody
-//! changes them; everything else is copied.
+//! RocksDB would modify a checkpoint, so it opens a clone: immutable table files are hard-linked, the rest
+//! copied.
 
 mod folder;
 mod list;
@@ -62,7 +60,7 @@ const PREFIX: &str = "cp-";
 const TMP: &str = ".tmp";
 const KEPT: usize = 2;
 
-/// What holds the state while the process runs.
+/// Storage engine of the live state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
     /// `BTreeMap`s in memory.
@@ -94,18 +92,19 @@ pub struct StateStore {
     /// Oldest first; more than two only while one is pinned.
     kept: Mutex<Vec<Kept>>,
     pins: Arc<Pins>,
-    /// The newest record that could be read, also when its checkpoint was damaged: log and vote are not older.
-    guard: Option<Newest>,
+    /// The newest readable record, even from a corrupt checkpoint. The log and vote must not be older.
+    newest_recorded: Option<Newest>,
     /// Why the newest checkpoint was not used.
     damage: Option<StoreError>,
 }
 
 impl StateStore {
-    /// Opens the state at the newest checkpoint, or empty when there never was one. A damaged newest one is passed over
-    /// for the older one; [`StateStore::check`] says whether the log still holds what it needs.
+    /// Opens the state at the newest checkpoint, or empty if there is none. Falls back to the older
+    /// checkpoint if the newest is corrupt; [`StateStore::check`] verifies that the log still reaches back to
+    /// it.
     ///
-    /// When none can be used: [`StoreError::StateDamaged`]. The state is never started empty then, as what it knew is
-    /// not in the purged part of the log.
+    /// Fails with [`StoreError::StateDamaged`] if all are corrupt: the purged log cannot rebuild an empty
+    /// state.
     pub fn open(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
@@ -114,16 +113,16 @@ impl StateStore {
     ) -> Result<Self, StoreError> {
         create_dir_durably(fs.as_ref(), dir)?;
         remove_leftovers(fs.as_ref(), dir)?;
-        let (mut guard, mut damage, mut kept) = (None, None, Vec::new());
+        let (mut newest_recorded, mut damage, mut kept) = (None, None, Vec::new());
         for path in list(fs.as_ref(), dir)?.iter().rev() {
             if let Ok(newest) = recorded(fs.as_ref(), path) {
-                guard.get_or_insert(newest);
+                newest_recorded.get_or_insert(newest);
             }
-            // Bytes of the older one are compared when it is needed.
+            // The older checkpoint's files are verified only if it is needed.
             match intact(fs.as_ref(), path, kept.is_empty()) {
                 Ok(one) => kept.insert(0, one),
                 Err(error) => {
-                    tracing::error!(checkpoint = %path.display(), %error, "damaged checkpoint is passed over");
+                    tracing::error!(checkpoint = %path.display(), %error, "skipping corrupt checkpoint");
                     damage.get_or_insert(state_damaged(path, error));
                 }
             }
@@ -138,17 +137,17 @@ impl StateStore {
             newest.membership = membership(state.as_ref())?.unwrap_or_default();
         }
         let (dir, kept) = (dir.to_path_buf(), Mutex::new(kept));
-        Ok(Self { fs, dir, state, kept, pins: Arc::default(), guard, damage })
+        Ok(Self { fs, dir, state, kept, pins: Arc::default(), newest_recorded, damage })
     }
 
-    /// What the newest checkpoint in `dir` covers, without opening it: recovery of the log must know what may not be
-    /// missing. `None`: there is no checkpoint. The index is that of the folder's name, which is there whatever became
-    /// of the files in it; the term is 0 when the record cannot be read.
+    /// Returns the last entry of the newest checkpoint in `dir`, if any, without opening it. Log recovery
+    /// must find that entry. If the record is unreadable, the index comes from the directory name and the
+    /// term is 0.
     pub fn covered(fs: &dyn FileSystem, dir: &Path) -> Result<Option<EntryId>, StoreError> {
         Ok(Self::covered_log(fs, dir)?.map(|covered| covered.last))
     }
 
-    /// Like [`Self::covered`], with where the log stood, when the record can be read.
+    /// Like [`Self::covered`], but includes the log end and chain value if the record is readable.
     pub fn covered_log(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Covered>, StoreError> {
         if !fs.exists(dir)? {
             return Ok(None);
@@ -162,59 +161,60 @@ impl StateStore {
         Ok(index.map(|index| Covered { last: EntryId::new(0, index), end: None }))
     }
 
-    /// The state.
+    /// Returns the live state.
     #[must_use]
     pub fn state(&self) -> Arc<dyn State> {
         self.state.clone()
     }
 
-    /// The newest entry whose effects are in the state: right after opening, the C of the newest checkpoint.
+    /// Returns the last applied entry. Right after opening, that is the newest checkpoint's.
     pub fn applied(&self) -> Result<Option<EntryId>, StoreError> {
         applied(self.state.as_ref())
     }
 
-    /// The bytes given to [`WriteBatch::set_membership`](crate::WriteBatch::set_membership) last.
+    /// Returns the bytes last passed to [`WriteBatch::set_membership`](crate::WriteBatch::set_membership).
     pub fn membership(&self) -> Result<Option<Vec<u8>>, StoreError> {
         membership(self.state.as_ref())
     }
 
-    /// The record of the newest valid checkpoint.
+    /// Returns the record of the newest valid checkpoint.
     #[must_use]
     pub fn newest_record(&self) -> Option<CheckpointRecord> {
         self.kept.lock().last().map(|kept| kept.newest.record)
     }
 
-    /// The C of the newest valid checkpoint.
+    /// Returns the last entry of the newest valid checkpoint.
     #[must_use]
     pub fn checkpointed(&self) -> Option<EntryId> {
         self.kept.lock().last().map(|kept| kept.newest.applied)
     }
 
-    /// The C of the oldest checkpoint that a restart or a transfer may still need: the log above it must stay.
+    /// Returns the last entry of the oldest retained checkpoint. A restart or transfer may need the log after
+    /// it.
     #[must_use]
     pub fn oldest_kept(&self) -> Option<EntryId> {
         self.kept.lock().first().map(|kept| kept.newest.applied)
     }
 
-    /// The ranges of the queues as of the newest checkpoint; queues that never held a message are left out.
+    /// Returns the queue ranges at the newest checkpoint, omitting queues that never held a message.
     #[must_use]
     pub fn queue_ranges(&self) -> Vec<QueueRange> {
         self.kept.lock().last().map(|kept| kept.list.queues.clone()).unwrap_or_default()
     }
 
-    /// Holds the newest checkpoint: until the pin is dropped nothing that it consists of is removed.
+    /// Pins the newest checkpoint: none of its files is deleted until the pin is dropped.
     #[must_use]
     pub fn pin(&self) -> Option<CheckpointPin> {
         let kept = self.kept.lock();
         let Kept { newest, membership, list } = kept.last()?;
         let folder = Path::new(self.dir.file_name()?);
         let checkpoint = path_of(folder, newest.applied);
-        let held = self.pins.hold(newest.applied.index);
+        let held = self.pins.acquire(newest.applied.index);
         Some(CheckpointPin::new(newest.applied, newest.record, membership.clone(), list, &checkpoint, held))
     }
 
-    /// Refuses a log and a vote that are older than the newest checkpoint's record, and a log that does not go on where
-    /// the state ends.
+    /// Rejects a log or vote older than the newest checkpoint record, and a gap between the state and the
+    /// log.
     pub fn check(&self, log: &CommitLog, vote: Option<VoteRecord>) -> Result<(), StoreError> {
         let applied = self.checkpointed();
         let purged = log.purged().map(|purged| purged.index);
@@ -229,15 +229,15 @@ impl StateStore {
             }));
         }
         let newest = self.kept.lock().last().map(|kept| kept.newest);
-        let guard = newest.into_iter().chain(self.guard).max_by_key(|newest| newest.applied.index);
-        let Some(guard) = guard else { return Ok(()) };
-        let path = self.path_of(guard.applied).join(RECORD);
-        guard.record.check_vote(&path, vote)?;
-        guard.record.check_log(&path, guard.applied, log)
+        let newest_recorded = newest.into_iter().chain(self.newest_recorded).max_by_key(|newest| newest.applied.index);
+        let Some(newest_recorded) = newest_recorded else { return Ok(()) };
+        let path = self.path_of(newest_recorded.applied).join(RECORD);
+        newest_recorded.record.check_vote(&path, vote)?;
+        newest_recorded.record.check_log(&path, newest_recorded.applied, log)
     }
 
-    /// Makes a checkpoint. On return a crash of the machine restarts from it. Does nothing when nothing was applied
-    /// since the newest one. Only the apply thread calls it, between two applies. `None`: a group without queues.
+    /// Creates a durable checkpoint, unless nothing was applied since the last one. Must be called on the
+    /// apply thread, between batches. `queues` is `None` for a group without queues.
     pub fn checkpoint<'a>(
         &self,
         queues: impl Into<Option<&'a QueueTable>>,
@@ -250,8 +250,8 @@ impl StateStore {
         }
     }
 
-    /// The part of [`StateStore::checkpoint`] that has to happen between two applies. The rest, which waits longer for
-    /// the disk, may run on another thread while the apply thread goes on. One at a time.
+    /// Runs the part of [`StateStore::checkpoint`] that must happen between apply batches. The slower rest
+    /// may run on another thread. At most one checkpoint may be pending.
     pub fn begin_checkpoint<'a>(
         &self,
         queues: impl Into<Option<&'a QueueTable>>,
@@ -264,7 +264,7 @@ impl StateStore {
         let fs = self.fs.as_ref();
         let path = self.path_of(applied);
         if fs.exists(&path)? {
-            // Damaged and passed over when this process started; what it showed was applied again.
+            // This checkpoint was skipped as corrupt at startup, and its entries have been replayed.
             self.remove_checkpoint(&path)?;
         }
         let tmp = with_tmp(&path);
@@ -286,15 +286,15 @@ impl StateStore {
         path_of(&self.dir, applied)
     }
 
-    /// Takes the new checkpoint in and forgets those that nobody needs any more; gives the lists of the kept ones.
+    /// Adds a checkpoint, forgets obsolete ones and returns the file lists of those retained.
     fn keep(&self, new: Kept) -> Vec<Arc<FileList>> {
         let mut kept = self.kept.lock();
         kept.push(new);
-        let spare = kept.len().saturating_sub(KEPT);
+        let excess = kept.len().saturating_sub(KEPT);
         let mut at = 0;
         kept.retain(|one| {
             at += 1;
-            at > spare || self.pins.held(one.newest.applied.index)
+            at > excess || self.pins.held(one.newest.applied.index)
         });
         kept.iter().map(|kept| Arc::clone(&kept.list)).collect()
     }
@@ -316,9 +316,9 @@ impl StateStore {
     }
 }
 
-/// A checkpoint whose state is on disk and whose queues are not yet known to be.
+/// A checkpoint whose state is durable but whose queues may not be synced yet.
 #[derive(Debug)]
-#[must_use = "it becomes valid only by `finish`"]
+#[must_use = "the checkpoint is not valid until `finish` is called"]
 pub struct PendingCheckpoint {
     newest: Newest,
     membership: Vec<u8>,
@@ -327,8 +327,8 @@ pub struct PendingCheckpoint {
 }
 
 impl PendingCheckpoint {
-    /// Writes the list of its files, syncs the queues and makes the checkpoint valid; then removes what is older than
-    /// the newest two and not pinned, and the files of queues that none of the kept ones needs.
+    /// Writes the file list, syncs the queues and commits the checkpoint. Then deletes unpinned checkpoints
+    /// older than the newest two, and queue files that no retained checkpoint needs.
     pub fn finish<'a>(
         self,
         store: &StateStore,
@@ -337,7 +337,7 @@ impl PendingCheckpoint {
         let Self { newest, membership, path, queues: ranges } = self;
         let (queues, fs, tmp) = (queues.into(), store.fs.as_ref(), with_tmp(&path));
         let known = store.kept.lock().last().map(|kept| Arc::clone(&kept.list));
-        let list = FileList::of(fs, &tmp.join(STATE), ranges, known.as_deref())?;
+        let list = FileList::from_dir(fs, &tmp.join(STATE), ranges, known.as_deref())?;
         let file = fs.open(&tmp.join(FILES), OpenMode::CreateNew)?;
         file.write_at(&[std::io::IoSlice::new(&list.encode(newest.applied))], 0)?;
         file.sync_all()?;

@@ -1,11 +1,11 @@
-//! One process per data folder: the file `LOCK` in it, held by the system's lock as long as the process lives.
+//! Restricts a data directory to one process with an OS lock on its `LOCK` file.
 
 use std::path::{Path, PathBuf};
 
 use crate::error::Result;
 use crate::fs::{FileSystem, HeldLock, create_dir_durably};
 
-/// The lock on a data folder; free again when dropped, and when the process dies.
+/// Exclusive lock on a data directory, released on drop or process exit.
 #[derive(Debug)]
 pub struct DataLock {
     path: PathBuf,

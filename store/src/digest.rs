@@ -1,14 +1,12 @@
-//! Digests of everything that must be equal on all members, taken at a mark in the log.
+//! Digests of replicated data, taken at a marker entry in the log to compare members.
 //!
-//! Where the mark is applied a snapshot of the state is opened, which costs nothing; everything else is computed by a thread
-//! beside the traffic: first the state's families from the snapshot, which ends then, afterwards queues and log from their
-//! files, whose bytes before the mark never change. Retention or a topic deletion can remove units before they are read; the
-//! mark is then [outdated](DigestError::Outdated).
+//! Applying the marker only opens a state snapshot. A background thread hashes it, then the queues and the
+//! log, which are immutable before the marker. If retention or a topic deletion removes units first, the
+//! marker is [outdated](DigestError::Outdated).
 //!
-//! Parts, in this order:
-//! * `log/<segment>`: every frame of a segment, read and checked, without the field that is a member's own. Members may
-//!   begin with different segments; those that both have compare equal.
-//! * `queue/<queue>`: its units, from its first position as of the mark to its next one.
+//! Parts, in order:
+//! * `log/<segment>`: the verified frames, without node-local fields. Members may retain different segments.
+//! * `queue/<queue>`: the units in the queue's range at the marker.
 //! * `state/<family>`: keys and values.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,20 +24,20 @@ use crate::consume_queue::{QueueId, QueueTable};
 use crate::state::{Rows, State};
 use crate::{LogIndex, LogOffset, QueueOffset, StoreError};
 
-/// Marks whose digests are kept, and digests computed at the same time at most.
+/// Maximum number of retained reports, and of concurrent computations.
 const KEPT: usize = 4;
 const READ_UNITS: usize = 16 * 1024;
-/// Longest time in which a flushed entry is to be found in the files.
-const FLUSH_SHOWN: Duration = Duration::from_secs(10);
+/// Maximum wait for a flushed entry to become readable from disk.
+const FLUSH_VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for another member's frames in the place of damaged ones.
-const REPAIR: Duration = Duration::from_secs(30);
-const REPAIR_LOOK: Duration = Duration::from_millis(50);
+/// Maximum wait for a corrupt range to be repaired.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One comparable part: equal names compare equal.
+/// One digest. Parts with the same name must be equal on all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestPart {
-    /// What it is.
+    /// Name of the part.
     pub name: String,
     /// Frames, units or keys in it.
     pub count: u64,
@@ -47,7 +45,7 @@ pub struct DigestPart {
     pub digest: Vec<u8>,
 }
 
-/// What one member computed for a mark.
+/// One member's digests for a marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestReport {
     /// Log index of the mark.
@@ -72,7 +70,7 @@ type Outcome = Result<DigestReport, DigestError>;
 /// First and next position of queues.
 pub type QueueRanges = BTreeMap<QueueId, (QueueOffset, QueueOffset)>;
 
-/// What digests are taken of.
+/// The data to digest.
 #[derive(Debug)]
 pub struct DigestSource {
     /// Index of the mark; the newest entry in the state.
@@ -85,7 +83,7 @@ pub struct DigestSource {
     pub log: CommitLog,
     /// Its segments that hold a byte of this range are read.
     pub log_range: Range<LogOffset>,
-    /// The queues, and the ranges of the living ones now.
+    /// The queues and the current ranges of the live ones.
     pub queues: Option<(QueueTable, QueueRanges)>,
 }
 
@@ -97,7 +95,7 @@ pub struct Digests {
 }
 
 impl Digests {
-    /// The digests of a mark; `None` while it is not applied here, not computed, or forgotten.
+    /// Returns a marker's digests, or `None` if they are pending, failed or evicted.
     #[must_use]
     pub fn report(&self, mark: u64) -> Option<DigestReport> {
         self.outcome(mark)?.ok()
@@ -119,11 +117,12 @@ impl Digests {
         self.reports.lock().iter().any(|(found, outcome)| *found == mark && outcome.is_none())
     }
 
-    /// Takes the digests of `source` as it is now. Only the apply thread calls it; it goes on at once.
+    /// Starts digesting `source`, returning once its state is snapshotted. Must be called on the apply
+    /// thread.
     pub fn take(self: &Arc<Self>, marks: &[u64], mut source: DigestSource) {
         if self.computing.fetch_add(1, Ordering::AcqRel) >= KEPT {
             self.computing.fetch_sub(1, Ordering::AcqRel);
-            tracing::warn!(?marks, "digests not computed: {KEPT} others are being computed");
+            tracing::warn!(?marks, limit = KEPT, "skipping digests: too many concurrent computations");
             return;
         }
         self.await_reports(marks);
@@ -137,22 +136,22 @@ impl Digests {
         let (opened, is_open) = sync_channel(1);
         let compute = move || {
             let DigestSource { index, state, families, log, log_range, queues } = source;
-            let mut of_state = Err(StoreError::Stopped);
+            let mut state_digests = Err(StoreError::Stopped);
             state.snapshot(&mut |rows| {
-                // From here on the apply thread may change the state. It may also be gone.
+                // The apply thread may now change the state, or may already have exited.
                 let _ = opened.send(());
-                of_state = state_parts(rows, families);
+                state_digests = state_parts(rows, families);
             });
-            // The log may take long: nothing holds back what RocksDB could free, nor a restart of the group in place.
+            // Reading the log is slow. Do not block RocksDB's cleanup or an in-place restart of the group.
             drop(state);
-            let outcome = of_state.map_err(DigestError::from).and_then(|of_state| {
+            let outcome = state_digests.map_err(DigestError::from).and_then(|state_digests| {
                 // Queues first: retention could overtake them while a long log is read.
-                let of_queues = queue_parts(queues.as_ref())?;
-                let parts = [log_parts(&log, index, &log_range)?, of_queues, of_state].concat();
+                let queue_digests = queue_parts(queues.as_ref())?;
+                let parts = [log_parts(&log, index, &log_range)?, queue_digests, state_digests].concat();
                 Ok(DigestReport { index: index.0, parts })
             });
             if let Err(DigestError::Store(error)) = &outcome {
-                tracing::warn!(?marks, %index, %error, "digests not computed");
+                tracing::warn!(?marks, %index, %error, "failed to compute digests");
             }
             digests.store(&marks, &outcome);
             digests.computing.fetch_sub(1, Ordering::AcqRel);
@@ -163,7 +162,7 @@ impl Digests {
             Err(error) => {
                 self.computing.fetch_sub(1, Ordering::AcqRel);
                 self.forget(awaited);
-                tracing::warn!(%error, "no thread for digests");
+                tracing::warn!(%error, "failed to spawn digest thread");
             }
         }
     }
@@ -251,12 +250,12 @@ fn log_parts(
     loop {
         let start = log.physical_start();
         match log.summaries_within(last, range) {
-            // The writer says that an entry is flushed a moment before it lets readers look it up in the files.
-            Err(StoreError::Missing { .. }) if began.elapsed() < FLUSH_SHOWN => {
+            // The writer reports an entry as flushed just before it becomes readable from disk.
+            Err(StoreError::Missing { .. }) if began.elapsed() < FLUSH_VISIBLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            // The read has told of the damage; what is fetched is what the others have.
-            Err(StoreError::Damaged { .. }) if began.elapsed() < REPAIR => std::thread::sleep(REPAIR_LOOK),
+            // The read reported the corruption; wait for the repair.
+            Err(StoreError::Damaged { .. }) if began.elapsed() < REPAIR_TIMEOUT => std::thread::sleep(REPAIR_POLL_INTERVAL),
             // Retention deleted the segment that was being read.
             Err(StoreError::Limit { .. }) if log.physical_start() > start => {}
             summaries => {

@@ -1,12 +1,13 @@
-//! A stopped group's folder made readable: identity, frames and items of the log, state. Reads only: nothing is recovered,
-//! cut, copied over or created in the folder, and what is damaged is said and passed over.
+//! Read-only dump of a stopped group's identity, log and state. Corruption is reported and skipped.
 
 #[cfg(feature = "dump-command")]
 pub mod command;
 #[cfg(feature = "dump-command")]
-pub mod folder;
+pub mod data_dir;
+#[cfg(feature = "dump-command")]
+#[doc(hidden)]
+pub use data_dir as folder;
 
-use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ impl From<&str> for Value {
     }
 }
 
-/// One thing that was found, with its fields in order.
+/// One output record, with ordered fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     /// `identity`, `vote`, `frame`, `item`, `checkpoint`, `row`, `damage`, `end`.
@@ -77,19 +78,19 @@ impl Line {
     }
 }
 
-/// Knows what items and rows mean.
+/// Decodes items and state rows for display.
 pub trait Describe {
     /// Names of the state's families.
     fn families(&self) -> &'static [&'static str];
 
-    /// Adds what an item says to its line.
+    /// Adds an item's fields to its line.
     fn item(&self, item: &ItemView, line: Line) -> Line;
 
-    /// Adds what a row of the state says to its line.
+    /// Adds a state row's fields to its line.
     fn row(&self, family: usize, key: &[u8], value: &[u8], line: Line) -> Line;
 }
 
-/// What is wanted of a folder.
+/// Selects the parts to dump.
 #[derive(Clone, Debug)]
 pub struct Wanted {
     /// Frames of the log.
@@ -102,31 +103,27 @@ pub struct Wanted {
     pub max: u64,
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as lowercase hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    ::hex::encode(bytes)
 }
 
-/// Shows the group in the folder `group`. `scratch` is an empty folder elsewhere, for what RocksDB writes when it reads.
+/// Dumps the group in directory `group`. `scratch` is an empty directory for RocksDB's own logs.
 pub fn dump(
     fs: &Arc<dyn FileSystem>,
     group: &Path,
     scratch: &Path,
     wanted: &Wanted,
     describe: &dyn Describe,
-    show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+    emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    identity(fs.as_ref(), group, show)?;
+    identity(fs.as_ref(), group, emit)?;
     if wanted.frames {
-        log(fs.as_ref(), &group.join("commitlog"), wanted, describe, show)?;
+        log(fs.as_ref(), &group.join("commitlog"), wanted, describe, emit)?;
     }
     if wanted.state {
-        state(fs, &group.join("state"), scratch, describe, show)?;
+        state(fs, &group.join("state"), scratch, describe, emit)?;
     }
     Ok(())
 }
@@ -138,12 +135,12 @@ fn damage(error: &StoreError) -> Line {
 fn identity(
     fs: &dyn FileSystem,
     group: &Path,
-    show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+    emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let (meta, vote) = peek(fs, group);
     match meta {
-        Err(error) => show(damage(&error))?,
-        Ok(None) => show(Line::new("identity").with("group", "none: this member never joined"))?,
+        Err(error) => emit(damage(&error))?,
+        Ok(None) => emit(Line::new("identity").with("group", "none: this member never joined"))?,
         Ok(Some(meta)) => {
             let line = Line::new("identity")
                 .with("cluster", meta.cluster)
@@ -157,27 +154,27 @@ fn identity(
                 .with("frame_limit", meta.frame_limit)
                 .with("log_start", meta.physical_start.0)
                 .with("purged", meta.purged.map_or_else(|| "nothing".to_owned(), |id| id.to_string()));
-            show(line)?;
+            emit(line)?;
             if let Some(intent) = meta.intent {
-                show(Line::new("damage").with("problem", format!("an unfinished change: {intent:?}")))?;
+                emit(Line::new("damage").with("problem", format!("an unfinished change: {intent:?}")))?;
             }
             if let Some(lost) = meta.lost_tail {
-                show(
+                emit(
                     Line::new("damage")
                         .with("problem", format!("entries up to {} were truncated by recovery", lost.upto)),
                 )?;
             }
             for range in meta.damage {
-                show(Line::new("damage").with("problem", format!("noted in raft/meta: {range:?}")))?;
+                show(Line::new("damage").with("problem", format!("recorded in raft/meta: {range:?}")))?;
             }
         }
     }
     match vote {
-        Err(error) => show(damage(&error)),
+        Err(error) => emit(damage(&error)),
         Ok(None) => Ok(()),
         Ok(Some(vote)) => {
             let committed = if vote.committed { "yes" } else { "no" };
-            show(
+            emit(
                 Line::new("vote")
                     .with("term", vote.term)
                     .with("node", vote.node)
@@ -192,7 +189,7 @@ fn log(
     folder: &Path,
     wanted: &Wanted,
     describe: &dyn Describe,
-    show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+    emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let mut left = wanted.max;
     let mut chain: Option<u32> = None;
@@ -210,7 +207,7 @@ fn log(
         let file = match fs.open(&path, OpenMode::Read) {
             Ok(file) => file,
             Err(error) => {
-                show(damage(&error))?;
+                emit(damage(&error))?;
                 continue;
             }
         };
@@ -227,7 +224,7 @@ fn log(
                     let next = next_frame(&segment, at)?;
                     let gap = next.map(|_| StoreError::corrupt(&path, at.0 - base, "a frame", "zeros"));
                     if let Some(error) = error.or(gap) {
-                        show(damage(&error).with("offset", at.0))?;
+                        emit(damage(&error).with("offset", at.0))?;
                     }
                     let Some(next) = next else { break };
                     (at, chain) = (next, None);
@@ -236,7 +233,7 @@ fn log(
             };
             if chain.is_some_and(|chain| chain != header.prev_crc) {
                 let problem = format!("the frame continues {:08x}, not the one before", header.prev_crc);
-                show(Line::new("damage").with("problem", problem).with("offset", at.0))?;
+                emit(Line::new("damage").with("problem", problem).with("offset", at.0))?;
             }
             chain = Some(header.head_crc);
             if at >= wanted.from {
@@ -244,16 +241,16 @@ fn log(
                     return Ok(());
                 }
                 left -= 1;
-                frame(&header, &entry, describe, show)?;
+                frame(&header, &entry, describe, emit)?;
             }
             at = header.end();
         }
-        show(Line::new("end").with("segment", name.as_str()).with("frames_end", at.0))?;
+        emit(Line::new("end").with("segment", name.as_str()).with("frames_end", at.0))?;
     }
     Ok(())
 }
 
-/// The frame at a place; `Err(None)`: there is none.
+/// Reads the frame at `at`. The inner error is `None` if nothing was written there.
 fn frame_at(
     file: &dyn File,
     base: u64,
@@ -286,7 +283,7 @@ fn frame(
     header: &FrameHeader,
     entry: &LogEntry,
     describe: &dyn Describe,
-    show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+    emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let kind = match entry.kind {
         FrameKind::Items => "items",
@@ -307,7 +304,7 @@ fn frame(
     if entry.kind == FrameKind::Membership {
         line = line.with("body", hex(&entry.body));
     }
-    show(line)?;
+    emit(line)?;
     if entry.kind != FrameKind::Items {
         return Ok(());
     }
@@ -315,9 +312,9 @@ fn frame(
         match item {
             Ok(item) => {
                 let body = header.offset.0 + u64::from(item.position) + crate::item::ITEM_HEADER_LEN as u64;
-                show(describe.item(&item, Line::new("item").with("offset", body)))?;
+                emit(describe.item(&item, Line::new("item").with("offset", body)))?;
             }
-            Err(error) => show(damage(&error).with("offset", header.offset.0))?,
+            Err(error) => emit(damage(&error).with("offset", header.offset.0))?,
         }
     }
     Ok(())
@@ -328,31 +325,31 @@ fn state(
     folder: &Path,
     scratch: &Path,
     describe: &dyn Describe,
-    show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+    emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let (found, problems) = for_dump(fs, folder, scratch, describe.families())?;
-    problems.iter().try_for_each(|error| show(damage(error)))?;
+    problems.iter().try_for_each(|error| emit(damage(error)))?;
     let Some((path, record, state)) = found else {
-        return show(Line::new("checkpoint").with("path", "none"));
+        return emit(Line::new("checkpoint").with("path", "none"));
     };
     let CheckpointRecord { vote: _, log_end, chain } = record;
-    let held = applied(state.as_ref())?.unwrap_or_default();
+    let applied_id = applied(state.as_ref())?.unwrap_or_default();
     let members = membership(state.as_ref())?.unwrap_or_default();
     let line = Line::new("checkpoint")
         .with("path", path.display().to_string())
-        .with("applied", held.to_string())
+        .with("applied", applied_id.to_string())
         .with("log_end", log_end.0)
         .with("chain", format!("{chain:08x}"))
         .with("membership", hex(&members));
-    show(line)?;
+    emit(line)?;
     for (family, name) in describe.families().iter().enumerate() {
-        let mut shown = Ok(());
+        let mut result = Ok(());
         state.scan(family, &[], None, &mut |key, value| {
             let line = Line::new("row").with("family", *name);
-            shown = show(describe.row(family, key, value, line));
-            shown.is_ok()
+            result = emit(describe.row(family, key, value, line));
+            result.is_ok()
         })?;
-        shown?;
+        result?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What can go wrong in the store. A variant exists where a caller acts differently on it.
+//! Store errors. Each variant is a case that callers handle differently.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,50 +10,50 @@ use crate::{LogIndex, LogOffset, QueueOffset};
 /// Result of the store.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// A failure of the store. Cheap to clone: one failed write is told to everybody who waits for it.
+/// A store error. Cheap to clone, since one failed write is reported to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The operating system refused a call. A failed write or sync is final for the process: it is never retried.
+    /// A system call failed. A failed write or sync is fatal for the process and never retried.
     #[error("{op} {}: {source}", path.display())]
     Io {
         /// The call, e.g. `fdatasync`.
         op: &'static str,
         /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: Arc<io::Error>,
     },
-    /// Bytes on disk are not what was written there. Never repaired silently.
+    /// Data on disk is corrupt. Never repaired silently.
     #[error(
-        "damage in {} at byte {offset}: expected {expected}, found {found}; if it keeps the group from running here, \
+        "corruption in {} at byte {offset}: expected {expected}, found {found}; if the group cannot run on this node, \
          replace this member (mqadmin replaceMember)",
         path.display()
     )]
     Corrupt {
         /// The damaged file.
         path: PathBuf,
-        /// Where in the file.
+        /// Byte offset in the file.
         offset: u64,
-        /// What has to stand there.
+        /// The expected content.
         expected: String,
-        /// What stands there.
+        /// The actual content.
         found: String,
     },
-    /// The index does not have everything yet that is applied; it is being made.
+    /// The message index has not caught up with the applied log.
     #[error("the index covers the log up to {from}, not yet up to {to}{why}")]
     NotIndexed {
-        /// Where it ends.
+        /// End of the indexed log.
         from: LogOffset,
-        /// What was asked for.
+        /// The required end.
         to: LogOffset,
-        /// Why it does not go on, if it does not.
+        /// The error that is stalling the index, if any.
         why: String,
     },
-    /// A range of the log is damaged, and readable frames on both ends say what must stand there: a member of the group
-    /// that has these frames can give them back ([`crate::commit_log::repair`]).
+    /// A log range is corrupt, but can be [repaired](crate::commit_log::repair) with another member's frames
+    /// because the chain values at both ends are known.
     #[error(
-        "damage in {}, log bytes {from} to {to} behind chain value {chain_before:08x}: expected {expected}, found {found}; \
-         the range has to be fetched from another member of the group, or this member replaced",
+        "corruption in {}, log bytes {from} to {to} after chain value {chain_before:08x}: expected {expected}, found {found}; \
+         fetch the range from another member of the group, or replace this member",
         path.display()
     )]
     Damaged {
@@ -67,12 +67,12 @@ pub enum StoreError {
         chain_before: u32,
         /// prev_crc of the frame behind the range.
         chain_after: u32,
-        /// What has to stand at `from`.
+        /// The expected content at `from`.
         expected: String,
-        /// What stands there.
+        /// The actual content.
         found: String,
     },
-    /// No checkpoint of the state can be used. It is fetched from another member, never started empty.
+    /// No checkpoint is usable. The state must be fetched from another member, never started empty.
     #[error(
         "the state of {} cannot be used: {}: expected {expected}, found {found}; it has to come from another member of \
          the group",
@@ -83,14 +83,14 @@ pub enum StoreError {
         checkpoint: PathBuf,
         /// The damaged file.
         file: PathBuf,
-        /// What has to be there.
+        /// The expected content.
         expected: String,
-        /// What is there.
+        /// The actual content.
         found: String,
     },
     /// A replica's chain value differs: the logs differ somewhere below this entry. Nothing was appended.
     #[error(
-        "entry {index} has head_crc {found:08x} here, the leader says {expected:08x}: the logs differ below it"
+        "entry {index} has head_crc {found:08x} here but {expected:08x} on the leader: the logs differ below it"
     )]
     Divergence {
         /// The entry that does not fit.
@@ -100,7 +100,7 @@ pub enum StoreError {
         /// The head_crc that results here.
         found: u32,
     },
-    /// The entry is not in the log: purged, cut off, or not yet there.
+    /// The entry is purged, truncated or not yet appended.
     #[error("entry {index} is not in the log, which holds [{first}, {end})")]
     Missing {
         /// The entry asked for.
@@ -111,7 +111,7 @@ pub enum StoreError {
         end: LogIndex,
     },
     /// An appended entry does not follow the last one. Nothing was appended.
-    #[error("entry {found} cannot follow: the log goes on at {expected}")]
+    #[error("cannot append entry {found}: the next index is {expected}")]
     NotNext {
         /// The index that has to come next.
         expected: LogIndex,
@@ -121,11 +121,11 @@ pub enum StoreError {
     /// A value is above its limit. Nothing was changed.
     #[error("{what} is {value}, the limit is {limit}")]
     Limit {
-        /// What was measured.
+        /// Name of the limited quantity.
         what: &'static str,
         /// Its value.
         value: u64,
-        /// The greatest that is allowed.
+        /// The maximum allowed.
         limit: u64,
     },
     /// Another process uses this data folder.
@@ -134,26 +134,26 @@ pub enum StoreError {
         /// The lock file.
         path: PathBuf,
     },
-    /// The folder belongs to something else than what was asked for.
-    #[error("{}: {what} is {found:?} there, {expected:?} was asked for", path.display())]
+    /// The directory's identity does not match the configuration.
+    #[error("{}: {what} is {found:?}, expected {expected:?}", path.display())]
     Identity {
-        /// The file that says so.
+        /// The file that holds the identity.
         path: PathBuf,
         /// Which part of the identity.
         what: &'static str,
-        /// What the caller expects.
+        /// The configured value.
         expected: String,
-        /// What the file says.
+        /// The stored value.
         found: String,
     },
-    /// A position below the first one that a ConsumeQueue still holds.
-    #[error("queue {queue} begins at {minimum}, {found} was asked for")]
+    /// The offset is below the ConsumeQueue's minimum.
+    #[error("offset {found} is below the minimum {minimum} of queue {queue}")]
     BelowMinimum {
         /// The queue.
         queue: QueueId,
-        /// Its first position.
+        /// Its minimum offset.
         minimum: QueueOffset,
-        /// The position asked for.
+        /// The requested offset.
         found: QueueOffset,
     },
     /// The log was stopped, or its writer is gone.
@@ -161,17 +161,17 @@ pub enum StoreError {
     Stopped,
 }
 
-/// What file systems and block devices say of bytes that they cannot read: EIO, ENODATA, EBADMSG, EILSEQ, EUCLEAN.
+/// Error numbers for unreadable media: EIO, ENODATA, EBADMSG, EILSEQ, EUCLEAN.
 const UNREADABLE: [i32; 5] = [5, 61, 74, 84, 117];
 
 impl StoreError {
-    /// An error of the operating system, with the call and the path.
+    /// Creates a [`Self::Io`] error.
     #[must_use]
     pub fn io(op: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { op, path: path.to_path_buf(), source: Arc::new(source) }
     }
 
-    /// Damage, with where it is.
+    /// Creates a [`Self::Corrupt`] error.
     #[must_use]
     pub fn corrupt(path: &Path, offset: u64, expected: impl Into<String>, found: impl Into<String>) -> Self {
         Self::Corrupt { path: path.to_path_buf(), offset, expected: expected.into(), found: found.into() }
@@ -184,7 +184,7 @@ impl StoreError {
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 
-    /// True if the medium does not give back what was written: a read of these bytes failed, others may succeed.
+    /// Returns whether this is a media error on a read. Other ranges may still be readable.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Io { op: "pread", source, .. }

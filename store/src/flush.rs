@@ -1,6 +1,5 @@
-//! The log writer: one thread per log that takes everything queued, writes it with one pwritev, syncs it with one fdatasync,
-//! and tells the callers in order. What is queued meanwhile is the next batch, so batches grow with the load and no timer is
-//! needed.
+//! The log writer thread (group commit). It writes all queued frames with one pwritev, syncs them with one
+//! fdatasync and runs the callbacks in order. Batches grow with the load, so no timer is needed.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -21,16 +20,17 @@ use crate::segment::Segment;
 use crate::zero_ahead::ZeroAhead;
 use crate::{EntryId, LogOffset, StoreError};
 
-/// A batch should be on the disk within this time: one that takes long looks like a disk that hangs.
+/// Target duration of a batch. A much longer one would look like a stalled disk.
 const BATCH_TIME: Duration = Duration::from_millis(500);
-/// Batches may always be of these bytes. A shorter one says nothing about how many bytes the disk takes in a time.
+/// Lower bound of the adaptive batch limit.
 const BATCH_LEAST: u64 = 1 << 20;
-const TELLING: u64 = 256 << 10;
+/// Smaller batches are not used to estimate disk throughput.
+const MIN_SAMPLE_BYTES: u64 = 256 << 10;
 
-/// Kept for the next batch's headers, bytes.
-const HEADS_KEPT: usize = 256 << 10;
+/// Capacity of the header buffer that is retained between batches.
+const HEADER_BUFFER_BYTES: usize = 256 << 10;
 
-/// Told when the batch that holds the last of its frames is flushed.
+/// An append waiting for the batch with its last frame to be flushed.
 struct Waiting {
     last: EntryId,
     epoch: u64,
@@ -53,15 +53,15 @@ pub(crate) struct Writer {
     marker: FlushMarker,
     ahead: ZeroAhead,
     number: BatchNumber,
-    /// Bytes that the disk takes within [`BATCH_TIME`], by the last batches.
-    in_time: u64,
+    /// Moving average of the bytes that the disk can write in [`BATCH_TIME`].
+    batch_budget: u64,
     open: Option<Segment>,
     batch: Batch,
     /// Headers of a batch, each with the padding of the frame before it in front.
-    heads: Vec<u8>,
+    headers: Vec<u8>,
     /// Taken from the queue, not yet done.
     taken: VecDeque<Job>,
-    /// When the job was queued whose frames are being gathered, or that is being done.
+    /// When the current job was queued.
     current: Option<Instant>,
 }
 
@@ -75,10 +75,10 @@ impl Writer {
             marker,
             ahead,
             number: last,
-            in_time: 4 * BATCH_LEAST,
+            batch_budget: 4 * MIN_BATCH_LIMIT,
             open: None,
             batch: Batch::default(),
-            heads: Vec::new(),
+            headers: Vec::new(),
             taken: VecDeque::new(),
             current: None,
         }
@@ -86,8 +86,8 @@ impl Writer {
 
     pub(crate) fn run(mut self) {
         while self.take() {
-            if let Err(why) = self.work_off() {
-                tracing::error!(error = %why, "the log cannot be written any more");
+            if let Err(why) = self.process_jobs() {
+                tracing::error!(error = %why, "log writer failed; rejecting all further writes");
                 self.end(why);
                 return;
             }
@@ -95,7 +95,7 @@ impl Writer {
         self.end(StoreError::Stopped);
     }
 
-    /// Waits for work; false when the log shall stop and nothing is left.
+    /// Waits for jobs. Returns false once the log is stopping and the queue is empty.
     fn take(&mut self) -> bool {
         let mut tail = self.shared.tail.lock();
         tail.writing_since = None;
@@ -110,16 +110,16 @@ impl Writer {
         true
     }
 
-    fn work_off(&mut self) -> Result<()> {
+    fn process_jobs(&mut self) -> Result<()> {
         while let Some(Job { work, queued_at, done }) = self.taken.pop_front() {
             self.current = Some(queued_at);
             match work {
                 Work::Append { frames, last, epoch, bytes } => {
-                    self.gather(frames, Waiting { last, epoch, bytes, done })?;
+                    self.add_to_batch(frames, Waiting { last, epoch, bytes, done })?;
                 }
                 other => {
-                    // Nothing of the batch may come after it.
-                    if let Err(why) = self.flush().and_then(|()| self.act(&other)) {
+                    // Flush earlier appends first to preserve order.
+                    if let Err(why) = self.flush().and_then(|()| self.execute(&other)) {
                         self.batch.waiting.push(Waiting::only(done));
                         return Err(why);
                     }
@@ -133,13 +133,13 @@ impl Writer {
     }
 
     /// Adds frames to the batch, flushing it where the segment ends or the limit is reached.
-    fn gather(&mut self, frames: Vec<QueuedFrame>, waiting: Waiting) -> Result<()> {
+    fn add_to_batch(&mut self, frames: Vec<QueuedFrame>, waiting: Waiting) -> Result<()> {
         let size = self.shared.config.segment_size;
         let mut frames = frames.into_iter();
         let mut result = Ok(());
         for frame in frames.by_ref() {
-            let rolls = self.batch.frames.first().is_some_and(|f| f.offset.0 / size != frame.offset.0 / size);
-            if rolls || self.batch.bytes + frame.len() > self.batch_limit() {
+            let new_segment = self.batch.frames.first().is_some_and(|f| f.offset.0 / size != frame.offset.0 / size);
+            if new_segment || self.batch.bytes + frame.len() > self.batch_limit() {
                 result = self.flush();
                 if result.is_err() {
                     break;
@@ -154,18 +154,18 @@ impl Writer {
 
     /// A slow disk gets short batches.
     fn batch_limit(&self) -> u64 {
-        self.in_time.max(BATCH_LEAST).min(self.shared.config.write_batch_bytes as u64)
+        self.batch_budget.max(MIN_BATCH_LIMIT).min(self.shared.config.write_batch_bytes as u64)
     }
 
-    fn took(&mut self, bytes: u64, time: Duration) {
-        if bytes >= TELLING {
-            let in_time = u128::from(bytes) * BATCH_TIME.as_nanos() / time.as_nanos().max(1);
-            let in_time = u64::try_from(in_time).unwrap_or(u64::MAX);
-            self.in_time = self.in_time / 2 + in_time / 2;
+    fn record_throughput(&mut self, bytes: u64, time: Duration) {
+        if bytes >= MIN_SAMPLE_BYTES {
+            let batch_budget = u128::from(bytes) * BATCH_TIME.as_nanos() / time.as_nanos().max(1);
+            let batch_budget = u64::try_from(batch_budget).unwrap_or(u64::MAX);
+            self.batch_budget = self.batch_budget / 2 + batch_budget / 2;
         }
     }
 
-    /// Writes and syncs the batch, then tells those who waited for it.
+    /// Writes and syncs the batch, then runs its callbacks.
     fn flush(&mut self) -> Result<()> {
         let Some(last) = self.batch.frames.last().map(|frame| frame.id) else { return Ok(()) };
         let segment = self.segment()?;
@@ -177,14 +177,14 @@ impl Writer {
         self.write(&segment)?;
         #[cfg(any(test, feature = "testkit"))]
         if self.shared.report_before_sync.load(std::sync::atomic::Ordering::Relaxed) {
-            self.report();
+            self.complete_batch();
             return segment.file.sync_data();
         }
         self.sync(&segment)?;
-        self.took(bytes, began.elapsed());
+        self.record_throughput(bytes, began.elapsed());
         self.ahead.check()?;
         self.marker.advance(EntryEnd { id: last, end })?;
-        self.report();
+        self.complete_batch();
         self.ahead.wrote(&segment, bytes, end);
         Ok(())
     }
@@ -201,21 +201,21 @@ impl Writer {
 
     fn write(&mut self, segment: &Segment) -> Result<()> {
         let frames = &self.batch.frames;
-        self.heads.clear();
+        self.headers.clear();
         let mut pads = Vec::with_capacity(frames.len() + 1);
         let mut pad = 0;
         for (at, frame) in frames.iter().enumerate() {
-            self.heads.resize(self.heads.len() + pad, 0);
-            let start = self.heads.len();
-            self.heads.extend_from_slice(&frame.header);
+            self.headers.resize(self.headers.len() + pad, 0);
+            let start = self.headers.len();
+            self.headers.extend_from_slice(&frame.header);
             let mark = BatchMark { number: self.number, first: at == 0 };
-            set_batch(&mut self.heads[start..], mark, frame.head_crc);
+            set_batch(&mut self.headers[start..], mark, frame.head_crc);
             pads.push(pad);
             pad = padded(frame.body.len()) - frame.body.len();
         }
-        self.heads.resize(self.heads.len() + pad, 0);
+        self.headers.resize(self.headers.len() + pad, 0);
         let mut parts = Vec::with_capacity(2 * frames.len() + 1);
-        let mut rest = &self.heads[..];
+        let mut rest = &self.headers[..];
         for (frame, pad) in frames.iter().zip(&pads) {
             let (head, behind) = rest.split_at(pad + FRAME_HEADER_LEN);
             rest = behind;
@@ -230,15 +230,15 @@ impl Writer {
         segment.file.write_at(&parts, frames[0].offset.0 - segment.base.0)
     }
 
-    /// The batch is flushed: raises the mark, frees memory, tells.
-    fn report(&mut self) {
+    /// Completes a flushed batch: raises the watermark, frees memory and runs the callbacks.
+    fn complete_batch(&mut self) {
         let Batch { frames, waiting, .. } = std::mem::take(&mut self.batch);
         drop(frames);
-        self.heads.clear();
-        self.heads.shrink_to(HEADS_KEPT);
-        let bytes: u64 = waiting.iter().map(|one| one.bytes).sum();
+        self.headers.clear();
+        self.headers.shrink_to(HEADER_BUFFER_BYTES);
+        let bytes: u64 = waiting.iter().map(|waiter| waiter.bytes).sum();
         {
-            // Who is woken by the mark finds the tail with the same one.
+            // Hold the lock so that a waiter woken by the watermark sees a matching tail.
             let mut tail = self.shared.tail.lock();
             // A truncation ends a batch, so all of it is of one epoch.
             if let Some(last) = waiting.last() {
@@ -250,12 +250,12 @@ impl Writer {
             tail.ring.trim(flushed);
             tail.writing_since = self.current;
         }
-        for one in waiting {
-            (one.done)(Ok(()));
+        for waiter in waiting {
+            (waiter.done)(Ok(()));
         }
     }
 
-    /// The segment of the batch; created, with its folder synced, if it does not exist.
+    /// Returns the batch's segment, creating it durably if needed.
     fn segment(&mut self) -> Result<Segment> {
         let offset = self.batch.frames[0].offset;
         let base = LogOffset(offset.0 - offset.0 % self.shared.config.segment_size);
@@ -277,7 +277,7 @@ impl Writer {
         Ok(segment)
     }
 
-    fn act(&mut self, work: &Work) -> Result<()> {
+    fn execute(&mut self, work: &Work) -> Result<()> {
         match work {
             Work::Vote(vote) => self.shared.files.save_vote(*vote),
             Work::Truncate { cut, epoch } => {
@@ -293,7 +293,7 @@ impl Writer {
                         meta.purged = Some(*upto);
                     }
                 })?;
-                // Nothing below it is waited for any more.
+                // Release waiters for purged entries.
                 self.shared.watermark.skip_to(*upto);
                 Ok(())
             }
@@ -301,8 +301,7 @@ impl Writer {
         }
     }
 
-    /// Crash after the intent, before it is cleared → recovery does the same again. Crash before the intent → nothing
-    /// happened, the frames are still there.
+    /// Truncates the files under a durable intent, which recovery completes after a crash.
     fn truncate(&mut self, cut: Cut) -> Result<()> {
         let Cut { cut, first, old_end, head_crc } = cut;
         // These entries are removed on purpose: recovery must not report them as lost.
@@ -310,7 +309,7 @@ impl Writer {
         let files = &self.shared.files;
         files.update_meta(|meta| {
             meta.intent = Some(Intent::Truncate { cut, first, old_end, head_crc });
-            // What was damaged there goes; what is left of a range that reaches over the cut is found again by a read.
+            // A read finds any remainder of a corrupt range that spans the truncation point again.
             meta.damage.retain(|range| range.end() <= cut);
         })?;
         self.open = None;
@@ -319,7 +318,7 @@ impl Writer {
         files.update_meta(|meta| meta.intent = None)
     }
 
-    /// Nothing is written any more: everybody who waits is told why, in order.
+    /// Stops the writer and fails all pending operations in order.
     fn end(&mut self, why: StoreError) {
         let queued = {
             let mut tail = self.shared.tail.lock();
@@ -340,7 +339,7 @@ impl Writer {
 }
 
 impl Drop for Writer {
-    /// Also a writer that panics leaves nobody waiting.
+    /// Fails pending operations if the writer panics.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.end(StoreError::Stopped);
@@ -354,7 +353,7 @@ impl Waiting {
     }
 }
 
-/// Takes everything from `cut` on away, durably: later segments from the newest on, then zeros in the segment of the cut.
+/// Durably removes everything from `cut` on: deletes later segments, newest first, then zeroes the rest.
 pub(crate) fn truncate_files(segments: &crate::segment::Segments, cut: LogOffset) -> Result<()> {
     segments.remove_from(cut)?;
     if let Some(segment) = segments.containing(cut) {

@@ -1,9 +1,8 @@
-//! The one file layer. Every file of the project goes through it (RocksDB's own files excepted), so that tests can
-//! record what is called and in which order, fail any call, and take the power away.
+//! File system abstraction. All file I/O except RocksDB's goes through it, so that tests can record
+//! operations, inject errors and simulate power loss.
 //!
-//! What survives: a written byte survives a crash of the *machine* only after [`File::sync_data`] or
-//! [`File::sync_all`]; a created, renamed, linked or removed name only after [`FileSystem::sync_dir`] of its folder. A
-//! crash of the *process* loses nothing that was written.
+//! Data survives a power loss only after [`File::sync_data`] or [`File::sync_all`]; a directory entry only
+//! after [`FileSystem::sync_dir`] on its parent. A process crash loses no completed write.
 
 #[cfg(any(test, feature = "testkit"))]
 mod crashing;
@@ -48,8 +47,8 @@ pub trait File: Send + Sync + Debug {
     /// Reads until `buf` is full or the file ends; returns the number of bytes read.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
 
-    /// Like [`File::read_at`], from memory only: fewer bytes, or an error, instead of waiting for the disk; an error also
-    /// where the file system cannot tell. Never blocks.
+    /// Like [`File::read_at`], but never blocks: returns a short read or an error if the data may not be
+    /// cached.
     fn read_cached(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
         let _ = (buf, offset);
         Err(crate::StoreError::io("preadv2", self.path(), std::io::ErrorKind::Unsupported.into()))
@@ -61,7 +60,7 @@ pub trait File: Send + Sync + Debug {
     /// fsync: like [`File::sync_data`], with all metadata of the file. Not its name: see [`FileSystem::sync_dir`].
     fn sync_all(&self) -> Result<()>;
 
-    /// Cuts or extends (with zeros) the file.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;
 
     /// Length in bytes.
@@ -76,7 +75,7 @@ pub trait File: Send + Sync + Debug {
     fn path(&self) -> &Path;
 }
 
-/// Held as long as it lives; the system frees it also when the process dies.
+/// A file lock, released on drop or process exit.
 pub trait HeldLock: Send + Sync + Debug {}
 
 /// Files and folders by path.
@@ -84,7 +83,7 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
 
-    /// Creates the folder and what is missing above it. Names are durable after `sync_dir` of each parent.
+    /// Creates a directory and its missing ancestors. They are durable after `sync_dir` on each parent.
     fn create_dir_all(&self, path: &Path) -> Result<()>;
 
     /// Names in the folder, sorted.
@@ -99,7 +98,7 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Removes a folder with everything in it.
     fn remove_dir_all(&self, path: &Path) -> Result<()>;
 
-    /// A second name for the same file.
+    /// Creates a hard link.
     fn hard_link(&self, from: &Path, to: &Path) -> Result<()>;
 
     /// Copies a file's bytes to a new file, replacing one of that name. Not synced.
@@ -119,10 +118,10 @@ pub trait FileSystem: Send + Sync + Debug {
     fn lock(&self, path: &Path) -> Result<Box<dyn HeldLock>>;
 }
 
-/// Creates `path` and what is missing above it; all of it survives a power cut on return.
+/// Durably creates `path` and its missing ancestors.
 ///
-/// Level by level: a folder's name is synced before anything is created in it. So if a killed process left a name in the
-/// cache only, it is that of the deepest folder there is, which is synced again here.
+/// Each level is synced before the next is created, so a crash can leave only the deepest existing directory
+/// unsynced. That one is synced again here.
 pub fn create_dir_durably(fs: &dyn FileSystem, path: &Path) -> Result<()> {
     let mut missing: Vec<&Path> = Vec::new();
     let mut deepest = Some(path);
@@ -145,7 +144,7 @@ pub fn create_dir_durably(fs: &dyn FileSystem, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The folder above, the working directory for a bare name.
+/// Returns the parent directory, or `.` for a bare name.
 fn parent(path: &Path) -> Option<&Path> {
     path.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above })
 }

@@ -1,4 +1,4 @@
-//! Items: what a frame's body consists of.
+//! Items: the records within a frame's body.
 //!
 //! ```text
 //!  0       4       8          12     13      14        16
@@ -11,8 +11,8 @@
 //!  position = bytes from the first byte of the frame to the first byte of this header
 //! ```
 //!
-//! What always holds: an item starts at a multiple of 8 in its frame; the CRC does not depend on where the item lies, so
-//! it is computed once, where the item is made; padding is zero.
+//! Invariants: an item is 8-byte aligned and zero-padded. Its CRC excludes its position, so it is computed
+//! only once.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -130,7 +130,7 @@ pub(crate) struct ItemHeader {
 }
 
 impl ItemHeader {
-    /// Takes the fields apart; says nothing about their truth.
+    /// Decodes the fields without validating them.
     pub(crate) fn decode(bytes: &[u8; ITEM_HEADER_LEN]) -> Self {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         Self {
@@ -178,8 +178,8 @@ impl ItemIter {
         let header = ItemHeader::decode(head);
         let body_len = header.len as usize;
         if body_len > rest.len() - ITEM_HEADER_LEN || padded(ITEM_HEADER_LEN + body_len) > rest.len() {
-            let room = rest.len() - ITEM_HEADER_LEN;
-            return Err(self.fail(format!("an item body of at most {room} bytes"), format!("{body_len}")));
+            let available = rest.len() - ITEM_HEADER_LEN;
+            return Err(self.fail(format!("an item body of at most {available} bytes"), format!("{body_len}")));
         }
         let crc = item_crc(rest, body_len);
         if crc != header.crc {
@@ -209,7 +209,7 @@ impl Iterator for ItemIter {
     }
 }
 
-/// A frame's body with what its header says of it.
+/// A frame's body with its CRC and item count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameBody {
     /// The items one after the other.
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_as_drawn() {
+    fn encoding_matches_documented_layout() {
         let item = EncodedItem::new(1, 2, 0x0403, &[b"ab", b"c"]);
         let frame = body_of(&[item.clone(), item]);
         let mut covered = vec![3, 0, 0, 0, 1, 2, 3, 4];
@@ -303,7 +303,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_come_back_as_they_went_in(
+        fn items_round_trip(
             parts in prop::collection::vec((any::<u8>(), any::<u8>(), any::<u16>(),
                 prop::collection::vec(any::<u8>(), 0..70)), 0..8)
         ) {

@@ -1,10 +1,11 @@
 //! Files and state of one group: the CommitLog, the ConsumeQueues, the key-value state and their checkpoint.
 //!
-//! Knows bytes, offsets, frames and items. Does not know messages, Raft's rules, clocks or tokio: every call is
-//! synchronous, and what has to wait for a disk says so.
+//! This crate handles bytes, offsets, frames and items, and is independent of messages, Raft rules, clocks
+//! and tokio. The API is synchronous; methods that block on I/O document it.
 
 mod checkpoint;
 pub mod commit_log;
+mod compat;
 pub mod consume_queue;
 mod data_lock;
 pub mod digest;
@@ -33,6 +34,7 @@ pub use commit_log::{
     FlushedWatermark, FrameKind, FrameRun, ItemRead, LogEntry, PlacedEntry, RecoveryReport, SegmentSummary,
     SegmentWriter,
 };
+pub use compat::*;
 pub use consume_queue::{
     Missing, QueueConfig, QueueId, QueueRun, QueueSource, QueueTable, Unit, running_digest,
 };

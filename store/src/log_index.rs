@@ -1,9 +1,9 @@
-//! Where each log entry lies: Raft index -> physical offset, and its term. In memory only; recovery rebuilds it from the
-//! frames' headers and from the files of sealed segments.
+//! In-memory map from Raft index to physical offset and term, rebuilt by recovery from headers and sparse
+//! indexes.
 //!
-//! The segment that is written has the place of every entry: 4 bytes each (its offset in its segment, counted in 8-byte units,
-//! so a segment may have up to 32 GiB). A sealed one has one place per 64 KiB of log, 8 bytes each, and the few frames behind
-//! it are read to find an entry between. A change of the term costs 16 bytes.
+//! The active segment stores every offset in 4 bytes (in 8-byte units, which limits a segment to 32 GiB). A
+//! sealed segment stores one 8-byte mark per 64 KiB, and lookups scan forward from it. A term change costs 16
+//! bytes.
 
 mod frames;
 mod run;
@@ -74,15 +74,14 @@ impl EntryIndex {
         Some(EntryId { term: self.terms[after - 1].1, index })
     }
 
-    /// The entry's first byte. None also if that is not known, which is never so for the first and the last entry of a
-    /// segment and for those of the newest segment.
+    /// Returns the entry's offset if indexed. It always is in the active segment and for a segment's first
+    /// and last entry.
     pub(crate) fn start(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         run.offset((index.0 - run.first) as usize).map(LogOffset)
     }
 
-    /// The byte behind the entry. None also if that is not known, which is never so for the last entry of a segment and for
-    /// those of the newest segment.
+    /// Returns the entry's end if indexed. It always is in the active segment and for a segment's last entry.
     pub(crate) fn end(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         run.end_of((index.0 - run.first) as usize).map(LogOffset)
@@ -119,7 +118,7 @@ impl EntryIndex {
         Some(Frames { base: run.base, end: run.end, first: run.first, count, terms, marks })
     }
 
-    /// Keeps only some places of the segment that begins at `base`, if another one follows it.
+    /// Reduces the segment at `base` to sparse marks, unless it is the active one.
     pub(crate) fn thin(&mut self, base: LogOffset) {
         let Ok(at) = self.runs.binary_search_by_key(&base.0, |run| run.base) else { return };
         if at + 1 == self.runs.len() {
@@ -131,8 +130,8 @@ impl EntryIndex {
         run.offsets = Vec::new();
     }
 
-    /// Where to read headers to know all places from `index` on: an entry, its offset, and the offset up to which places are
-    /// missing. None if they are known. What is missing is flushed.
+    /// Returns the range to scan to learn all offsets from `index` on: first entry, its offset, and the end
+    /// offset. Returns `None` if they are all indexed. The range is always flushed.
     pub(crate) fn unknown_from(&self, index: LogIndex) -> Option<(LogIndex, LogOffset, LogOffset)> {
         let run = &self.runs[self.run_of(index)?];
         let at = (index.0 - run.first) as usize;
@@ -145,7 +144,7 @@ impl EntryIndex {
         Some((LogIndex(run.first + u64::from(mark.at)), offset, LogOffset(dense)))
     }
 
-    /// Puts in the places that [`Self::unknown_from`] asked for, from the entry `from` on.
+    /// Inserts the offsets requested by [`Self::unknown_from`], starting at entry `from`.
     pub(crate) fn put_places(&mut self, from: LogIndex, places: &[LogOffset]) {
         let Some(at) = self.run_of(from) else { return };
         let run = &mut self.runs[at];
@@ -170,7 +169,7 @@ impl EntryIndex {
         }
     }
 
-    /// Places that are held.
+    /// Returns the number of stored offsets.
     pub(crate) fn places(&self) -> usize {
         self.runs.iter().map(|run| run.marks.len() + run.offsets.len()).sum()
     }

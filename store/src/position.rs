@@ -1,4 +1,4 @@
-//! Positions in the log, the queues and time. They are different types, so that they cannot be mixed up.
+//! Distinct types for terms, indexes and offsets, so that they cannot be mixed up.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ position!(
     LogOffset
 );
 position!(
-    /// Position in one ConsumeQueue, counted in messages from 0. Names one message for ever.
+    /// Offset in a ConsumeQueue, counted in messages from 0. Never reused.
     QueueOffset
 );
 
@@ -38,7 +38,7 @@ position!(
 pub struct EntryId {
     /// Term of the leader that proposed the entry.
     pub term: Term,
-    /// Place in the log.
+    /// Raft log index.
     pub index: LogIndex,
 }
 

@@ -1,36 +1,36 @@
-//! Bugs that can be built in on purpose (feature `seeded-bugs`), to show that the tests find them. A build without the
-//! feature has none of them and refuses to start when `MQ_BUG` asks for one.
+//! Deliberate bugs (feature `seeded-bugs`) that show that the tests catch them. `MQ_BUG=B<n>` selects the bug
+//! with discriminant `n`. Without the feature, a server fails to start if the variable is set.
 
 /// The variable that names the bug.
 pub const VARIABLE: &str = "MQ_BUG";
 
-/// What can be built in. The servers of one process have at most one.
+/// A seeded bug. At most one is enabled per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bug {
-    /// B1: a leader confirms a send as soon as it is on its way into the log, before it is committed.
+    /// The leader acknowledges a send before it is committed.
     ConfirmBeforeCommit = 1,
-    /// B2: a follower reports frames as flushed that it only wrote.
+    /// A follower reports unsynced frames as flushed.
     FollowerReportsEarly = 2,
-    /// B3: nobody syncs the log.
+    /// No member syncs the log.
     NobodySyncs = 3,
-    /// B4: a vote is written, but not synced.
+    /// A vote is written but not synced.
     VoteNotSynced = 4,
-    /// B8: a truncation is done in memory only.
+    /// A truncation is applied in memory only.
     TruncationInMemory = 8,
-    /// B18: a later end of a transaction takes the place of the first one.
+    /// A later commit or rollback of a transaction overrides the first.
     LaterEndCounts = 18,
-    /// B19: timers of delayed messages live in memory only and go with the process.
+    /// Timers of delayed messages are lost on restart.
     TimersInMemory = 19,
-    /// B24: a node that was wiped takes part again under its old id.
+    /// A wiped node rejoins under its old id.
     WipedNodeReturns = 24,
-    /// B25: a leader without a majority, because it was removed or is cut off, goes on confirming in its term.
+    /// A removed or partitioned leader keeps acknowledging without a quorum.
     RemovedNodeConfirms = 25,
-    /// B27: checksums of items and frames are not looked at when they are read.
+    /// Item and frame checksums are not verified on read.
     ChecksumNotVerified = 27,
-    /// B28: a failed sync is tried again, and its frames are confirmed when the second try succeeds.
+    /// A failed sync is retried, and its frames are acknowledged if the retry succeeds.
     FailedSyncRetried = 28,
-    /// B29: a member that truncated the end of its log votes and campaigns like any other.
+    /// A member that truncated the end of its log votes and campaigns like any other.
     TruncatedMemberVotes = 29,
 }
 
@@ -67,15 +67,15 @@ pub enum Refused {
     Unknown(String),
 }
 
-/// Looks at the environment once, before anything else: an error must end the process.
+/// Enables the bug named in the environment. Call it first at startup, and exit on error.
 pub fn admit() -> Result<(), Refused> {
     match std::env::var_os(VARIABLE) {
         None => Ok(()),
-        Some(text) => take(&text.to_string_lossy(), cfg!(feature = "seeded-bugs")),
+        Some(text) => enable(&text.to_string_lossy(), cfg!(feature = "seeded-bugs")),
     }
 }
 
-/// Like [`admit`], for a server whose bugs nobody looks for: it has none, whatever the variable says.
+/// Like [`admit`], for servers without seeded bugs: never enables one.
 pub fn admit_none() -> Result<(), Refused> {
     match std::env::var_os(VARIABLE) {
         Some(text) if !cfg!(feature = "seeded-bugs") => {
@@ -85,19 +85,19 @@ pub fn admit_none() -> Result<(), Refused> {
     }
 }
 
-fn take(text: &str, built_in: bool) -> Result<(), Refused> {
+fn enable(text: &str, built_in: bool) -> Result<(), Refused> {
     if !built_in {
         return Err(Refused::NotBuiltIn(text.to_owned()));
     }
     let bug = Bug::named(text).ok_or_else(|| Refused::Unknown(text.to_owned()))?;
-    tracing::error!("{text} is built in: {bug:?}. Whatever is stored here may be lost");
+    tracing::error!(?bug, "{text} is built in; stored data may be lost");
     #[cfg(feature = "seeded-bugs")]
     choose(bug);
     Ok(())
 }
 
 #[cfg(feature = "seeded-bugs")]
-mod chosen {
+mod selection {
     use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
     use super::Bug;
@@ -116,12 +116,12 @@ mod chosen {
         CHOSEN.load(Ordering::Relaxed) == bug as u8
     }
 
-    /// The frames that are appended now came from another member.
+    /// Records whether the frames being appended came from another member.
     pub fn set_following(following: bool) {
         FOLLOWING.store(following, Ordering::Relaxed);
     }
 
-    /// The writer leaves the sync of a batch out.
+    /// Returns whether the writer should skip syncing a batch.
     pub(crate) fn skips_sync() -> bool {
         let following = FOLLOWING.load(Ordering::Relaxed);
         has(Bug::NobodySyncs) || (has(Bug::FollowerReportsEarly) && following)
@@ -129,7 +129,7 @@ mod chosen {
 }
 
 #[cfg(not(feature = "seeded-bugs"))]
-mod chosen {
+mod selection {
     use super::Bug;
 
     /// True if this bug is built in: never in this build.
@@ -139,7 +139,7 @@ mod chosen {
         false
     }
 
-    /// Of interest to a bug only.
+    /// Does nothing in this build.
     #[inline(always)]
     pub const fn set_following(_: bool) {}
 
@@ -150,20 +150,20 @@ mod chosen {
 }
 
 #[cfg(feature = "seeded-bugs")]
-pub use chosen::choose;
-pub(crate) use chosen::skips_sync;
-pub use chosen::{has, set_following};
+pub use selection::choose;
+pub(crate) use selection::skips_sync;
+pub use selection::{has, set_following};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_shipped_build_refuses_every_bug_and_an_unknown_one_is_none() {
-        assert_eq!(take("B2", false), Err(Refused::NotBuiltIn("B2".into())));
-        assert_eq!(take("", false), Err(Refused::NotBuiltIn(String::new())));
+    fn unknown_bugs_and_builds_without_the_feature_are_rejected() {
+        assert_eq!(enable("B2", false), Err(Refused::NotBuiltIn("B2".into())));
+        assert_eq!(enable("", false), Err(Refused::NotBuiltIn(String::new())));
         for text in ["B5", "b2", "", "B2,B3"] {
-            assert_eq!(take(text, true), Err(Refused::Unknown(text.into())));
+            assert_eq!(enable(text, true), Err(Refused::Unknown(text.into())));
         }
         assert_eq!(Bug::named("B28"), Some(Bug::FailedSyncRetried));
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  commitlog/00000000000000000000    [0, size)
-//!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; a file is as long as what was written
+//!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; files grow as they are written
 //! ```
 //!
 //! What always holds: a segment's file and its name survive a power cut before its first frame is written.
@@ -31,7 +31,7 @@ pub(crate) struct Segment {
     wait: Wait,
 }
 
-/// How far a read may go.
+/// Whether a read may block on the disk.
 #[derive(Clone, Copy, Debug)]
 enum Wait {
     ForTheDisk,
@@ -95,11 +95,11 @@ impl Segments {
         let (mut all, held) = (BTreeMap::new(), OpenSegments::new(most));
         for name in fs.read_dir(&dir)? {
             let Some(base) = base_of(&name).filter(|base| base.0 % size == 0) else {
-                tracing::warn!(file = name, dir = %dir.display(), "not a segment, left alone");
+                tracing::warn!(file = name, dir = %dir.display(), "ignoring file that is not a segment");
                 continue;
             };
             if base < start {
-                // Dropped; a crash came between the record of that and the unlinking.
+                // Finish a deletion that was interrupted by a crash.
                 fs.remove_file(&dir.join(&name))?;
                 continue;
             }
@@ -146,21 +146,20 @@ impl Segments {
         Ok(segment)
     }
 
-    /// Unlinks every segment that begins at or above `from`, the newest first, and syncs the folder. Crash in between → the
-    /// ones that are left are still in one piece with the log before them.
+    /// Durably deletes segments starting at or after `from`. Newest first, so that a crash leaves no gap.
     pub(crate) fn remove_from(&self, from: LogOffset) -> Result<()> {
-        let gone: Vec<u64> = self.all.read().range(from.0..).map(|(base, _)| *base).collect();
-        for base in gone.iter().rev() {
+        let bases: Vec<u64> = self.all.read().range(from.0..).map(|(base, _)| *base).collect();
+        for base in bases.iter().rev() {
             self.fs.remove_file(&self.path(LogOffset(*base)))?;
             self.all.write().remove(base);
         }
         self.sync_dir()
     }
 
-    /// Unlinks every segment that begins below `floor`, the oldest first, and syncs the folder. Readers that hold one go on.
+    /// Durably deletes segments starting before `floor`, oldest first. Open readers are unaffected.
     pub(crate) fn remove_below(&self, floor: LogOffset) -> Result<()> {
-        let gone: Vec<u64> = self.all.read().range(..floor.0).map(|(base, _)| *base).collect();
-        for base in gone {
+        let bases: Vec<u64> = self.all.read().range(..floor.0).map(|(base, _)| *base).collect();
+        for base in bases {
             self.all.write().remove(&base);
             self.fs.remove_file(&self.path(LogOffset(base)))?;
         }

@@ -1,16 +1,15 @@
-//! Zeros in front of the log writer (D4): a frame that is written over blocks that the file has already costs one flush of
-//! data, while one that makes the file longer costs a commit of the file system's journal, too.
+//! Zeroes the segment ahead of the log writer. Overwriting allocated blocks needs only a data flush, whereas
+//! extending the file also needs a file system journal commit.
 //!
 //! ```text
-//!   written | claimed by the writer | ready: zeros, handed back | owned: being zeroed | not there
+//!   written | claimed by the writer | ready: zeroed | owned: being zeroed | unallocated
 //! ```
 //!
-//! What always holds: a range is written by one thread at a time. The zeroing thread begins behind what the writer has
-//! claimed, and the writer claims only what is not owned; where it needs an owned range, it has it back after the write that is
-//! under way. Where nothing is ready, the writer makes the file longer itself. Nothing is zeroed when little is written, or in
-//! large batches (docs/benchmarks.md).
+//! Invariant: one thread writes a range at a time. The zeroing thread starts after the claimed range, and
+//! releases a range that the writer needs after its current write. If nothing is ready, the writer extends
+//! the file itself. Zeroing is skipped under light load and for large batches.
 //!
-//! Zeros need no sync to be right: recovery reads zeros, a hole and the end of the file as "nothing here".
+//! Correctness does not depend on syncing the zeros: recovery treats zeros, holes and end of file alike.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -24,16 +23,16 @@ use crate::fs::{File, FileSystem, OpenMode};
 use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
-/// Zeroed and handed back at once, bytes.
+/// Bytes zeroed per step.
 const STEP: u64 = 4 << 20;
-/// Written by one call; the writer waits for no more than this.
-const CALL: u64 = 1 << 20;
-/// The share of the greatest range that must be written in a second before anything is zeroed: 64 KiB of 64 MiB.
+/// Bytes per write, which bounds the writer's wait.
+const WRITE_BYTES: u64 = 1 << 20;
+/// Zeroing starts at a write rate of the maximum range divided by this, per second: 64 KiB for 64 MiB.
 const BUSY_SHARE: u64 = 1024;
 /// Batches of this size and more gain nothing: the journal's commit is a small part of them, and the disk has to write twice.
 const LARGE_BATCH: u64 = 128 << 10;
 
-/// What both threads see.
+/// State shared by the writer and the zeroing thread.
 #[derive(Debug, Default)]
 struct State {
     /// Where the segment begins that all offsets are in.
@@ -42,12 +41,12 @@ struct State {
     claimed: LogOffset,
     /// Zeros up to here.
     ready: LogOffset,
-    /// Shall be zeroed up to here.
-    asked: Option<(Arc<dyn File>, LogOffset)>,
+    /// The requested end of the zeroed range.
+    requested: Option<(Arc<dyn File>, LogOffset)>,
     /// Being zeroed.
     owned: Option<(LogOffset, LogOffset)>,
-    /// The writer needs what is owned.
-    give_back: bool,
+    /// The writer is waiting for the owned range.
+    release_requested: bool,
     ended: bool,
     failed: Option<StoreError>,
 }
@@ -81,37 +80,37 @@ impl ZeroAhead {
         Self { shared, fs, most, segment_size, thread: None, since, bytes: 0, before: 0, batch: 0 }
     }
 
-    /// Makes `[from, to)` of the segment the writer's: nothing is zeroed below `to` any more. An error is the failure that the
-    /// zeroing thread met; the log must end with it.
+    /// Claims `[from, to)` for the writer, so that nothing before `to` is zeroed. An error from the zeroing
+    /// thread is returned here and is fatal for the log.
     pub(crate) fn claim(&self, base: LogOffset, from: LogOffset, to: LogOffset) -> Result<()> {
         if self.thread.is_none() {
             return Ok(());
         }
         let mut state = self.shared.state.lock();
         if state.base != base {
-            self.take_back(&mut state);
-            (state.base, state.ready, state.claimed, state.asked) = (base, from, from, None);
+            self.cancel(&mut state);
+            (state.base, state.ready, state.claimed, state.requested) = (base, from, from, None);
         }
         state.claimed = state.claimed.max(to);
         while state.owned.is_some_and(|(start, _)| start < to) {
-            state.give_back = true;
+            state.release_requested = true;
             self.shared.changed.wait(&mut state);
         }
         state.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Forgets everything, as the log goes on somewhere else: nothing is being zeroed on return.
+    /// Cancels zeroing after a truncation, and waits for it to stop.
     pub(crate) fn reset(&self) {
         let mut state = self.shared.state.lock();
-        self.take_back(&mut state);
+        self.cancel(&mut state);
         // No segment begins there, so that the next claim begins anew.
         state.base = LogOffset(u64::MAX);
     }
 
-    fn take_back(&self, state: &mut parking_lot::MutexGuard<'_, State>) {
-        state.asked = None;
+    fn cancel(&self, state: &mut parking_lot::MutexGuard<'_, State>) {
+        state.requested = None;
         while state.owned.is_some() {
-            state.give_back = true;
+            state.release_requested = true;
             self.shared.changed.wait(state);
         }
     }
@@ -124,7 +123,7 @@ impl ZeroAhead {
         self.shared.state.lock().failed.clone().map_or(Ok(()), Err)
     }
 
-    /// The writer has written up to `end`: has more zeroed in front of it, if it writes much.
+    /// Records a write up to `end`, and requests more zeroing if the writer is busy.
     pub(crate) fn wrote(&mut self, segment: &Segment, bytes: u64, end: LogOffset) {
         if self.most == 0 {
             return;
@@ -133,9 +132,9 @@ impl ZeroAhead {
         let rate = self.before.max(self.bytes);
         if rate >= (self.most / BUSY_SHARE).max(1)
             && self.batch < LARGE_BATCH
-            && let Err(error) = self.ask(segment, end, rate.min(self.most))
+            && let Err(error) = self.request(segment, end, rate.min(self.most))
         {
-            tracing::warn!(%error, "nothing is zeroed ahead of the log any more");
+            tracing::warn!(%error, "failed to zero ahead of the log; disabling it");
             self.most = 0;
         }
     }
@@ -152,21 +151,22 @@ impl ZeroAhead {
         self.batch = (7 * self.batch + bytes) / 8;
     }
 
-    fn ask(&mut self, segment: &Segment, end: LogOffset, target: u64) -> Result<()> {
+    fn request(&mut self, segment: &Segment, end: LogOffset, target: u64) -> Result<()> {
         let limit = LogOffset(segment.base.0 + self.segment_size);
         let mut state = self.shared.state.lock();
         if state.base != segment.base {
-            self.take_back(&mut state);
+            self.cancel(&mut state);
             (state.base, state.ready, state.claimed) = (segment.base, end, end);
         }
         state.ready = state.ready.max(end);
         let enough = state.ready.0 - end.0 >= target / 2 || state.ready >= limit;
-        if enough || state.asked.is_some() || state.failed.is_some() {
+        if enough || state.requested.is_some() || state.failed.is_some() {
             return Ok(());
         }
-        // An own open file: an error of the disk is told to each of them once, so neither takes it from the other.
+        // Write-back errors are reported once per open file, so a separate one cannot hide them from the
+        // writer.
         let file = self.fs.open(segment.file.path(), OpenMode::ReadWrite)?;
-        state.asked = Some((file, LogOffset(end.0 + target).min(limit)));
+        state.requested = Some((file, LogOffset(end.0 + target).min(limit)));
         drop(state);
         self.shared.changed.notify_all();
         if self.thread.is_none() {
@@ -194,18 +194,18 @@ impl Drop for ZeroAhead {
 fn run(shared: &Shared) {
     let mut state = shared.state.lock();
     while !state.ended {
-        let Some((file, to)) = state.asked.clone() else {
+        let Some((file, to)) = state.requested.clone() else {
             shared.changed.wait(&mut state);
             continue;
         };
         let (base, from) = (state.base, state.ready.max(state.claimed));
         let step = LogOffset(from.0 + STEP).min(to);
         if step <= from {
-            state.asked = None;
+            state.requested = None;
             continue;
         }
         state.owned = Some((from, step));
-        state.give_back = false;
+        state.release_requested = false;
         let result =
             parking_lot::MutexGuard::unlocked(&mut state, || zero(shared, &*file, base, (from, step)));
         state.owned = None;
@@ -220,18 +220,18 @@ fn run(shared: &Shared) {
         match result {
             Ok(()) => {}
             Err(why) if why.is_no_space() => {
-                tracing::warn!(error = %why, path = %file.path().display(), "no room to zero ahead of the log");
-                state.asked = None;
+                tracing::warn!(error = %why, path = %file.path().display(), "no space to zero ahead of the log");
+                state.requested = None;
             }
             Err(why) => {
                 state.failed.get_or_insert(why);
-                state.asked = None;
+                state.requested = None;
             }
         }
     }
 }
 
-/// Zeroes the range, or the front of it if the writer needs it back. Returns where it ended.
+/// Zeroes the range, stopping early if the writer needs it. Returns the end of the zeroed part.
 fn zero(
     shared: &Shared,
     file: &dyn File,
@@ -240,13 +240,13 @@ fn zero(
 ) -> Result<LogOffset> {
     let (mut at, to) = range;
     while at < to {
-        let len = (to.0 - at.0).min(CALL);
+        let len = (to.0 - at.0).min(WRITE_BYTES);
         let mut parts = vec![IoSlice::new(&ZEROS); (len / ZEROS.len() as u64) as usize];
         parts.push(IoSlice::new(&ZEROS[..(len % ZEROS.len() as u64) as usize]));
         file.write_at(&parts, at.0 - base.0)?;
         at = LogOffset(at.0 + len);
         let state = shared.state.lock();
-        if state.give_back || state.ended {
+        if state.release_requested || state.ended {
             break;
         }
     }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_never_come_over_what_was_written() {
+    fn zeroing_never_overwrites_data() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         for seed in 0..40 {
             let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 64 << 10, SIZE);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_stand_in_front_of_a_busy_writer_and_of_no_idle_one() {
+    fn zeroes_ahead_of_a_busy_writer_only() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let (busy, idle) = (segment(dir.path(), 0), segment(dir.path(), SIZE));
         let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 256 << 10, SIZE);

@@ -1,4 +1,4 @@
-//! The folders of checkpoints: their names, what lies in them, and whether it is whole.
+//! Naming, listing and verification of checkpoint directories.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(super) fn with_tmp(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Removes what an interrupted checkpoint left, and the last process's open state.
+/// Deletes interrupted checkpoints and the previous process's live state.
 pub(super) fn remove_leftovers(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     for name in fs.read_dir(dir)? {
         if name == LIVE || name.ends_with(TMP) {
@@ -26,7 +26,7 @@ pub(super) fn remove_leftovers(fs: &dyn FileSystem, dir: &Path) -> Result<(), St
     Ok(())
 }
 
-/// Removes a folder with everything in it, or a file that stands in its place.
+/// Deletes a directory tree, or a file at the same path.
 pub(super) fn remove(fs: &dyn FileSystem, path: &Path) -> Result<(), StoreError> {
     match fs.read_dir(path) {
         Ok(_) => fs.remove_dir_all(path),
@@ -38,30 +38,29 @@ pub(super) fn path_of(dir: &Path, applied: EntryId) -> PathBuf {
     dir.join(checkpoint_folder(applied))
 }
 
-/// Name of a checkpoint's folder.
 pub(crate) fn checkpoint_folder(applied: EntryId) -> String {
     format!("{PREFIX}{:020}", applied.index.0)
 }
 
-/// True for the record of a checkpoint, by its path below the group's folder.
+/// Returns whether `path`, relative to the group directory, is a checkpoint record.
 pub(crate) fn is_record(path: &Path) -> bool {
     path.starts_with("state")
         && path.file_name().is_some_and(|name| name == RECORD)
         && path.components().count() == 3
 }
 
-/// The record that a checkpoint gets on this member: path below the group's folder, and bytes.
+/// Returns the path, relative to the group directory, and the contents of a checkpoint's record file.
 pub(crate) fn record_file(applied: EntryId, record: &CheckpointRecord) -> (PathBuf, Vec<u8>) {
     let path = Path::new("state").join(checkpoint_folder(applied)).join(RECORD);
     (path, record.encode(applied).to_vec())
 }
 
-/// Reads record and list of a checkpoint and, with `bytes`, compares every file of the state with the list.
-pub(super) fn intact(fs: &dyn FileSystem, checkpoint: &Path, bytes: bool) -> Result<Kept, StoreError> {
+/// Loads a checkpoint's record and file list. With `verify_files`, also verifies every state file.
+pub(super) fn intact(fs: &dyn FileSystem, checkpoint: &Path, verify_files: bool) -> Result<Kept, StoreError> {
     let newest = recorded(fs, checkpoint)?;
     let path = checkpoint.join(FILES);
     let list = FileList::decode(&path, &read_all(fs, &path)?, newest.applied)?;
-    if bytes {
+    if verify_files {
         list.check(fs, &checkpoint.join(STATE))?;
     }
     Ok(Kept { newest, membership: Vec::new(), list: Arc::new(list) })
@@ -81,7 +80,7 @@ pub(super) fn state_damaged(checkpoint: &Path, error: StoreError) -> StoreError 
     }
 }
 
-/// The valid checkpoints, oldest first.
+/// Lists the committed checkpoints, oldest first.
 pub(super) fn list(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let mut found: Vec<(u64, PathBuf)> = Vec::new();
     for name in fs.read_dir(dir)? {
@@ -94,7 +93,7 @@ pub(super) fn list(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<PathBuf>, Stor
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Reads the record and compares it with the state beside it and with the folder's name.
+/// Reads the record and checks that it matches the directory name.
 pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Newest, StoreError> {
     let path = checkpoint.join(RECORD);
     let bytes = read_all(fs, &path).map_err(|error| match error.is_not_found() {

@@ -1,25 +1,26 @@
-//! The file `files` of a checkpoint: what belongs to it, so that damage is noticed and a copy can be made elsewhere.
+//! A checkpoint's `files` list, used to detect corruption and to copy the checkpoint to another member.
 //!
 //! ```text
 //!  0 "MQCL"
 //!  4 version u16
 //!  6 flags u16            0
 //!  8 applied term u64     C, as in the record beside it
-//! 16 applied index u64
+//!  8 applied term u64     C, as in the checkpoint record
 //! 24 state files u32, queues u32
 //!    state file*          name length u16, name, bytes u64, crc32c u32           sorted by name
 //!    queue*               topic u32, incarnation u32, queue u32, min u64, next u64   sorted by queue
 //!    crc32c u32           of everything before it                                little-endian
 //! ```
 //!
-//! What always holds: the names are those of the folder `state` beside it, no more and no less. `min` and `next` are the
-//! queue's as of C; queues that never held a message are left out.
+//! Invariant: the names are exactly those in the `state` directory. `min` and `next` are as of entry C;
+//! queues that never held a message are omitted.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use bytes::Buf;
 
 use crate::consume_queue::QueueId;
 use crate::fs::{FileSystem, OpenMode};
@@ -28,7 +29,7 @@ use crate::{EntryId, QueueOffset, StoreError};
 const MAGIC: &[u8; 4] = b"MQCL";
 const VERSION: u16 = 1;
 const READ_BYTES: usize = 1 << 20;
-/// Files of a checkpoint that are read at the same time.
+/// Number of files verified in parallel.
 const READERS: usize = 4;
 
 /// One file of a checkpoint's state.
@@ -39,18 +40,17 @@ pub(super) struct StateFile {
     pub crc: u32,
 }
 
-/// Range of one queue as of C.
+/// Offset range of one queue at a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueRange {
     /// The queue.
     pub id: QueueId,
-    /// Its first position.
+    /// Minimum offset.
     pub min: QueueOffset,
-    /// Its next position.
+    /// Next offset.
     pub next: QueueOffset,
 }
 
-/// What the file says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FileList {
     pub files: Vec<StateFile>,
@@ -58,9 +58,9 @@ pub(super) struct FileList {
 }
 
 impl FileList {
-    /// Lists the folder `state`. Table files that `known` lists with the same length are not read again: they never
-    /// change, and one open RocksDB gives a name once.
-    pub fn of(
+    /// Lists and checksums the `state` directory. Reuses checksums from `known` for table files of the same
+    /// name and length: they are immutable, and an open RocksDB never reuses a name.
+    pub fn from_dir(
         fs: &dyn FileSystem,
         state: &Path,
         queues: Vec<QueueRange>,
@@ -108,24 +108,21 @@ impl FileList {
     }
 
     pub fn decode(path: &Path, bytes: &[u8], applied: EntryId) -> Result<Self, StoreError> {
-        let damaged = |found: &str| StoreError::corrupt(path, 0, "a checkpoint's list of files", found);
+        let damaged = |found: &str| StoreError::corrupt(path, 0, "a checkpoint file list", found);
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or_else(|| damaged("no checksum"))?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
             return Err(damaged("wrong checksum"));
         }
-        let mut rest = Rest(body);
-        let head = (|| Some((rest.take(4)?, rest.u16()?, rest.u16()?, rest.u64()?, rest.u64()?)))();
-        let Some((magic, VERSION, 0, term, index)) = head else { return Err(damaged("another head")) };
-        if magic != MAGIC {
-            return Err(damaged("another magic"));
-        }
+        let mut rest = body.strip_prefix(MAGIC).ok_or_else(|| damaged("unknown magic"))?;
+        let header = (rest.try_get_u16_le(), rest.try_get_u16_le(), rest.try_get_u64_le(), rest.try_get_u64_le());
+        let (Ok(VERSION), Ok(0), Ok(term), Ok(index)) = header else { return Err(damaged("an invalid header")) };
         if EntryId::new(term, index) != applied {
             return Err(damaged(&format!("the list of {term}-{index}, not of {applied}")));
         }
-        rest.list().filter(|_| rest.0.is_empty()).ok_or_else(|| damaged("a list of another length"))
+        decode_entries(&mut rest).filter(|_| rest.is_empty()).ok_or_else(|| damaged("a length mismatch"))
     }
 
-    /// Compares the folder `state` with the list, byte by byte.
+    /// Verifies the names, lengths and checksums of all files in the `state` directory.
     pub fn check(&self, fs: &dyn FileSystem, state: &Path) -> Result<(), StoreError> {
         let names = fs.read_dir(state)?;
         if let Some(more) = names.iter().find(|name| self.files.iter().all(|file| file.name != **name)) {
@@ -142,7 +139,7 @@ impl FileList {
                 }
             }
         };
-        // A start waits for it: one reader uses neither a disk nor the cores.
+        // Startup waits for this, and one reader saturates neither the disk nor the CPUs.
         std::thread::scope(|scope| {
             for _ in 1..READERS.min(self.files.len()) {
                 scope.spawn(read);
@@ -184,52 +181,30 @@ fn checksum(fs: &dyn FileSystem, path: &Path) -> Result<(u64, u32), StoreError> 
     }
 }
 
-/// Bytes not yet taken apart.
-struct Rest<'a>(&'a [u8]);
-
-impl<'a> Rest<'a> {
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(head)
-    }
-
-    fn u16(&mut self) -> Option<u16> {
-        Some(u16::from_le_bytes(*self.take(2)?.first_chunk()?))
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        Some(u32::from_le_bytes(*self.take(4)?.first_chunk()?))
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(*self.take(8)?.first_chunk()?))
-    }
-
-    fn list(&mut self) -> Option<FileList> {
-        let (files, queues) = (self.u32()?, self.u32()?);
-        let mut list = FileList::default();
-        for _ in 0..files {
-            let len = usize::from(self.u16()?);
-            let name = std::str::from_utf8(self.take(len)?).ok()?.to_owned();
-            list.files.push(StateFile { name, len: self.u64()?, crc: self.u32()? });
-        }
-        for _ in 0..queues {
-            let id = QueueId { topic_id: self.u32()?, incarnation: self.u32()?, queue: self.u32()? };
-            let (min, next) = (QueueOffset(self.u64()?), QueueOffset(self.u64()?));
-            list.queues.push(QueueRange { id, min, next });
-        }
-        Some(list)
-    }
+fn decode_entries(buf: &mut &[u8]) -> Option<FileList> {
+let (files, queues) = (buf.try_get_u32_le().ok()?, buf.try_get_u32_le().ok()?);
+let mut list = FileList::default();
+for _ in 0..files {
+let len = usize::from(buf.try_get_u16_le().ok()?);
+let name = std::str::from_utf8(buf.split_off(..len)?).ok()?.to_owned();
+list.files.push(StateFile { name, len: buf.try_get_u64_le().ok()?, crc: buf.try_get_u32_le().ok()? });
+}
+for _ in 0..queues {
+let mut entry = buf.split_off(..3 * 4 + 2 * 8)?;
+let id = QueueId::new(entry.get_u32_le(), entry.get_u32_le(), entry.get_u32_le());
+let (min, next) = (QueueOffset(entry.get_u64_le()), QueueOffset(entry.get_u64_le()));
+list.queues.push(QueueRange { id, min, next });
+}
+Some(list)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A state of 512 MiB in eight files is read whole at a start; one wrong byte in any of them is found.
+    /// Verifies 512 MiB of state in eight files, as at startup, and detects a single wrong byte.
     #[test]
-    fn a_large_state_is_compared_in_time_and_every_file_of_it_is_read() {
+    fn large_state_is_verified_quickly_and_completely() {
         use std::os::unix::fs::FileExt;
         const BYTES: usize = 64 << 20;
         let dir = tempfile::tempdir().expect("a temporary folder");
@@ -237,7 +212,7 @@ mod tests {
         let crc = crc32c::crc32c(&block);
         let file = |number: usize| {
             let name = format!("{number:06}.sst");
-            #[expect(clippy::disallowed_methods, reason = "of a test")]
+            #[expect(clippy::disallowed_methods, reason = "test setup")]
             std::fs::write(dir.path().join(&name), &block).expect("written");
             StateFile { name, len: BYTES as u64, crc }
         };

@@ -1,4 +1,4 @@
-//! Opens what a checkpoint holds: as the state of the running process, or for reading only.
+//! Opens a checkpoint as the live state, or read-only.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub(super) fn open_state(
     }
 }
 
-/// The newest checkpoint whose files are whole, opened for reading only, and what is wrong with newer ones. `scratch` is a
-/// folder elsewhere that RocksDB may write to.
+/// Opens the newest intact checkpoint read-only, and returns the errors of newer ones. RocksDB may write to
+/// `scratch`.
 #[expect(clippy::type_complexity, reason = "path, record and state of one checkpoint")]
 pub(crate) fn for_dump(
     fs: &Arc<dyn FileSystem>,
@@ -117,13 +117,13 @@ fn clone_folder(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), Store
     Ok(())
 }
 
-/// Compares the opened state with what the record says.
+/// Checks that the state's applied entry matches the checkpoint record.
 pub(super) fn holds(state: &dyn State, checkpoint: &Path, recorded: EntryId) -> Result<(), StoreError> {
-    let held = applied(state)?;
-    if held == Some(recorded) {
+    let actual = applied(state)?;
+    if actual == Some(recorded) {
         return Ok(());
     }
     let (checkpoint, file) = (checkpoint.to_path_buf(), checkpoint.join(STATE));
-    let (expected, found) = (format!("the state after {recorded}"), format!("{held:?}"));
+    let (expected, found) = (format!("the state after {recorded}"), format!("{actual:?}"));
     Err(StoreError::StateDamaged { checkpoint, file, expected, found })
 }

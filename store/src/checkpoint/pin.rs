@@ -1,4 +1,4 @@
-//! Holding a checkpoint while it is copied to another member.
+//! Pins that keep a checkpoint alive while it is copied to another member.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,14 @@ use super::{CheckpointRecord, FILES, RECORD, STATE};
 use crate::consume_queue::pinned_files;
 use crate::{EntryId, LogIndex};
 
-/// How often each checkpoint is held.
+/// Pin counts by checkpoint index.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<BTreeMap<LogIndex, usize>>);
 
 impl Pins {
-    pub fn hold(self: &Arc<Self>, index: LogIndex) -> Held {
+    pub fn acquire(self: &Arc<Self>, index: LogIndex) -> PinGuard {
         *self.0.lock().entry(index).or_default() += 1;
-        Held { pins: Arc::clone(self), index }
+        PinGuard { pins: Arc::clone(self), index }
     }
 
     pub fn held(&self, index: LogIndex) -> bool {
@@ -27,12 +27,12 @@ impl Pins {
 }
 
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct PinGuard {
     pins: Arc<Pins>,
     index: LogIndex,
 }
 
-impl Drop for Held {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         let mut pins = self.pins.0.lock();
         if let Some(count) = pins.get_mut(&self.index) {
@@ -47,26 +47,26 @@ impl Drop for Held {
 /// A file of a pinned checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PinnedFile {
-    /// Below the group's folder.
+    /// Path relative to the group directory.
     pub path: PathBuf,
-    /// Its valid bytes; a ConsumeQueue file may be longer.
+    /// Valid length in bytes; a ConsumeQueue file may be longer.
     pub len: u64,
     /// Checksum of these bytes, where the checkpoint lists one.
     pub crc: Option<u32>,
 }
 
-/// A checkpoint that stays until this is dropped.
+/// Prevents deletion of a checkpoint until dropped.
 #[derive(Debug)]
 pub struct CheckpointPin {
-    /// C.
+    /// The checkpoint's last entry.
     pub applied: EntryId,
-    /// The bytes of the newest membership up to C, as they were given to the state.
+    /// The encoded membership as of that entry.
     pub membership: Vec<u8>,
     /// Vote, log end and chain value.
     pub record: CheckpointRecord,
-    /// Everything that it consists of: the files of its folder, and the ConsumeQueue files up to C.
+    /// The checkpoint's own files, and the ConsumeQueue files up to its last entry.
     pub files: Vec<PinnedFile>,
-    _held: Held,
+    _guard: PinGuard,
 }
 
 impl CheckpointPin {
@@ -76,24 +76,24 @@ impl CheckpointPin {
         membership: Vec<u8>,
         list: &FileList,
         checkpoint: &Path,
-        held: Held,
+        guard: PinGuard,
     ) -> Self {
-        let own = |name: &str, bytes: &[u8]| PinnedFile {
+        let encoded_file = |name: &str, bytes: &[u8]| PinnedFile {
             path: checkpoint.join(name),
             len: bytes.len() as u64,
             crc: Some(crc32c::crc32c(bytes)),
         };
-        let mut files = vec![own(RECORD, &record.encode(applied)), own(FILES, &list.encode(applied))];
+        let mut files = vec![encoded_file(RECORD, &record.encode(applied)), encoded_file(FILES, &list.encode(applied))];
         files.extend(list.files.iter().map(|file| PinnedFile {
             path: checkpoint.join(STATE).join(&file.name),
             len: file.len,
             crc: Some(file.crc),
         }));
         files.extend(pinned_files(&list.queues).map(|(path, len)| PinnedFile { path, len, crc: None }));
-        Self { applied, membership, record, files, _held: held }
+        Self { applied, membership, record, files, _guard: guard }
     }
 
-    /// What another member gets of it: all but the record, which names a vote, and that is a member's own.
+    /// Returns the files to send to another member: all but the record, which contains this member's vote.
     #[must_use]
     pub fn shipped(&self) -> &[PinnedFile] {
         // The record is the first one.

@@ -1,13 +1,13 @@
-//! When a checkpoint is due.
+//! Checkpoint scheduling.
 
 use std::time::{Duration, Instant};
 
-/// Time between checkpoints while something is applied.
+/// Maximum time between checkpoints while entries are being applied.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Bytes of log applied since the last checkpoint that make the next one due at once.
+/// Applied log bytes that trigger a checkpoint immediately.
 const LOG_BYTES: u64 = 64 << 20;
 
-/// Says when the next checkpoint is due: every 5 s or 64 MiB of applied log, and never while nothing is applied.
+/// Schedules a checkpoint every 5 s or 64 MiB of applied log by default, and never while idle.
 #[derive(Clone, Debug)]
 pub struct CheckpointPolicy {
     interval: Duration,
@@ -23,24 +23,24 @@ impl Default for CheckpointPolicy {
 }
 
 impl CheckpointPolicy {
-    /// Another interval and another number of bytes.
+    /// Creates a policy with the given time and size thresholds.
     #[must_use]
     pub fn new(interval: Duration, log_bytes: u64) -> Self {
         Self { interval, log_bytes, last: Instant::now(), applied: 0 }
     }
 
-    /// `bytes` of log were applied.
+    /// Records that `bytes` of log were applied.
     pub fn applied(&mut self, bytes: u64) {
         self.applied += bytes;
     }
 
-    /// Whether one is due now.
+    /// Returns whether a checkpoint is due.
     #[must_use]
     pub fn due(&self) -> bool {
         self.applied >= self.log_bytes || (self.applied > 0 && self.last.elapsed() >= self.interval)
     }
 
-    /// One begins now: it covers everything applied so far.
+    /// Records the start of a checkpoint that covers everything applied so far.
     pub fn begun(&mut self) {
         self.last = Instant::now();
         self.applied = 0;

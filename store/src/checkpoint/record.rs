@@ -1,4 +1,4 @@
-//! The small file `record` of a checkpoint: which log it belongs to.
+//! A checkpoint's `record` file, which ties it to the log and vote.
 //!
 //! ```text
 //!  0 "MQCP"
@@ -8,15 +8,17 @@
 //! 16 applied index u64
 //! 24 vote term u64
 //! 32 vote node u64
-//! 40 log end u64        CommitLog offset behind the frame of C
+//! 40 log end u64        CommitLog offset after the frame of C
 //! 48 chain u32          head_crc of the frame of C
 //! 52 crc32c u32         of the 52 bytes before it                                  all little-endian
 //! ```
 //!
-//! What always holds: C was committed and flushed here when this was written, and the vote was durable. A log that
-//! lacks C, holds another entry there, or a vote that is older, is a log that lost something: it must not vote.
+//! Invariant: when the record was written, C was committed and flushed locally and the vote was durable. A
+//! member whose log lacks C or differs there, or whose vote is older, has lost data and must not vote.
 
 use std::path::Path;
+
+use bytes::Buf;
 
 use crate::commit_log::CommitLog;
 use crate::group_files::VoteRecord;
@@ -28,8 +30,8 @@ const VOTED: u16 = 1;
 const COMMITTED: u16 = 2;
 pub(super) const RECORD_LEN: usize = 56;
 
-/// What the node's log and vote were when a checkpoint was made. Chain and log end are those of the frame of the
-/// newest applied entry, which no truncation can take away, not those of the log's uncommitted tail.
+/// The node's log position and vote at a checkpoint. The position is that of the last applied entry, which
+/// cannot be truncated, not that of the uncommitted tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointRecord {
     /// The durable vote.
@@ -67,72 +69,54 @@ impl CheckpointRecord {
         let bytes: &[u8; RECORD_LEN] =
             bytes.try_into().map_err(|_| damaged(format!("{} bytes, not {RECORD_LEN}", bytes.len())))?;
         let crc = crc32c::crc32c(&bytes[..RECORD_LEN - 4]);
-        let stored = u32_at(bytes, RECORD_LEN - 4);
+        let stored = (&bytes[RECORD_LEN - 4..]).get_u32_le();
         if crc != stored {
             return Err(damaged(format!("checksum {stored:08x} over bytes with {crc:08x}")));
         }
-        let (version, flags) = (u16_at(bytes, 4), u16_at(bytes, 6));
+        let mut fields = &bytes[MAGIC.len()..];
+        let (version, flags) = (fields.get_u16_le(), fields.get_u16_le());
         if &bytes[..4] != MAGIC || version != VERSION {
             return Err(damaged(format!("magic {:02x?}, version {version}", &bytes[..4])));
         }
-        let vote = VoteRecord {
-            term: u64_at(bytes, 24),
-            node: u64_at(bytes, 32),
-            committed: flags & COMMITTED != 0,
-        };
-        let record = Self {
-            vote: (flags & VOTED != 0).then_some(vote),
-            log_end: LogOffset(u64_at(bytes, 40)),
-            chain: u32_at(bytes, 48),
-        };
-        Ok((EntryId::new(u64_at(bytes, 8), u64_at(bytes, 16)), record))
+        let applied = EntryId::new(fields.get_u64_le(), fields.get_u64_le());
+        let (term, node) = (fields.get_u64_le(), fields.get_u64_le());
+        let vote = (flags & VOTED != 0).then_some(VoteRecord { term, node, committed: flags & COMMITTED != 0 });
+        Ok((applied, Self { vote, log_end: LogOffset(fields.get_u64_le()), chain: fields.get_u32_le() }))
     }
 
-    /// Refuses a vote that is older than the recorded one: it was durable, so somebody lost it.
-    pub(super) fn check_vote(&self, path: &Path, now: Option<VoteRecord>) -> Result<(), StoreError> {
+    /// Rejects a vote older than the recorded one, which means that a durable vote was lost.
+    pub(super) fn check_vote(&self, path: &Path, current: Option<VoteRecord>) -> Result<(), StoreError> {
         let order = |vote: VoteRecord| (vote.term, vote.committed);
-        match (self.vote, now) {
+        match (self.vote, current) {
             (None, _) => Ok(()),
-            (Some(then), Some(now)) if order(now) >= order(then) => Ok(()),
-            (Some(then), now) => Err(StoreError::corrupt(
+            (Some(recorded), Some(current)) if order(current) >= order(recorded) => Ok(()),
+            (Some(recorded), current) => Err(StoreError::corrupt(
                 path,
                 0,
-                format!("a vote in raft/vote that is not older than {then:?}"),
-                format!("{now:?}"),
+                format!("a vote in raft/vote that is not older than {recorded:?}"),
+                format!("{current:?}"),
             )),
         }
     }
 
-    /// Refuses a log that does not hold the entry `applied` with the recorded chain value.
+    /// Rejects a log that lacks the entry `applied` with the recorded chain value.
     pub(super) fn check_log(&self, path: &Path, applied: EntryId, log: &CommitLog) -> Result<(), StoreError> {
         let expected = || format!("entry {applied} ending at {} with chain {:08x}", self.log_end, self.chain);
-        let refuse = |found: String| StoreError::corrupt(path, 0, expected(), found);
+        let mismatch = |found: String| StoreError::corrupt(path, 0, expected(), found);
         if log.purged().is_some_and(|purged| purged.index >= applied.index) {
             return Ok(());
         }
         if log.last().is_none_or(|last| last.index < applied.index) {
-            return Err(refuse(format!("a log that ends at {:?}", log.last())));
+            return Err(mismatch(format!("a log that ends at {:?}", log.last())));
         }
         let next = LogIndex(applied.index.0 + 1);
         let found = log.read(applied.index, next, 0)?;
-        let Some(found) = found.first() else { return Err(refuse("no such entry".to_owned())) };
+        let Some(found) = found.first() else { return Err(mismatch("no such entry".to_owned())) };
         if found.entry.term != applied.term || found.head_crc != self.chain {
-            return Err(refuse(format!("an entry of term {} with {:08x}", found.entry.term, found.head_crc)));
+            return Err(mismatch(format!("an entry of term {} with {:08x}", found.entry.term, found.head_crc)));
         }
         Ok(())
     }
-}
-
-fn u16_at(bytes: &[u8; RECORD_LEN], at: usize) -> u16 {
-    u16::from_le_bytes([bytes[at], bytes[at + 1]])
-}
-
-fn u32_at(bytes: &[u8; RECORD_LEN], at: usize) -> u32 {
-    u32::from(u16_at(bytes, at)) | u32::from(u16_at(bytes, at + 2)) << 16
-}
-
-fn u64_at(bytes: &[u8; RECORD_LEN], at: usize) -> u64 {
-    u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
 #[cfg(test)]

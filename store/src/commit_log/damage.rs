@@ -1,7 +1,7 @@
-//! Damage that a read finds: noted durably in `raft/meta`, told, and repaired with another member's frames.
+//! Corruption found by reads: recorded in `raft/meta`, reported, and repaired with another member's frames.
 //!
-//! What always holds: a noted range begins and ends where frames begin; the chain values on both sides are those of readable
-//! frames, so frames that fit between them are the ones that were written here.
+//! Invariant: a recorded range starts and ends on frame boundaries, and its chain values come from readable
+//! frames. Replacement frames that fit the chain at both ends are therefore the original ones.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -18,26 +18,27 @@ use crate::group_files::{DamagedRange, GroupFiles};
 use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
-/// Most ranges that are noted; beyond that the two nearest ones become one.
+/// Maximum number of recorded ranges; beyond it the two closest are merged.
 const RANGES_MAX: usize = 32;
 
-/// Told of a range that a read found, after it was noted.
+/// Called with a corrupt range after it has been recorded.
 pub type DamageCallback = Box<dyn Fn(&DamagedRange) + Send + Sync>;
 
 impl CommitLog {
-    /// Ranges that are noted as damaged. Reads of them fail until they are repaired.
+    /// Returns the ranges recorded as corrupt. Reads of them fail until they are repaired.
     #[must_use]
     pub fn damage(&self) -> Vec<DamagedRange> {
         self.shared().files.damage()
     }
 
-    /// Sets whom to tell when a read finds damage that was not known; on the reader's thread, after it was noted.
+    /// Sets the callback for newly found corruption. It runs on the reader's thread, after the range is
+    /// recorded.
     pub fn on_damage(&self, callback: DamageCallback) {
         *self.shared().on_damage.lock() = Some(callback);
     }
 
-    /// What a failed read of something at `at` means: a truncation or a drop meanwhile, damage (noted, told), or what it
-    /// says.
+    /// Classifies a failed read at `at`. A concurrent truncation or segment deletion is not corruption; real
+    /// corruption is recorded and reported. Other results pass through.
     pub(super) fn settle<T>(&self, at: LogOffset, epoch: u64, read: Result<T>) -> Result<T> {
         let shared = self.shared();
         let (expected, found) = match &read {
@@ -64,11 +65,11 @@ impl CommitLog {
         if shared.tail.lock().epoch != epoch {
             return read;
         }
-        // The segment is not looked through again for what is noted already.
-        if let Some(range) = self.known(base, at, &read) {
+        // Avoid rescanning the segment for a known range.
+        if let Some(range) = self.known_range(base, at, &read) {
             return Err(damaged(&range));
         }
-        let ranges = self.examine(base)?;
+        let ranges = self.scan_segment(base)?;
         let Some(range) = ranges.iter().find(|r| r.offset <= at && at < r.end()).or(ranges.first()) else {
             return read;
         };
@@ -76,14 +77,14 @@ impl CommitLog {
             return read;
         }
         for range in &ranges {
-            self.note(range)?;
+            self.record_corruption(range)?;
         }
         Err(damaged(range))
     }
 
-    /// The noted range that a failed read of something at `at` has met. A read that the disk refused does not say where
-    /// it ended: there any range will do that it may have reached, and what else is damaged shows when that is repaired.
-    fn known<T>(&self, base: LogOffset, at: LogOffset, read: &Result<T>) -> Option<DamagedRange> {
+    /// Returns the recorded range that a failed read at `at` hit. An I/O error has no offset, so any range
+    /// the read could have reached matches; further corruption shows up once that one is repaired.
+    fn known_range<T>(&self, base: LogOffset, at: LogOffset, read: &Result<T>) -> Option<DamagedRange> {
         let failed = match read {
             Err(StoreError::Corrupt { offset, .. }) => {
                 LogOffset(base.0 + offset)..LogOffset(base.0 + offset + 1)
@@ -91,15 +92,15 @@ impl CommitLog {
             _ => at..LogOffset(base.0 + self.shared().config.segment_size),
         };
         let at = at..LogOffset(at.0 + 1);
-        let meets = |range: &DamagedRange, bytes: &Range<LogOffset>| {
+        let overlaps = |range: &DamagedRange, bytes: &Range<LogOffset>| {
             range.offset < bytes.end && bytes.start < range.end()
         };
-        self.damage().into_iter().find(|range| meets(range, &at) || meets(range, &failed))
+        self.damage().into_iter().find(|range| overlaps(range, &at) || overlaps(range, &failed))
     }
 
-    fn note(&self, range: &DamagedRange) -> Result<()> {
+    fn record_corruption(&self, range: &DamagedRange) -> Result<()> {
         let shared = self.shared();
-        let _noting = shared.noting.lock();
+        let _guard = shared.noting.lock();
         if shared.files.damage().iter().any(|r| r.offset <= range.offset && range.end() <= r.end()) {
             return Ok(());
         }
@@ -107,50 +108,50 @@ impl CommitLog {
             segment = %shared.segments.path(LogOffset(range.offset.0 - range.offset.0 % shared.config.segment_size)).display(),
             from = %range.offset,
             to = %range.end(),
-            "damage in the log: not read again before another member's frames are in its place"
+            "log corruption detected; the range is unreadable until repaired from another member"
         );
         shared.files.update_meta(|meta| add(&mut meta.damage, *range))?;
-        if let Some(tell) = &*shared.on_damage.lock() {
-            tell(range);
+        if let Some(callback) = &*shared.on_damage.lock() {
+            callback(range);
         }
         Ok(())
     }
 
-    /// The damaged ranges of the segment at `base`, as far as it is flushed.
-    fn examine(&self, base: LogOffset) -> Result<Vec<DamagedRange>> {
+    /// Scans the flushed part of the segment at `base` for corrupt ranges.
+    fn scan_segment(&self, base: LogOffset) -> Result<Vec<DamagedRange>> {
         let shared = self.shared();
         let size = shared.config.segment_size;
-        let known = {
+        let known_range = {
             let tail = shared.tail.lock();
             let flushed = tail.flushed;
             tail.index.segment(base).and_then(|(first, last, end)| {
-                let whole = flushed.is_some_and(|f| f >= last.index);
-                let end = if whole { end } else { tail.index.end(flushed?)? };
-                let sealed = whole && tail.index.segment(LogOffset(base.0 + size)).is_some();
+                let is_flushed = flushed.is_some_and(|f| f >= last.index);
+                let end = if is_flushed { end } else { tail.index.end(flushed?)? };
+                let sealed = is_flushed && tail.index.segment(LogOffset(base.0 + size)).is_some();
                 let last = last.index.min(flushed?);
                 (flushed? >= first.index).then_some((first.index, end, last, sealed))
             })
         };
-        let Some((first, end, last, sealed)) = known else { return Ok(Vec::new()) };
+        let Some((first, end, last, sealed)) = known_range else { return Ok(Vec::new()) };
         let Some(segment) = shared.segments.starting_at(base) else { return Ok(Vec::new()) };
         let chain_end = self.prev_crc_of(crate::LogIndex(last.0 + 1))?;
         let chain = self.prev_crc_of(first)?;
         let mut scanner = Scanner::new(&segment)?;
         let (Some(chain), Some(chain_end)) = (chain, chain_end) else {
-            // The segment's neighbours cannot be read either: not provable from here.
+            // Without the chain values on both sides, a repair could not be verified.
             return Ok(Vec::new());
         };
         let limit = u64::from(shared.config.frame_limit);
         let mut found = ranges(&mut scanner, (base, chain), (end, chain_end), limit)?;
-        // The unused rest goes with the last frame of a sealed segment: a block that the disk cannot read is written whole.
+        // Include the unused end of a sealed segment: an unreadable block must be overwritten entirely.
         if let Some(range) = found.last_mut().filter(|range| sealed && range.end() == end) {
             range.len = base.0 + size - range.offset.0;
         }
         Ok(found)
     }
 
-    /// The chain value in front of the entry `index`, from the frame before it or from its own header, whichever can be
-    /// read.
+    /// Returns the chain value before entry `index`, from its own header or the previous one, whichever is
+    /// readable.
     fn prev_crc_of(&self, index: crate::LogIndex) -> Result<Option<u32>> {
         let shared = self.shared();
         let (own, before) = {
@@ -178,7 +179,7 @@ impl CommitLog {
     }
 }
 
-/// What is damaged from `start` (offset, chain value before) to `end` (offset, chain value behind).
+/// Returns the corrupt ranges between `start` and `end`, each an offset and the chain value there.
 fn ranges(
     scanner: &mut Scanner<'_>,
     start: (LogOffset, u32),
@@ -188,7 +189,7 @@ fn ranges(
     let mut found = Vec::new();
     let (mut at, mut chain) = start;
     while at < end.0 {
-        let good = whole(scanner, at, frame_limit)?.filter(|header| header.prev_crc == chain);
+        let good = intact_frame(scanner, at, frame_limit)?.filter(|header| header.prev_crc == chain);
         if let Some(header) = good {
             (at, chain) = (header.end(), header.head_crc);
             continue;
@@ -196,7 +197,7 @@ fn ranges(
         let mut next = LogOffset(at.0 + 8);
         let mut behind = end;
         while next < end.0 {
-            if let Some(header) = whole(scanner, next, frame_limit)? {
+            if let Some(header) = intact_frame(scanner, next, frame_limit)? {
                 behind = (next, header.prev_crc);
                 break;
             }
@@ -213,8 +214,8 @@ fn ranges(
     Ok(found)
 }
 
-/// The frame at `at`, header and body checked.
-fn whole(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> Result<Option<FrameHeader>> {
+/// Returns the header at `at` if both header and body are valid.
+fn intact_frame(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> Result<Option<FrameHeader>> {
     let Ok(header) = scanner.header(at)? else { return Ok(None) };
     if header.total_len() > frame_limit {
         return Ok(None);
@@ -223,7 +224,7 @@ fn whole(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> Result<O
     Ok(body.filter(|body| crc32c::crc32c(body) == header.body_crc).map(|_| header))
 }
 
-/// Adds a range, sorted; ranges that touch become one.
+/// Inserts a range in order, merging ranges that touch.
 fn add(list: &mut Vec<DamagedRange>, range: DamagedRange) {
     list.push(range);
     list.sort_by_key(|r| r.offset);
@@ -250,33 +251,33 @@ fn join(list: &mut Vec<DamagedRange>, at: usize) {
     }
 }
 
-/// Puts another member's frames in the place of a damaged range: `bytes` are runs of frames ([`super::FrameRun::bytes`])
-/// one behind the other, from the range's first byte to its end. They are taken only if the chain fits at both ends, which
-/// proves that they are what was written here. On return they survive a power cut and the range is off the list.
+/// Overwrites a corrupt range with another member's frames. `bytes` is a concatenation of
+/// [`super::FrameRun::bytes`] covering the range, and is accepted only if the chain matches at both ends. On
+/// return the repair is durable and the range is no longer recorded.
 ///
-/// Works before the log is opened, and while it is open on ranges below its tail.
+/// May be called before the log is opened, or on ranges before the tail of an open log.
 pub fn repair(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()> {
-    let _alone = files.exchange();
+    let _guard = files.exchange();
     replace(files, range, bytes)
 }
 
-/// The same for a part of what is noted, under a group that may be stopped meanwhile; nothing is done when it is not noted
-/// any more, or when the log's files are being exchanged as a whole.
+/// Like [`repair`], for part of a recorded range in a group that may be stopping. Does nothing if the range
+/// is no longer recorded or a truncation or snapshot install is in progress.
 pub fn repair_noted(files: &GroupFiles, part: &DamagedRange, bytes: &Bytes) -> Result<()> {
-    let _alone = files.exchange();
+    let _guard = files.exchange();
     let meta = files.meta().unwrap_or_default();
-    let noted = meta.damage.iter().any(|range| range.offset <= part.offset && part.end() <= range.end());
-    if meta.intent.is_some() || !noted {
+    let recorded = meta.damage.iter().any(|range| range.offset <= part.offset && part.end() <= range.end());
+    if meta.intent.is_some() || !recorded {
         return Ok(());
     }
     replace(files, part, bytes)
 }
 
-/// All parts of a range are repaired: takes it off the list.
+/// Removes a range from the record after all its parts have been repaired.
 pub fn forget_damage(files: &GroupFiles, range: &DamagedRange) -> Result<()> {
-    let _alone = files.exchange();
+    let _guard = files.exchange();
     if files.damage().contains(range) {
-        files.update_meta(|meta| meta.damage.retain(|noted| noted != range))
+        files.update_meta(|meta| meta.damage.retain(|recorded| recorded != range))
     } else {
         Ok(())
     }
@@ -285,39 +286,39 @@ pub fn forget_damage(files: &GroupFiles, range: &DamagedRange) -> Result<()> {
 fn replace(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()> {
     let meta = files.meta().unwrap_or_default();
     let size = meta.segment_size.max(1);
-    let refused = |expected: String, found: String| {
+    let mismatch = |expected: String, found: String| {
         StoreError::corrupt("frames of another member".as_ref(), range.offset.0, expected, found)
     };
     let frames = walk(bytes, range.offset, range.chain_before, Some(size))?;
     let Some(last) = frames.last() else {
-        return Err(refused(format!("frames up to {}", range.end()), "nothing".into()));
+        return Err(mismatch(format!("frames up to {}", range.end()), "nothing".into()));
     };
     let end = LogOffset(last.offset.0 + frame_len(last.entry.body.len()));
     if last.head_crc != range.chain_after {
         let expected = format!("chain value {:08x} at the end", range.chain_after);
-        return Err(refused(expected, format!("{:08x}", last.head_crc)));
+        return Err(mismatch(expected, format!("{:08x}", last.head_crc)));
     }
-    let rolls = range.end().0.is_multiple_of(size) && end.0 > range.end().0 - size && end < range.end();
-    if end != range.end() && !rolls {
-        return Err(refused(format!("frames up to {}", range.end()), format!("frames up to {end}")));
+    let ends_segment = range.end().0.is_multiple_of(size) && end.0 > range.end().0 - size && end < range.end();
+    if end != range.end() && !ends_segment {
+        return Err(mismatch(format!("frames up to {}", range.end()), format!("frames up to {end}")));
     }
     let mut rest = bytes.to_vec();
     let mut at = 0;
     while at < frames.len() {
         let base = LogOffset(frames[at].offset.0 - frames[at].offset.0 % size);
         let count = frames[at..].iter().take_while(|f| f.offset.0 - f.offset.0 % size == base.0).count();
-        let some = &frames[at..at + count];
-        let len: u64 = some.iter().map(|f| frame_len(f.entry.body.len())).sum();
+        let in_segment = &frames[at..at + count];
+        let len: u64 = in_segment.iter().map(|f| frame_len(f.entry.body.len())).sum();
         let behind = rest.split_off(len as usize);
-        mark_batch(&mut rest, some, BatchNumber::default());
-        // Where the next frame lies in another segment, nothing may stand behind this one.
-        let sealed = at + count < frames.len() || rolls;
-        write(files, base, some[0].offset, &rest, sealed)?;
+        mark_batch(&mut rest, in_segment, BatchNumber::default());
+        // If the next frame is in another segment, the rest of this one must be zero.
+        let sealed = at + count < frames.len() || ends_segment;
+        write(files, base, in_segment[0].offset, &rest, sealed)?;
         rest = behind;
         at += count;
     }
     files.update_meta(|meta| meta.damage.retain(|r| r.offset < range.offset || r.end() > range.end()))?;
-    tracing::warn!(from = %range.offset, to = %range.end(), "a damaged range of the log was repaired");
+    tracing::warn!(from = %range.offset, to = %range.end(), "repaired corrupt log range");
     Ok(())
 }
 
@@ -327,7 +328,7 @@ fn write(files: &GroupFiles, base: LogOffset, at: LogOffset, bytes: &[u8], seale
     let segment = Segment::new(base, file);
     let (behind, end) = (LogOffset(at.0 + bytes.len() as u64), segment.end()?);
     let unused = if sealed { end.0.saturating_sub(behind.0) } else { 0 };
-    // To the end of its last block in one write: one that the disk cannot read can only be replaced as a whole.
+    // Write through to the end of the block at once: an unreadable block can only be replaced entirely.
     let in_block = unused.min((behind.0 - base.0).next_multiple_of(BLOCK) - (behind.0 - base.0));
     let zeros = &ZEROS[..in_block as usize];
     segment.file.write_at(&[IoSlice::new(bytes), IoSlice::new(zeros)], at.0 - base.0)?;

@@ -1,4 +1,4 @@
-//! Giving up the oldest segments.
+//! Deletion of the oldest segments.
 
 use std::sync::atomic::Ordering;
 
@@ -8,13 +8,14 @@ use crate::error::Result;
 use crate::{LogIndex, LogOffset, StoreError};
 
 impl CommitLog {
-    /// Where the oldest segment begins; nothing below it can be read any more.
+    /// Returns the offset of the oldest segment. Nothing before it is readable.
     #[must_use]
     pub fn physical_start(&self) -> LogOffset {
         LogOffset(self.shared().physical_start.load(Ordering::Acquire))
     }
 
-    /// Where the log would begin after [`Self::drop_below`] of that floor; None if nothing can be given up. From memory.
+    /// Returns where the log would start after [`Self::drop_below`], or `None` if nothing can be deleted.
+    /// Does no I/O.
     #[must_use]
     pub fn droppable_below(&self, floor: LogOffset) -> Option<LogOffset> {
         let shared = self.shared();
@@ -23,11 +24,11 @@ impl CommitLog {
         let end_of_purged = {
             let tail = shared.tail.lock();
             match tail.index.first() {
-                // The log goes on behind what was purged: all that is older may go.
+                // The index starts after the purged entries, so everything older can be deleted.
                 Some(first) if first.index > purged.index => tail.base.end,
                 None => tail.base.end,
                 Some(_) => {
-                    // Behind a segment's last frame the log goes on in the next one, if no truncation can take that frame away.
+                    // The next entry may start a new segment. Use its offset only if it cannot be truncated.
                     let next =
                         Some(LogIndex(purged.index.0 + 1)).filter(|next| tail.checkpointed >= Some(*next));
                     let next = next.and_then(|next| tail.index.start(next));
@@ -43,8 +44,8 @@ impl CommitLog {
         (start > self.physical_start()).then_some(start)
     }
 
-    /// Gives up the segments that end at or below `floor`, and never one with an entry above the durable purged mark. Where
-    /// the log begins is recorded durably before a file is unlinked: crash in between → the next start unlinks them. Blocks.
+    /// Deletes the segments that end at or before `floor` and hold only durably purged entries. The new start
+    /// is persisted first, so a restart finishes an interrupted deletion. Blocks.
     pub fn drop_below(&self, floor: LogOffset) -> Result<()> {
         let shared = self.shared();
         let _one = shared.dropping.lock();
@@ -54,7 +55,7 @@ impl CommitLog {
         let Some(start) = self.droppable_below(floor) else { return Ok(()) };
         let chain = match self.header_at(start)? {
             Some(header) => header.prev_crc,
-            // The file was made, its first frame is on the way.
+            // The segment exists, but its first frame is not flushed yet.
             None => return Ok(()),
         };
         shared.files.update_meta(|meta| {

@@ -1,4 +1,4 @@
-//! What goes into the log and what comes out of it.
+//! Entry, configuration and result types of the log.
 
 use bytes::Bytes;
 
@@ -7,7 +7,7 @@ use crate::error::StoreError;
 use crate::item::padded;
 use crate::{EntryId, LogIndex, LogOffset, Term};
 
-/// What a frame holds.
+/// Type of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -20,7 +20,7 @@ pub enum FrameKind {
 }
 
 impl FrameKind {
-    /// The kind of that number.
+    /// Decodes the on-disk value.
     #[must_use]
     pub const fn from_u8(kind: u8) -> Option<Self> {
         match kind {
@@ -32,16 +32,16 @@ impl FrameKind {
     }
 }
 
-/// One Raft entry, without its place. Equal on all replicas.
+/// A Raft entry without its physical offset. Identical on all replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// What the body is.
+    /// Type of the body.
     pub kind: FrameKind,
     /// Flags of the frame.
     pub flags: u8,
     /// Term of the proposer.
     pub term: Term,
-    /// Place in the log.
+    /// Raft log index.
     pub index: LogIndex,
     /// The proposer's wall clock, ms since 1970, never below that of the last frame; 0 for blank and membership.
     pub store_time: u64,
@@ -51,7 +51,7 @@ pub struct LogEntry {
     pub count: u32,
     /// The body without padding.
     pub body: Bytes,
-    /// crc32c of `body`, made by the proposer. The log trusts it on append and checks it on reads from disk.
+    /// crc32c of `body`, computed by the proposer. Trusted on append, verified on reads from disk.
     pub body_crc: u32,
 }
 
@@ -86,7 +86,7 @@ impl LogEntry {
     }
 }
 
-/// An entry with its place and its link of the chain.
+/// An entry with its physical offset and chain values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedEntry {
     /// The entry.
@@ -108,7 +108,7 @@ pub struct AppendEntry {
     pub expected_head_crc: Option<u32>,
 }
 
-/// An item found by its place, checked against its own CRC and its frame.
+/// An item read by physical offset, verified against its CRC and its frame header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ItemRead {
     /// Kind of the item.
@@ -131,9 +131,9 @@ pub struct ItemRead {
     pub lease_time: u64,
 }
 
-/// Told once: Ok, on the writer thread and in the order of the calls, when what was asked for survives a power cut. After a
-/// failure everything that waits is told of it; what is asked for later is refused at once on the caller's thread. It must
-/// be short and must not call back into the log's blocking calls.
+/// Called once when an operation is durable or has failed, on the writer thread and in submission order.
+/// After a failure, pending operations get the error and later ones are rejected on the caller's thread. Must
+/// be short and must not call the log's blocking methods.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Sizes of one log.
@@ -143,11 +143,11 @@ pub struct CommitLogConfig {
     pub segment_size: u64,
     /// Greatest frame with header and padding, bytes; a constant of the group. Default 8 MiB.
     pub frame_limit: u32,
-    /// Newest entries kept in memory, bytes; what is not flushed yet is kept beyond it. Default 16 MiB.
+    /// Bytes of recent entries cached in memory; unflushed entries may exceed it. Default 16 MiB.
     pub ring_bytes: usize,
     /// Greatest write batch, bytes; at most (and by default) 16 MiB, at least the frame limit.
     pub write_batch_bytes: usize,
-    /// Greatest range that is zeroed in front of the writer while much is written, bytes; 0 = none. Default 64 MiB.
+    /// Maximum bytes zeroed ahead of a busy writer; 0 disables it. Default 64 MiB.
     pub zero_ahead_bytes: u64,
     /// Segments held open; others are opened when they are read. Default 256.
     pub open_segments: usize,
@@ -182,13 +182,13 @@ impl Default for CommitLogConfig {
     }
 }
 
-/// What a checkpoint says of the log: entries up to here were durable, and may not be missing.
+/// The log prefix covered by a checkpoint. It was durable, so recovery must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Covered {
     /// The checkpoint's newest entry.
     pub last: EntryId,
-    /// Where its frame ends, and its head_crc. With it, a log that ends below is [`StoreError::Damaged`], which another
-    /// member's frames repair; without it [`StoreError::Corrupt`].
+    /// End offset and head_crc of that entry. If known, a shorter log is [`StoreError::Damaged`] and can be
+    /// repaired from another member; otherwise it is [`StoreError::Corrupt`].
     pub end: Option<(LogOffset, u32)>,
 }
 
@@ -198,12 +198,12 @@ impl From<EntryId> for Covered {
     }
 }
 
-/// What recovery found and did.
+/// Summary of a recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// Segments of the log.
     pub segments: usize,
-    /// Those of them that were not read, because a checkpoint covers them and their index files fit.
+    /// Segments not scanned because a checkpoint covers them and their sparse index is valid.
     pub skipped: usize,
     /// Frames accepted.
     pub frames: u64,

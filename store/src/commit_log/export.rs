@@ -1,4 +1,4 @@
-//! What other members get of this log's files: runs of frames and summaries of segments, everything checked.
+//! Verified frame runs and segment summaries, read for other members.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use crate::seeded::{self, Bug};
 use crate::segment::Segment;
 use crate::{GroupFiles, LogIndex, LogOffset, StoreError};
 
-/// Read at once when a segment is summed up, bytes.
+/// Initial buffer size for summarizing a segment, in bytes.
 const STEP: usize = 1 << 20;
 
 /// Like [`CommitLog::read_frames`], for a log that recovery has rejected, so that members with different corrupt entries can
@@ -46,9 +46,9 @@ pub fn read_unopened(files: &GroupFiles, from: LogOffset, max_bytes: usize) -> R
 }
 
 impl CommitLog {
-    /// Frames from `from` on (a frame's first byte, or the end of a segment's last frame), as many as lie together and fit
-    /// into `max_bytes`, at least one. Only what is flushed. Blocks on the disk; everything is checked, and damage is noted
-    /// like in [`Self::read`].
+    /// Reads flushed, contiguous frames up to `max_bytes`, but at least one. `from` is the start of a frame
+    /// or the end of a segment's last frame. Blocks; verifies the frames and records corruption like
+    /// [`Self::read`].
     pub fn read_frames(&self, from: LogOffset, max_bytes: usize) -> Result<FrameRun> {
         let flushed = self.flushed_end();
         let (start, end) = self.frames_at(from)?;
@@ -61,11 +61,11 @@ impl CommitLog {
             });
         }
         let epoch = self.shared().tail.lock().epoch;
-        let read = self.run_of(start, end, max_bytes);
+        let read = self.read_run(start, end, max_bytes);
         self.settle(start, epoch, read)
     }
 
-    fn run_of(&self, start: LogOffset, end: LogOffset, max_bytes: usize) -> Result<FrameRun> {
+    fn read_run(&self, start: LogOffset, end: LogOffset, max_bytes: usize) -> Result<FrameRun> {
         let segment = self.segment_of(start)?;
         let limit = u64::from(self.shared().config.frame_limit).max(max_bytes as u64);
         let mut want = (end.0 - start.0).min(max_bytes as u64).max(1);
@@ -81,7 +81,7 @@ impl CommitLog {
             }
             bytes.truncate(len);
             if len == 0 {
-                let found = format!("{read} bytes that are none");
+                let found = format!("{read} bytes without one");
                 return Err(super::read::damage(&segment, start, "a whole frame", found));
             }
             let prev_crc = FrameHeader::decode(&bytes, start).map_or(0, |header| header.prev_crc);
@@ -97,7 +97,7 @@ impl CommitLog {
         }
     }
 
-    /// Where the frames at or behind `from` begin, and the end of the frames of that segment.
+    /// Returns the offset of the first frame at or after `from`, and the end of its segment's frames.
     fn frames_at(&self, from: LogOffset) -> Result<(LogOffset, LogOffset)> {
         let tail = self.shared().tail.lock();
         let size = self.shared().config.segment_size;
@@ -113,19 +113,19 @@ impl CommitLog {
         })
     }
 
-    /// Offset behind the last flushed frame.
+    /// Returns the end of the last flushed frame.
     pub(crate) fn flushed_end(&self) -> LogOffset {
         let tail = self.shared().tail.lock();
         tail.flushed.and_then(|index| tail.index.end(index)).unwrap_or(tail.base.end)
     }
 
-    /// The segments from the oldest on, as far as they hold entries up to `upto` (which must be flushed); the last one only
-    /// up to there. Blocks: every frame is read and checked.
+    /// Summarizes each segment, oldest first, up to the flushed entry `upto`. Blocks while verifying every
+    /// frame.
     pub fn segment_summaries(&self, upto: LogIndex) -> Result<Vec<SegmentSummary>> {
         self.summaries_within(upto, &LogOffset::ALL)
     }
 
-    /// The same of the segments that hold a byte of `range`; the others are not read.
+    /// Like [`Self::segment_summaries`], but reads only segments that overlap `range`.
     pub(crate) fn summaries_within(
         &self,
         upto: LogIndex,
@@ -140,7 +140,7 @@ impl CommitLog {
     }
 }
 
-/// Length of the whole frames at the front of `bytes` that fit into `max_bytes`, at least the first one.
+/// Returns the length of the leading complete frames that fit in `max_bytes`, but at least the first.
 fn whole_frames(bytes: &[u8], start: LogOffset, max_bytes: usize) -> usize {
     let mut len = 0;
     while let Ok(header) = FrameHeader::decode(&bytes[len..], LogOffset(start.0 + len as u64)) {
@@ -153,7 +153,7 @@ fn whole_frames(bytes: &[u8], start: LogOffset, max_bytes: usize) -> usize {
     len
 }
 
-/// Reads and checks a segment up to the entry `upto` (up to its first unreadable frame for None).
+/// Verifies and summarizes a segment up to entry `upto`, or to its first unreadable frame for `None`.
 pub(super) fn summarise(
     config: &CommitLogConfig,
     segment: &Segment,

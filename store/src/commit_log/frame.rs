@@ -1,4 +1,4 @@
-//! The frame: one Raft entry as it lies in the CommitLog.
+//! The frame: the on-disk format of one Raft entry.
 //!
 //! ```text
 //!   0          4        6     7      8          12         16         20         24       28      32
@@ -17,9 +17,10 @@
 //!              bits 16-31 check over the lower 16 bits and head_crc
 //! ```
 //!
-//! What always holds: a frame starts at a multiple of 8; it never spans two segments; all of it but `batch` is a
-//! function of the log's content, so it is equal on all replicas.
+//! Invariants: a frame is 8-byte aligned and never spans segments. Every field except `batch` depends only on
+//! the log's content and is identical on all replicas.
 
+use bytes::Buf;
 use super::{FrameKind, LogEntry};
 use crate::item::padded;
 use crate::{EntryId, LogIndex, LogOffset, Term};
@@ -51,14 +52,14 @@ pub(crate) const fn frame_len(body_len: usize) -> u64 {
     (FRAME_HEADER_LEN + padded(body_len)) as u64
 }
 
-/// The place of the next frame of `len` bytes: right behind `end`, or, if it does not fit into the rest of that segment,
-/// at the start of the next. A function of these values only, so that all replicas place alike.
+/// Returns the offset of the next frame of `len` bytes: `end` if it fits in that segment, otherwise the start
+/// of the next. Depends only on its arguments, so all replicas agree.
 pub(crate) const fn place(end: LogOffset, len: u64, segment_size: u64) -> LogOffset {
     let rest = segment_size - end.0 % segment_size;
     if len <= rest { end } else { LogOffset(end.0 + rest) }
 }
 
-/// Number of a write batch: 15 bits, counted round.
+/// Wrapping 15-bit sequence number of a write batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchNumber(u16);
 
@@ -68,7 +69,7 @@ impl BatchNumber {
     }
 }
 
-/// What the node-local field says.
+/// The decoded node-local `batch` field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchMark {
     pub(crate) number: BatchNumber,
@@ -94,7 +95,7 @@ impl BatchMark {
     }
 }
 
-/// A header, its fields taken apart.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) kind: FrameKind,
@@ -104,7 +105,7 @@ pub(crate) struct FrameHeader {
     pub(crate) body_crc: u32,
     pub(crate) body_len: u32,
     pub(crate) count: u32,
-    /// None if the node-local field's own check does not hold.
+    /// `None` if the field's own checksum is wrong.
     pub(crate) batch: Option<BatchMark>,
     pub(crate) id: EntryId,
     pub(crate) offset: LogOffset,
@@ -112,12 +113,12 @@ pub(crate) struct FrameHeader {
     pub(crate) lease_time: u64,
 }
 
-/// Why bytes are no frame header.
+/// Why a frame header could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NotAFrame {
     /// Zeros, or fewer bytes than a header has: nothing was written here.
     Nothing,
-    /// Something else than a header that was written at this place.
+    /// The bytes are not a valid header for this offset.
     Unreadable { expected: String, found: String },
 }
 
@@ -132,7 +133,7 @@ impl FrameHeader {
         LogOffset(self.offset.0 + self.total_len())
     }
 
-    /// The entry of this header with its body.
+    /// Combines this header and its body into an entry.
     pub(crate) fn entry(&self, body: bytes::Bytes) -> LogEntry {
         LogEntry {
             kind: self.kind,
@@ -147,8 +148,7 @@ impl FrameHeader {
         }
     }
 
-    /// The *readable* header that was written at `offset` (head_crc right, phys_offset = its place), or why there is
-    /// none.
+    /// Decodes a header. It is *readable* if its head_crc is valid and its phys_offset equals `offset`.
     pub(crate) fn decode(bytes: &[u8], offset: LogOffset) -> Result<Self, NotAFrame> {
         let Some(raw) = bytes.first_chunk::<FRAME_HEADER_LEN>() else {
             return if bytes.iter().all(|b| *b == 0) {
@@ -205,11 +205,11 @@ fn unreadable(expected: impl Into<String>, found: impl Into<String>) -> NotAFram
 }
 
 fn u32_at(raw: &[u8; FRAME_HEADER_LEN], at: usize) -> u32 {
-    u32::from_le_bytes([raw[at], raw[at + 1], raw[at + 2], raw[at + 3]])
+    (&raw[at..]).get_u32_le()
 }
 
 fn u64_at(raw: &[u8; FRAME_HEADER_LEN], at: usize) -> u64 {
-    u64::from(u32_at(raw, at)) | (u64::from(u32_at(raw, at + 4)) << 32)
+    (&raw[at..]).get_u64_le()
 }
 
 fn head_crc(raw: &[u8; FRAME_HEADER_LEN]) -> u32 {
@@ -218,8 +218,8 @@ fn head_crc(raw: &[u8; FRAME_HEADER_LEN]) -> u32 {
     crc32c::crc32c_append(crc, &raw[TERM_AT..])
 }
 
-/// The header of `entry` at `offset` behind a frame of `prev_crc`, and its head_crc. `batch` is left zero: only the
-/// writer knows it.
+/// Encodes the header of `entry` and returns it with its head_crc. `batch` is left zero for the writer to
+/// set.
 ///
 /// The caller has checked the body's length against the frame limit, which is below 4 GiB.
 pub(crate) fn encode_header(
@@ -252,7 +252,7 @@ pub(crate) fn set_batch(raw: &mut [u8], mark: BatchMark, head_crc: u32) {
     raw[BATCH_AT..BATCH_AT + 4].copy_from_slice(&mark.encode(head_crc).to_le_bytes());
 }
 
-/// Takes the node-local field out of an encoded header.
+/// Zeroes the node-local field of an encoded header.
 pub(crate) fn clear_batch(raw: &mut [u8]) {
     raw[BATCH_AT..BATCH_AT + 4].fill(0);
 }
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_as_drawn() {
+    fn encoding_matches_documented_layout() {
         let mut e = entry(vec![9; 13]);
         (e.flags, e.count, e.store_time, e.lease_time, e.body_crc) = (7, 3, 0x55, 0x66, 0x1122_3344);
         let (mut raw, crc) = encode_header(&e, LogOffset(0x1000), 0xAABB_CCDD);
@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_header_comes_back_as_it_went_in(
+        fn header_round_trips(
             body in prop::collection::vec(any::<u8>(), 0..100), offset in any::<u32>(), prev in any::<u32>(),
             number in 0u16..0x8000, first in any::<bool>(), flags in any::<u8>(), times in any::<(u64, u64)>()
         ) {

@@ -1,4 +1,4 @@
-//! Runs of frames as other members get them: read here, checked and written there.
+//! Runs of frames exchanged between members, and their verification on receipt.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
 use crate::{EntryId, LogOffset, StoreError};
 
-/// Whole frames of one segment, one behind the other, their node-local fields zero: equal on all replicas.
+/// Consecutive frames of one segment, with node-local fields zeroed so that they match on all replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameRun {
     /// Offset of the first frame.
@@ -27,22 +27,22 @@ pub struct FrameRun {
     pub next: LogOffset,
 }
 
-/// Content of one segment, or of its first part.
+/// Checksum of a segment or of its prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentSummary {
-    /// Which frames.
+    /// The frames covered.
     pub outline: SegmentOutline,
     /// crc32c over the frames with their node-local fields zero.
     pub digest: u32,
 }
 
-/// A wrong frame in bytes that came from elsewhere.
-fn wrong(at: LogOffset, expected: impl Into<String>, found: impl Into<String>) -> StoreError {
+/// Builds the error for an invalid received frame.
+fn invalid_frame(at: LogOffset, expected: impl Into<String>, found: impl Into<String>) -> StoreError {
     StoreError::corrupt("frames of another member".as_ref(), at.0, expected, found)
 }
 
-/// Takes apart frames that came from elsewhere and checks everything: headers, places one behind the other from `start`
-/// on, chain from `prev_crc` on, rising indexes, bodies.
+/// Decodes received frames and verifies headers, bodies, increasing indexes, contiguous offsets from `start`
+/// and the chain from `prev_crc`.
 pub fn check_frames(bytes: &Bytes, start: LogOffset, prev_crc: u32) -> Result<Vec<PlacedEntry>> {
     walk(bytes, start, prev_crc, None)
 }
@@ -63,22 +63,22 @@ pub(super) fn walk(
             header = FrameHeader::decode(rest, LogOffset(offset.0.next_multiple_of(size)));
         }
         let header = header.map_err(|why| match why {
-            NotAFrame::Nothing => wrong(offset, "a frame", "nothing"),
-            NotAFrame::Unreadable { expected, found } => wrong(offset, expected, found),
+            NotAFrame::Nothing => invalid_frame(offset, "a frame", "nothing"),
+            NotAFrame::Unreadable { expected, found } => invalid_frame(offset, expected, found),
         })?;
         let (offset_found, len) = (header.offset, header.total_len() as usize);
         if len > rest.len() {
-            return Err(wrong(offset_found, format!("a frame of {len} bytes"), rest.len().to_string()));
+            return Err(invalid_frame(offset_found, format!("a frame of {len} bytes"), rest.len().to_string()));
         }
         if header.prev_crc != chain {
-            return Err(wrong(
+            return Err(invalid_frame(
                 offset_found,
                 format!("prev_crc {chain:08x}"),
                 format!("{:08x}", header.prev_crc),
             ));
         }
         if let Some(last) = found.last().filter(|last| last.entry.index >= header.id.index) {
-            return Err(wrong(
+            return Err(invalid_frame(
                 offset_found,
                 format!("an index above {}", last.entry.index),
                 header.id.index.to_string(),
@@ -88,14 +88,14 @@ pub(super) fn walk(
         let body = bytes.slice(at + FRAME_HEADER_LEN..at + body_end);
         let crc = crc32c::crc32c(&body);
         if crc != header.body_crc {
-            return Err(wrong(
+            return Err(invalid_frame(
                 offset_found,
                 format!("body_crc {:08x}", header.body_crc),
                 format!("{crc:08x}"),
             ));
         }
         if rest[body_end..len].iter().any(|b| *b != 0) {
-            return Err(wrong(offset_found, "padding of zeros", "something else"));
+            return Err(invalid_frame(offset_found, "padding of zeros", "something else"));
         }
         at += len;
         (offset, chain) = (header.end(), header.head_crc);
@@ -109,16 +109,16 @@ pub(super) fn walk(
     Ok(found)
 }
 
-/// Gives checked frames of one write batch their node-local marks.
+/// Sets the node-local fields of verified frames, as one write batch.
 pub(super) fn mark_batch(bytes: &mut [u8], frames: &[PlacedEntry], number: BatchNumber) {
     let mut at = 0;
-    for (place, frame) in frames.iter().enumerate() {
-        set_batch(&mut bytes[at..], BatchMark { number, first: place == 0 }, frame.head_crc);
+    for (i, frame) in frames.iter().enumerate() {
+        set_batch(&mut bytes[at..], BatchMark { number, first: i == 0 }, frame.head_crc);
         at += super::frame::frame_len(frame.entry.body.len()) as usize;
     }
 }
 
-/// Takes the node-local marks out of whole frames.
+/// Zeroes the node-local fields of complete frames.
 pub(super) fn clear_marks(bytes: &mut [u8]) {
     let mut at = 0;
     while at < bytes.len() {
@@ -128,8 +128,7 @@ pub(super) fn clear_marks(bytes: &mut [u8]) {
     }
 }
 
-/// Writes runs of frames, each checked, into a file that is to become a segment. Nothing survives a power cut before
-/// [`SegmentWriter::sync`].
+/// Verifies runs of frames and writes them to a staged segment. Not durable until [`SegmentWriter::sync`].
 #[derive(Debug)]
 pub struct SegmentWriter {
     file: Arc<dyn File>,
@@ -142,8 +141,8 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Begins the segment at `base`, whose first frame has `prev_crc`, or goes on behind the whole frames that the file holds
-    /// already: these are read and checked again, what stands behind them is cut off.
+    /// Opens the segment at `base`, whose first frame has `prev_crc`. Resumes after any valid frames already
+    /// in the file, which are verified again, and truncates the rest.
     pub fn open(fs: &dyn FileSystem, path: &Path, base: LogOffset, prev_crc: u32) -> Result<Self> {
         let file = fs.open(path, OpenMode::Create)?;
         let mut writer = Self {
@@ -177,25 +176,25 @@ impl SegmentWriter {
         self.file.set_len(self.end.0 - self.base.0)
     }
 
-    /// Offset behind the last frame written: the next run begins here.
+    /// Returns the end of the last frame written, where the next run must start.
     #[must_use]
     pub const fn end(&self) -> LogOffset {
         self.end
     }
 
-    /// head_crc of the last frame written.
+    /// Returns the head_crc of the last frame written.
     #[must_use]
     pub const fn chain(&self) -> u32 {
         self.chain
     }
 
-    /// Last entry written.
+    /// Returns the last entry written.
     #[must_use]
     pub const fn last(&self) -> Option<EntryId> {
         self.last
     }
 
-    /// Checks a run and writes it behind what is there. Nothing is written on an error of the check.
+    /// Verifies and appends a run. Writes nothing if verification fails.
     pub fn write(&mut self, bytes: &Bytes) -> Result<()> {
         if bytes.len() > WRITE_BATCH_MAX {
             let (value, limit) = (bytes.len() as u64, WRITE_BATCH_MAX as u64);
@@ -206,7 +205,7 @@ impl SegmentWriter {
         if let (Some(before), Some(first)) = (self.last, frames.first())
             && first.entry.index <= before.index
         {
-            return Err(wrong(self.end, format!("an index above {before}"), first.entry.index.to_string()));
+            return Err(invalid_frame(self.end, format!("an index above {before}"), first.entry.index.to_string()));
         }
         let number = self.number.next();
         let mut marked = bytes.to_vec();
@@ -218,12 +217,12 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// What was written survives a power cut on return, if the file's name does.
+    /// Syncs the file, but not its directory entry.
     pub fn sync(&self) -> Result<()> {
         self.file.sync_all()
     }
 
-    /// The file.
+    /// Returns the file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -18,23 +18,23 @@ use crate::log_index::SEGMENT_SIZE_MAX;
 use crate::segment::Segments;
 use crate::{EntryId, LogIndex, LogOffset, StoreError};
 
-/// What the handles, the writer and the readers share.
+/// State shared by the handles, the writer and readers.
 pub(crate) struct Shared {
     pub(crate) config: CommitLogConfig,
     pub(crate) files: Arc<GroupFiles>,
     pub(crate) segments: Segments,
     pub(crate) tail: Mutex<Tail>,
-    /// Something was queued, or the log shall stop.
+    /// Signaled when a job is queued or the log is stopping.
     pub(crate) work: Condvar,
     pub(crate) watermark: Arc<Watermark>,
     /// Where the oldest segment begins.
     pub(super) physical_start: std::sync::atomic::AtomicU64,
-    /// One drop of old segments at a time.
+    /// Serializes segment deletion.
     pub(super) dropping: Mutex<()>,
-    /// One note of damage at a time.
+    /// Serializes recording of corrupt ranges.
     pub(super) noting: Mutex<()>,
     pub(super) on_damage: Mutex<Option<super::damage::DamageCallback>>,
-    /// The bug "an append is reported before its fdatasync", to show that the tests find it.
+    /// Injected bug: acknowledge appends before fdatasync, to show that the tests catch it.
     #[cfg(any(test, feature = "testkit"))]
     pub(crate) report_before_sync: std::sync::atomic::AtomicBool,
 }
@@ -57,7 +57,7 @@ impl Handle {
         if writer.thread().id() != std::thread::current().id() && writer.join().is_err() {
             tracing::error!("the log writer panicked");
         }
-        // The files are the caller's from now on: one that drops segments has ended, and the next one is refused.
+        // Wait for a running segment deletion; later ones are rejected. The caller now owns the files.
         drop(self.shared.dropping.lock());
     }
 }
@@ -81,10 +81,11 @@ impl std::fmt::Debug for CommitLog {
 }
 
 impl CommitLog {
-    /// Opens the log of `files`, finishing what a crash left open. Everything that is accepted survives a power cut on
-    /// return. Bodies of entries up to `checkpointed` are not checked again, and a log that ends below it is damaged.
+    /// Opens and recovers the log. Every recovered entry is durable on return. Bodies up to `checkpointed`
+    /// are not verified again, and a log that ends before it is corrupt.
     ///
-    /// Without a meta record (see [`GroupFiles::save_meta`]) one is made from `config`, else both must agree.
+    /// Creates the meta record from `config` if there is none (see [`GroupFiles::save_meta`]); otherwise they
+    /// must match.
     pub fn open(
         files: Arc<GroupFiles>,
         config: CommitLogConfig,
@@ -93,14 +94,14 @@ impl CommitLog {
         Self::open_covered(files, config, checkpointed.map(Covered::from))
     }
 
-    /// Like [`Self::open`], with all that the newest checkpoint's record says of the log.
+    /// Like [`Self::open`], with the log end and chain value from the newest checkpoint record.
     pub fn open_covered(
         files: Arc<GroupFiles>,
         config: CommitLogConfig,
         covered: Option<Covered>,
     ) -> Result<(Self, RecoveryReport)> {
-        check(&config)?;
-        agree(&files, &config)?;
+        validate_config(&config)?;
+        check_group_constants(&files, &config)?;
         let Recovered { segments, tail, marker, batch, unsealed, report } =
             recover(&files, &config, covered)?;
         let flushed = tail.last().or(tail.purged);
@@ -134,11 +135,11 @@ impl CommitLog {
         &self.handle.shared
     }
 
-    /// Appends entries: readable on return; `done` is told when they survive a power cut here. On an error nothing was
-    /// appended and `done` is not called. Does not wait for the disk. An append of nothing is told when everything before it
-    /// is done.
+    /// Appends entries without waiting for the disk. They are readable on return, and `done` is called once
+    /// they are durable. On error nothing is appended and `done` is not called. An empty append acts as a
+    /// flush barrier.
     ///
-    /// The queue to the disk has no bound of its own: callers stop by [`Self::unflushed_bytes`].
+    /// The write queue is unbounded: callers apply backpressure using [`Self::unflushed_bytes`].
     pub fn append(&self, entries: Vec<AppendEntry>, done: FlushCallback) -> Result<()> {
         let shared = self.shared();
         let mut tail = shared.tail.lock();
@@ -154,26 +155,26 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Saves the vote; `done` is told when it survives a power cut. In order with appends.
+    /// Saves the vote, in order with appends, and calls `done` once it is durable.
     pub fn save_vote(&self, vote: VoteRecord, done: FlushCallback) {
         self.enqueue(done, |_| Ok(Work::Vote(vote)));
     }
 
-    /// Drops every entry above `last` (all that are not purged for None); a `last` at or above the end changes nothing. On
-    /// return they are gone from memory and the flushed mark is lowered; `done` is told when they are gone for good. Never
-    /// below the last checkpoint.
+    /// Removes all entries after `last`, or all unpurged entries for `None`. Memory and the flushed watermark
+    /// are updated on return; `done` is called once the truncation is durable. Fails if it would remove a
+    /// checkpointed entry.
     pub fn truncate_after(&self, last: Option<LogIndex>, done: FlushCallback) {
         self.enqueue(done, |tail| self.truncate(tail, last));
     }
 
-    /// The state up to `upto` is in a valid checkpoint: no truncation goes below it. Never falls.
+    /// Records that a checkpoint covers entries up to `upto`, which forbids truncating them. Never decreases.
     pub fn checkpointed(&self, upto: LogIndex) {
         let mut tail = self.shared().tail.lock();
         tail.checkpointed = tail.checkpointed.max(Some(upto));
     }
 
-    /// Entries up to `upto` no longer belong to the Raft log; `done` is told when that survives a power cut. Their bytes
-    /// stay readable by offset. Above the end, the log goes on behind `upto`.
+    /// Purges entries up to `upto` from the Raft log and calls `done` once that is durable. They stay
+    /// readable by physical offset. If `upto` is past the end, the log continues after it.
     pub fn purge(&self, upto: EntryId, done: FlushCallback) {
         self.enqueue(done, |tail| {
             tail.purge(upto);
@@ -181,11 +182,11 @@ impl CommitLog {
         });
     }
 
-    fn enqueue(&self, done: FlushCallback, make: impl FnOnce(&mut Tail) -> Result<Work>) {
+    fn enqueue(&self, done: FlushCallback, build: impl FnOnce(&mut Tail) -> Result<Work>) {
         let shared = self.shared();
         let mut tail = shared.tail.lock();
-        let made = tail.refusal().map_or_else(|| make(&mut tail), Err);
-        match made {
+        let work = tail.refusal().map_or_else(|| build(&mut tail), Err);
+        match work {
             Ok(work) => {
                 tail.enqueue(work, done);
                 shared.work.notify_one();
@@ -205,7 +206,7 @@ impl CommitLog {
         }
         if tail.checkpointed > kept {
             return Err(StoreError::Limit {
-                what: "index of the last checkpoint, which a truncation must keep,",
+                what: "index of the last checkpoint, which truncation must keep,",
                 value: tail.checkpointed.map_or(0, |c| c.0),
                 limit: kept.map_or(0, |k| k.0),
             });
@@ -218,7 +219,7 @@ impl CommitLog {
         let Some((next, first)) = next.and_then(|n| Some((n, tail.index.start(n)?))) else {
             return Ok(Work::Barrier);
         };
-        let first_cut = match tail.ring.get(next) {
+        let first_crcs = match tail.ring.get(next) {
             Some(entry) => (entry.prev_crc, entry.head_crc),
             None => {
                 let header = self.read_header(first)?;
@@ -226,12 +227,12 @@ impl CommitLog {
             }
         };
         let kept_id = kept.and_then(|k| tail.index.id(k)).or(tail.purged);
-        let cut = tail.cut(kept, first, first_cut);
+        let cut = tail.truncate(kept, first, first_crcs);
         self.shared().watermark.lower(kept_id, tail.epoch);
         Ok(Work::Truncate { cut, epoch: tail.epoch })
     }
 
-    /// Term of the entry at `index`, if the log holds it.
+    /// Returns the id of the entry at `index`, if the log holds it.
     #[must_use]
     pub fn entry_id(&self, index: LogIndex) -> Option<EntryId> {
         let tail = self.shared().tail.lock();
@@ -248,90 +249,82 @@ impl CommitLog {
         tail.ring.get(id.index).filter(|placed| placed.entry.term == id.term).map(|placed| placed.head_crc)
     }
 
-    /// First entry that is not purged.
+    /// Returns the first unpurged entry.
     #[must_use]
     pub fn first(&self) -> Option<EntryId> {
         self.shared().tail.lock().first()
     }
 
-    /// Last entry; None if the log holds none above [`Self::purged`].
+    /// Returns the last entry, or `None` if there is none after [`Self::purged`].
     #[must_use]
     pub fn last(&self) -> Option<EntryId> {
         self.shared().tail.lock().last()
     }
 
-    /// Last entry that was purged.
+    /// Returns the last purged entry.
     #[must_use]
     pub fn purged(&self) -> Option<EntryId> {
         self.shared().tail.lock().purged
     }
 
-    /// Offset behind the last frame.
+    /// Returns the end of the last frame.
     #[must_use]
     pub fn end(&self) -> LogOffset {
         self.shared().tail.lock().end
     }
 
-    /// Chain value of the whole log: head_crc of its last frame.
+    /// Returns the head_crc of the last frame, which covers the whole log.
     #[must_use]
     pub fn chain_at_end(&self) -> u32 {
         self.shared().tail.lock().chain
     }
 
-    /// Bytes that were appended and do not yet survive a power cut.
+    /// Returns the number of appended bytes that are not yet durable.
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared().tail.lock().unflushed_bytes
     }
 
-    /// Places of entries that are held in memory: all of the newest segment's, few of the others'.
+    /// Returns the number of entry offsets in memory: all for the active segment, a sample for the others.
     #[must_use]
     pub fn places_in_memory(&self) -> usize {
         self.shared().tail.lock().index.places()
     }
 
-    /// When the oldest call that still waits for the disk was made. For the watch over a hanging disk (D11).
+    /// Returns when the oldest unflushed operation was submitted. Used to detect a stalled disk.
     #[must_use]
     pub fn oldest_unflushed(&self) -> Option<Instant> {
         let tail = self.shared().tail.lock();
         tail.writing_since.or_else(|| tail.queue.front().map(|job| job.queued_at))
     }
 
-    /// The failure that ended the writer.
+    /// Returns the error that stopped the writer.
     #[must_use]
     pub fn failed(&self) -> Option<StoreError> {
         self.shared().tail.lock().failed.clone()
     }
 
-    /// Writes what is queued, ends the writer and waits for it. Everything later is refused.
+    /// Flushes queued operations and joins the writer. Later operations are rejected.
     pub fn stop(&self) {
         self.handle.stop();
     }
 
-    /// The flushed mark.
+    /// Returns the flushed watermark.
     #[must_use]
     pub fn watermark(&self) -> Arc<dyn FlushedWatermark> {
         Arc::clone(&self.shared().watermark) as Arc<dyn FlushedWatermark>
     }
 
-    /// Puts the bug "an append is reported before its fdatasync" into this log.
+    /// Injects a bug: appends are acknowledged before fdatasync.
     #[cfg(any(test, feature = "testkit"))]
     pub fn inject_report_before_sync(&self) {
         self.shared().report_before_sync.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 }
 
-/// Values that the format and recovery can hold.
-fn check(config: &CommitLogConfig) -> Result<()> {
-    let CommitLogConfig {
-        segment_size,
-        frame_limit,
-        ring_bytes: _,
-        write_batch_bytes,
-        zero_ahead_bytes: _,
-        open_segments: _,
-        chain_start: _,
-    } = config;
+/// Checks `config` against the limits of the format and of recovery.
+fn validate_config(config: &CommitLogConfig) -> Result<()> {
+    let CommitLogConfig { segment_size, frame_limit, write_batch_bytes, .. } = config;
     let frame_limit = u64::from(*frame_limit);
     let limits = [
         ("segment size in bytes", *segment_size, SEGMENT_SIZE_MAX),
@@ -348,8 +341,8 @@ fn check(config: &CommitLogConfig) -> Result<()> {
     Ok(())
 }
 
-/// Constants of the group: made once, then only compared.
-fn agree(files: &GroupFiles, config: &CommitLogConfig) -> Result<()> {
+/// Persists the group's constants on first use, and checks that they match afterwards.
+fn check_group_constants(files: &GroupFiles, config: &CommitLogConfig) -> Result<()> {
     let Some(meta) = files.meta() else {
         return files.update_meta(|meta| {
             meta.segment_size = config.segment_size;
@@ -371,7 +364,7 @@ fn agree(files: &GroupFiles, config: &CommitLogConfig) -> Result<()> {
             });
         }
     }
-    // Behind a dropped segment the meta record has the chain value there; the group's own begins the first segment.
+    // After segments are deleted, the meta record holds the chain value at the new start instead.
     if meta.physical_start == LogOffset(0) && meta.chain_start != config.chain_start {
         return Err(StoreError::Identity {
             path: files.meta_path(),

@@ -1,18 +1,19 @@
-//! The CommitLog: the Raft log of a group, which is where its messages lie.
+//! The CommitLog: a group's Raft log, which also stores its messages.
 //!
 //! ```text
-//!  append -> place, chain, ring, index (readable now) -> queue -> writer thread: pwritev, fdatasync -> callbacks in order
+//!  append -> offset, chain, ring, index (now readable) -> queue -> writer: pwritev, fdatasync -> callbacks
 //! ```
 //!
-//! What always holds:
-//! - A frame's place is a function of the end of the one before and of its own size (`frame.rs`), so offsets are equal on all
-//!   replicas; the chain of checksums proves it. Frames never change after append.
-//! - Appends, votes, truncations and purges reach the disk in the order of the calls, and their callbacks come in that order,
-//!   each after the fdatasync that covers it.
-//! - One write batch never spans two segments and has at most 16 MiB; the one before it is synced first. So at most one
-//!   unsynced batch is on the way, which is what recovery relies on (`recover.rs`).
-//! - Appended ones that are not flushed are read from memory only; flushed ones from the files, if they left the ring.
-//! - A failed write or sync is final: everything pending and everything later gets that error, until the process restarts.
+//! Invariants:
+//! - A frame's offset depends only on the previous frame's end and its own size, so offsets match on all
+//!   replicas. The checksum chain verifies this. Frames are immutable.
+//! - Appends, votes, truncations and purges reach the disk in submission order. Their callbacks run in that
+//!   order, each after the fdatasync that covers it.
+//! - A write batch is at most 16 MiB, never spans segments, and starts after the previous one is synced.
+//!   Recovery relies on at most one batch being unsynced.
+//! - Unflushed entries are read from the ring only; flushed ones from disk once evicted.
+//! - A failed write or sync is fatal: all pending and later operations get that error until the process
+//!   restarts.
 
 mod damage;
 mod drop;
@@ -47,5 +48,5 @@ pub(crate) use recover::inspect;
 pub(crate) use scan::next_frame;
 pub use watermark::FlushedWatermark;
 
-/// Greatest write batch. Recovery looks that far for what may stand behind a torn frame.
+/// Maximum write batch size. Recovery scans this far past a torn frame.
 pub(crate) const WRITE_BATCH_MAX: usize = 16 << 20;

@@ -1,4 +1,4 @@
-//! What the files of a log hold, told by their frames' headers alone.
+//! Descriptions of segments derived from frame headers alone.
 
 use super::entry::FrameKind;
 use super::export::summarise;
@@ -22,7 +22,7 @@ pub struct FrameTimes {
     pub lease_time: u64,
 }
 
-/// The frames of one segment, or of its first part.
+/// Boundaries of a segment or of its prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentOutline {
     /// Where the segment begins.
@@ -35,13 +35,13 @@ pub struct SegmentOutline {
     pub end: LogOffset,
     /// head_crc of the frame before the segment.
     pub prev_crc: u32,
-    /// head_crc of the last frame: with the place it stands for every frame before it.
+    /// head_crc of the last frame, which covers every earlier frame.
     pub chain: u32,
 }
 
 impl CommitLog {
-    /// The newest frame of items at or below `upto` (of all for None) that lies in the log's files, whether it was purged or
-    /// not. May read a header for each frame behind it.
+    /// Returns the last items frame on disk at or before `upto` (any for `None`), even if purged. May read
+    /// the header of every later frame.
     pub fn last_items(&self, upto: Option<LogIndex>) -> Result<Option<FrameTimes>> {
         let ends = {
             let tail = self.shared().tail.lock();
@@ -79,7 +79,7 @@ impl CommitLog {
         Ok(Some((kind, FrameTimes { id, offset, store_time, lease_time })))
     }
 
-    /// The header of an entry in the files; where its place is not known it is looked for from the last known one before.
+    /// Reads an entry's header from disk, scanning from the nearest indexed entry if its offset is unknown.
     fn stored_header(&self, index: LogIndex, known: Option<LogOffset>) -> Result<FrameHeader> {
         if let Some(offset) = known {
             return self.read_header(offset);
@@ -107,18 +107,16 @@ impl CommitLog {
         }
     }
 
-    /// The segments from the oldest on, as far as they hold entries up to `upto` (which must be flushed); the last one only
-    /// up to there. Reads two headers of each.
+    /// Outlines each segment, oldest first, up to the flushed entry `upto`. Reads two headers per segment.
     pub fn outline(&self, upto: LogIndex) -> Result<Vec<SegmentOutline>> {
         self.of_segments(upto, |base, first, last| self.outline_of(base, first, last))
     }
 
-    /// What `make` says of each segment from the oldest on that holds entries up to `upto`: it is given where the segment
-    /// begins, its first entry, and its last one up to there.
+    /// Calls `describe` with the base, first entry and last index of each segment up to `upto`, oldest first.
     pub(super) fn of_segments<T>(
         &self,
         upto: LogIndex,
-        make: impl Fn(LogOffset, EntryId, LogIndex) -> Result<T>,
+        describe: impl Fn(LogOffset, EntryId, LogIndex) -> Result<T>,
     ) -> Result<Vec<T>> {
         let (bases, epoch) = {
             let tail = self.shared().tail.lock();
@@ -134,8 +132,8 @@ impl CommitLog {
             if first.index > upto {
                 break;
             }
-            let made = make(base, first, last.index.min(upto));
-            all.push(self.settle(base, epoch, made)?);
+            let result = describe(base, first, last.index.min(upto));
+            all.push(self.settle(base, epoch, result)?);
         }
         Ok(all)
     }
@@ -147,38 +145,39 @@ impl CommitLog {
         Ok(SegmentOutline { base, first, last: newest.id, end, prev_crc, chain })
     }
 
-    /// Entry and head_crc of the frame at `index`, if it lies in the log's files, purged or not.
+    /// Returns the id and head_crc of the frame at `index` if it is on disk, even if purged.
     pub(crate) fn chain_of(&self, index: LogIndex) -> Result<Option<(EntryId, u32)>> {
-        let (known, held) = {
+        let (known, present) = {
             let tail = self.shared().tail.lock();
             (tail.index.start(index), tail.index.id(index).is_some())
         };
-        if !held {
+        if !present {
             return Ok(None);
         }
         let header = self.stored_header(index, known)?;
         Ok(Some((header.id, header.head_crc)))
     }
 
-    /// True if a checkpoint of this member covers the entry.
+    /// Returns whether a local checkpoint covers the entry.
     pub(crate) fn covers(&self, index: LogIndex) -> bool {
         self.shared().tail.lock().checkpointed.is_some_and(|covered| covered >= index)
     }
 
-    /// Where the segments begin, oldest first.
+    /// Returns the base offsets of all segments, oldest first.
     pub(crate) fn segment_bases(&self) -> Vec<LogOffset> {
         self.shared().tail.lock().index.bases()
     }
 
-    /// Reads and checks the segment at `base` up to the entry `upto`; None if it does not hold that one, flushed.
+    /// Verifies and summarizes the segment at `base` up to `upto`; `None` unless that entry is in it and
+    /// flushed.
     pub(crate) fn summary_of(&self, base: LogOffset, upto: LogIndex) -> Result<Option<SegmentSummary>> {
         {
             let tail = self.shared().tail.lock();
-            let held = tail
+            let present = tail
                 .index
                 .segment(base)
                 .is_some_and(|(first, last, _)| (first.index..=last.index).contains(&upto));
-            if !held || tail.flushed.is_none_or(|flushed| flushed < upto) {
+            if !present || tail.flushed.is_none_or(|flushed| flushed < upto) {
                 return Ok(None);
             }
         }

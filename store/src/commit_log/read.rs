@@ -1,4 +1,4 @@
-//! Reading entries by index and items by place: from the ring, else from the files.
+//! Reads entries by index and items by physical offset, from the ring or from disk.
 
 use bytes::Bytes;
 
@@ -13,13 +13,13 @@ use crate::seeded::{self, Bug};
 use crate::segment::Segment;
 use crate::{LogIndex, LogOffset, StoreError};
 
-/// Taken with an item's header in one read; longer items need a second one.
-const ITEM_GUESS: usize = 4 << 10;
+/// Body bytes read along with an item's header. Longer items need a second read.
+const ITEM_READ_AHEAD: usize = 4 << 10;
 
 impl CommitLog {
-    /// Entries `[from, to_exclusive)`, as many as lie together and fit into `max_bytes`, at least one; fewer than asked for is
-    /// normal, the caller goes on behind them. [`StoreError::Missing`] if `from` is not held. Blocks on the disk for entries
-    /// that left the ring; their bodies are checked.
+    /// Reads contiguous entries in `[from, to_exclusive)` up to `max_bytes`, but at least one. Short reads
+    /// are normal. Fails with [`StoreError::Missing`] if `from` is not in the log. Entries evicted from the
+    /// ring are read from disk and verified, which blocks.
     pub fn read(&self, from: LogIndex, to_exclusive: LogIndex, max_bytes: usize) -> Result<Vec<PlacedEntry>> {
         let shared = self.shared();
         let (span, epoch) = {
@@ -44,7 +44,7 @@ impl CommitLog {
         };
         let result = self.read_span(&span, max_bytes);
         if result.is_err() {
-            // A truncation took them away while they were read: then it is not damage.
+            // A concurrent truncation is not corruption.
             let tail = shared.tail.lock();
             if tail.epoch != epoch || tail.index.id(from).is_none() {
                 return Err(tail.missing(from));
@@ -53,7 +53,7 @@ impl CommitLog {
         self.settle(span.start, epoch, result)
     }
 
-    /// Offsets of the frames from the one at `at` to the end of the segment's frames.
+    /// Returns the offsets of the frames in `at..end`.
     pub(super) fn places(&self, at: LogOffset, end: LogOffset) -> Result<Vec<LogOffset>> {
         let segment = self.segment_of(at)?;
         let mut scanner = Scanner::new(&segment)?;
@@ -78,11 +78,11 @@ impl CommitLog {
         let mut at = 0;
         for _ in 0..span.skip {
             let offset = LogOffset(span.start.0 + at as u64);
-            at += readable(&segment, &bytes[at.min(bytes.len())..], offset)?.total_len() as usize;
+            at += decode_header(&segment, &bytes[at.min(bytes.len())..], offset)?.total_len() as usize;
         }
         let start = LogOffset(span.start.0 + at as u64);
         let bytes = bytes.slice(at.min(bytes.len())..bytes.len().min(at.saturating_add(max_bytes)));
-        // A frame that is longer than asked for is read whole.
+        // The first frame is returned even if it exceeds `max_bytes`.
         let first = FrameHeader::decode(&bytes, start).map_or(FRAME_HEADER_LEN as u64, |h| h.total_len());
         if first > bytes.len() as u64 {
             let header = self.read_header(start)?;
@@ -92,8 +92,8 @@ impl CommitLog {
         frames_in(&segment, &bytes, start, frames, false)
     }
 
-    /// The item whose body begins at `body_offset`, checked by its own CRC and its frame's header. Blocks on the disk if the
-    /// frame left the ring. Only for entries that are applied: those are never cut off.
+    /// Reads the item whose body starts at `body_offset`, verifying its CRC and frame header. Blocks if the
+    /// frame is not in the ring. The entry must be applied, so that it cannot be truncated.
     pub fn read_item(&self, body_offset: LogOffset) -> Result<ItemRead> {
         if let Some(item) = self.item_in_ring(body_offset) {
             return item;
@@ -128,19 +128,19 @@ impl CommitLog {
         }
         let frame_at = LogOffset(at.0 - position);
         if self.damage().iter().any(|range| range.offset <= frame_at && frame_at < range.end()) {
-            return Err(damage(segment, at, "an item of a whole frame", "a frame that is noted as damaged"));
+            return Err(damage(segment, at, "an item of an intact frame", "a frame recorded as corrupt"));
         }
         let frame = header_in(segment, frame_at)?;
-        let room = u64::from(frame.body_len) + FRAME_HEADER_LEN as u64;
-        if position + padded(ITEM_HEADER_LEN + header.len as usize) as u64 > room {
+        let frame_len = u64::from(frame.body_len) + FRAME_HEADER_LEN as u64;
+        if position + padded(ITEM_HEADER_LEN + header.len as usize) as u64 > frame_len {
             let expected = format!("an item inside of the frame at {}", frame.offset);
             return Err(damage(segment, at, expected, format!("{} bytes at {position}", header.len)));
         }
         Ok(item_read(header, bytes, &frame))
     }
 
-    /// Like [`Self::read_item`], from memory only, the ring or the system's cache: None if the item is not there, or not
-    /// whole. Never waits for the disk.
+    /// Like [`Self::read_item`], but never blocks. Returns `None` unless the item is intact in the ring or
+    /// page cache.
     #[must_use]
     pub fn read_item_hot(&self, body_offset: LogOffset) -> Option<ItemRead> {
         if let Some(item) = self.item_in_ring(body_offset) {
@@ -163,16 +163,16 @@ impl CommitLog {
         let start = (position as usize).checked_sub(FRAME_HEADER_LEN)?;
         let rest = entry.entry.body.slice(start..);
         let header = ItemHeader::decode(rest.first_chunk()?);
-        let wrong = |expected: String, found: String| {
+        let invalid = |expected: String, found: String| {
             let at = body_offset.0 - ITEM_HEADER_LEN as u64;
             Some(Err(StoreError::corrupt("the tail ring".as_ref(), at, expected, found)))
         };
         if rest.len() - ITEM_HEADER_LEN < header.len as usize || u64::from(header.position) != position {
-            return wrong(format!("an item at position {position}"), format!("{header:?}"));
+            return invalid(format!("an item at position {position}"), format!("{header:?}"));
         }
         let crc = item_crc(&rest, header.len as usize);
         if crc != header.crc {
-            return wrong(format!("item crc {:08x}", header.crc), format!("{crc:08x}"));
+            return invalid(format!("item crc {:08x}", header.crc), format!("{crc:08x}"));
         }
         Some(Ok(ItemRead {
             kind: header.kind,
@@ -187,7 +187,7 @@ impl CommitLog {
         }))
     }
 
-    /// The readable header at `offset`, from disk.
+    /// Reads and validates the header at `offset` from disk.
     pub(super) fn read_header(&self, offset: LogOffset) -> Result<FrameHeader> {
         header_in(&self.segment_of(offset)?, offset)
     }
@@ -213,7 +213,7 @@ fn read_bytes(segment: &Segment, start: LogOffset, len: u64) -> Result<Bytes> {
     Ok(Bytes::from(bytes))
 }
 
-/// The frames in the bytes at `start`: exactly `frames`, or where they are not `exact` the whole ones, at least one.
+/// Decodes `frames` frames read from `start`. Unless `exact`, stops at an incomplete frame after the first.
 fn frames_in(
     segment: &Segment,
     bytes: &Bytes,
@@ -226,12 +226,12 @@ fn frames_in(
     while found.len() < frames {
         let offset = LogOffset(start.0 + at as u64);
         let left = bytes.len().saturating_sub(at);
-        // Behind the last whole frame the next read goes on.
+        // The next read resumes after the last complete frame.
         let may_end = !exact && !found.is_empty();
         if may_end && left < FRAME_HEADER_LEN {
             break;
         }
-        let header = readable(segment, &bytes[at.min(bytes.len())..], offset)?;
+        let header = decode_header(segment, &bytes[at.min(bytes.len())..], offset)?;
         let body_at = at + FRAME_HEADER_LEN;
         let body_end = body_at + header.body_len as usize;
         if body_end > bytes.len() {
@@ -261,12 +261,12 @@ fn frames_in(
 fn header_in(segment: &Segment, offset: LogOffset) -> Result<FrameHeader> {
     let mut bytes = [0; FRAME_HEADER_LEN];
     let read = segment.read_at(&mut bytes, offset)?;
-    readable(segment, &bytes[..read], offset)
+    decode_header(segment, &bytes[..read], offset)
 }
 
-/// The header and the bytes (header and body) of the item at `at`, its CRC checked.
+/// Reads the item at `at` and verifies its CRC. The returned bytes include the header.
 fn read_item_bytes(segment: &Segment, at: LogOffset, limit: u64) -> Result<(ItemHeader, Bytes)> {
-    let mut bytes = vec![0; ITEM_HEADER_LEN + ITEM_GUESS];
+    let mut bytes = vec![0; ITEM_HEADER_LEN + ITEM_READ_AHEAD];
     let mut read = segment.read_at(&mut bytes, at)?;
     let Some(header) = bytes[..read].first_chunk().map(ItemHeader::decode) else {
         return Err(damage(segment, at, "an item header of 16 bytes", format!("{read} bytes")));
@@ -303,7 +303,7 @@ fn item_read(header: ItemHeader, bytes: Bytes, frame: &FrameHeader) -> ItemRead 
     }
 }
 
-fn readable(segment: &Segment, bytes: &[u8], offset: LogOffset) -> Result<FrameHeader> {
+fn decode_header(segment: &Segment, bytes: &[u8], offset: LogOffset) -> Result<FrameHeader> {
     FrameHeader::decode(bytes, offset).map_err(|why| not_a_frame(segment, offset, why))
 }
 

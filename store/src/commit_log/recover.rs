@@ -1,19 +1,21 @@
-//! What is done with the files of a log before anything else may use them (`recover`).
+//! Crash recovery of the log.
 //!
-//! 1. An open truncation is finished.
-//! 2. Frames are read from the oldest segment on as long as each continues the one before: header readable at its place,
-//!    index, chain, node-local mark, and above the checkpoint the body's checksum. Where a segment's frames end, the next
-//!    one goes on if its first frame continues the chain.
-//!    Segments that the checkpoint covers whole are not read: their files in `raft/sparse` say what they hold, and only the
-//!    first and the last frame are looked at ([`super::sealed`]); the time does not depend on the log's size.
-//! 3. Where that ends, it is judged. Everything before the last write batch was synced, and a batch never spans two segments.
-//!    *Torn tail*: only frames of one unfinished batch, or nothing, stand behind the end; they are zeroed. *Damage*: a later
-//!    batch or a later segment's frame stands behind it, or the log ends below the last checkpoint: nothing is touched.
-//!    What the disk cannot read is never taken for a torn tail: a crash leaves old bytes or new ones.
-//!    Corruption of the last batch is truncated like a torn tail, but it may have been acknowledged. So every truncation is
-//!    first recorded in `raft/meta`, and so is a log that ends below its flush marker ([`lost_tail`]).
-//! 4. Everything accepted is synced, files and folder: a killed process leaves bytes that only the page cache has, and
-//!    Raft counts what is here as flushed.
+//! 1. Finish an interrupted truncation.
+//! 2. Accept frames from the oldest segment on while the header, index, chain and batch field are valid, and
+//!    after the checkpoint also the body checksum. Fully checkpointed segments are loaded from their sparse
+//!    index ([`super::sealed`]), so recovery time does not depend on the size of the log.
+//! 3. Classify what follows. Only the last write batch can be unsynced, and a batch never spans segments.
+//!    - *Torn tail*: only frames of one unfinished batch follow. They are zeroed.
+//!    - *Corruption*: a later batch or segment follows, the log ends before the checkpoint, or the disk
+//! returns
+//!      a read error, which no crash causes. Nothing is modified.
+//!
+//!    Corruption of the last batch is truncated like a torn tail, but may have been acknowledged. Every such
+//!    truncation, and a log that ends before its flush marker, is first recorded in `raft/meta`
+//! ([`lost_tail`]).
+//! 4. Sync the files and directory. Raft treats recovered entries as flushed, but after a process crash they
+//! may
+//!    be only in the page cache.
 
 mod lost_tail;
 mod stop;
@@ -44,7 +46,7 @@ pub(super) struct Recovered {
     pub(super) marker: FlushMarker,
     /// Batch of the last frame.
     pub(super) batch: BatchNumber,
-    /// Segments that have no file in `raft/sparse` that fits, or were read although they have one.
+    /// Sealed segments that were scanned, and whose sparse index must be written.
     pub(super) unsealed: Vec<LogOffset>,
     pub(super) report: RecoveryReport,
 }
@@ -58,19 +60,19 @@ struct Recovery<'a> {
     batch: BatchNumber,
     /// Where the last batch begins.
     batch_start: LogOffset,
-    /// Segments that were read whole and have another one behind them.
+    /// Fully scanned segments other than the last.
     unsealed: Vec<LogOffset>,
     report: RecoveryReport,
 }
 
-/// Opens the log of `files`. What it returns survives a power cut.
+/// Recovers the log of `files`. The result is durable.
 pub(super) fn recover(
     files: &GroupFiles,
     config: &CommitLogConfig,
     covered: Option<Covered>,
 ) -> Result<Recovered> {
     let dir = files.dir().join("commitlog");
-    // Before anything is opened: it replaces the folder.
+    // This replaces the directory, so it must run before any segment is opened.
     finish_install(files)?;
     create_dir_durably(&**files.fs(), &dir)?;
     let meta = files.meta().unwrap_or_default();
@@ -82,7 +84,7 @@ pub(super) fn recover(
     )?;
     let mut recovery = Recovery::new(config, &meta, covered);
     if let Some(Intent::Truncate { cut, first, old_end: _, head_crc }) = meta.intent {
-        finish(&segments, cut, first, head_crc)?;
+        finish_truncation(&segments, cut, first, head_crc)?;
         files.update_meta(|meta| meta.intent = None)?;
         recovery.report.finished_truncation = true;
     }
@@ -94,7 +96,7 @@ pub(super) fn recover(
         let remains = recovery.judge(&all[last], &stop, later)?;
         recovery.check_checkpoint(&all[last], &stop)?;
         if let Some(why) = stop.lost {
-            // Nothing behind it says what it was: refused, and left as it is.
+            // The unreadable bytes may hold acknowledged entries: fail without modifying the log.
             return Err(why);
         }
         stop.check_unused(&all[last..])?;
@@ -106,7 +108,7 @@ pub(super) fn recover(
             }
         }
         if let Some(next) = later.first() {
-            tracing::warn!(from = %next.base, "segments without a whole first frame are removed");
+            tracing::warn!(from = %next.base, "deleting segments without a valid first frame");
             segments.remove_from(next.base)?;
         }
         if remains.in_last_segment {
@@ -114,7 +116,7 @@ pub(super) fn recover(
             recovery.report.torn_bytes += end.0 - stop.at.0;
             all[last].zero(stop.at, end)?;
         }
-        recovery.write_last_batch_again(&all[last])?;
+        recovery.rewrite_last_batch(&all[last])?;
     } else {
         recovery.check_empty(&segments)?;
         if let Some(lost) = recovery.lost_tail(files, &Remains::default(), None, marked) {
@@ -159,15 +161,15 @@ pub(crate) fn inspect(
     }
 }
 
-/// Finishes a truncation. If another frame than the one to be cut stands there already, the intent was done and only its
-/// clearing was lost (one of its two slots is older): then nothing is touched.
-fn finish(segments: &Segments, cut: LogOffset, first: LogOffset, head_crc: u32) -> Result<()> {
+/// Finishes a truncation. If a different frame is already there, the truncation had completed and the intent
+/// comes from a stale meta slot, so nothing is modified.
+fn finish_truncation(segments: &Segments, cut: LogOffset, first: LogOffset, head_crc: u32) -> Result<()> {
     for at in [cut, first] {
         let Some(segment) = segments.containing(at) else { continue };
         if let Ok(header) = Scanner::new(&segment)?.certain_header(at)?
             && header.head_crc != head_crc
         {
-            tracing::warn!(%cut, "a finished truncation was still noted as open");
+            tracing::warn!(%cut, "ignoring stale intent of a completed truncation");
             return Ok(());
         }
     }
@@ -208,7 +210,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Reads frames through all segments; returns where they end: the segment and why. None if there is no segment.
+    /// Scans all segments. Returns the position in `all` where valid frames end and why, or `None` if it is
+    /// empty.
     fn read_all(
         &mut self,
         files: &GroupFiles,
@@ -238,7 +241,7 @@ impl<'a> Recovery<'a> {
         let mut last = self.skip_sealed(files, all)?;
         let mut stop = self.read_segment(&all[last])?;
         while let Some(next) = all.get(last + 1) {
-            // A missing segment is judged as what it is: the later ones do not continue this one.
+            // After a missing segment, the later ones do not continue the log.
             if next.base.0 != all[last].base.0 + self.config.segment_size || !self.continues(next)? {
                 break;
             }
@@ -250,8 +253,8 @@ impl<'a> Recovery<'a> {
         Ok((last, Some(stop)))
     }
 
-    /// Takes the oldest segments as their files in `raft/sparse` describe them, as far as the checkpoint covers all of them
-    /// and each is continued by the next. Returns how many.
+    /// Loads leading segments from their sparse index, while each is fully checkpointed and continued by the
+    /// next. Returns their number.
     fn skip_sealed(&mut self, files: &GroupFiles, all: &[Segment]) -> Result<usize> {
         let Some(covered) = self.checkpointed else { return Ok(0) };
         let mut count = 0;
@@ -278,13 +281,13 @@ impl<'a> Recovery<'a> {
         Ok(count)
     }
 
-    /// True if the segment's first frame follows the last frame read.
+    /// Returns whether the segment's first frame follows the last accepted frame.
     fn continues(&self, segment: &Segment) -> Result<bool> {
         let header = Scanner::new(segment)?.header(segment.base)?;
         Ok(header.is_ok_and(|h| h.prev_crc == self.tail.chain && self.index_follows(h.id.index)))
     }
 
-    /// The next index; only over what is purged there may be a hole.
+    /// Returns whether `index` may come next. Gaps are allowed only over purged entries.
     fn index_follows(&self, index: LogIndex) -> bool {
         let Some(last) = self.tail.index.last() else { return true };
         let next = last.index.0 + 1;
@@ -303,7 +306,7 @@ impl<'a> Recovery<'a> {
                     return Ok(Stop { lost, ..Stop::unreadable(at, why, self.tail.chain) });
                 }
             };
-            if let Some((expected, found)) = self.misfit(&header, segment_end) {
+            if let Some((expected, found)) = self.validate_header(&header, segment_end) {
                 let broken = header.batch.is_none() && header.prev_crc == self.tail.chain;
                 return Ok(Stop { broken, ..self.stop(&header, expected, found) });
             }
@@ -324,7 +327,7 @@ impl<'a> Recovery<'a> {
                         return Ok(self.stop(&header, expected, format!("{crc:08x}")));
                     }
                     self.accept(&header);
-                    self.remember(&header, body);
+                    self.cache_entry(&header, body);
                 }
                 None if header.end() > LogOffset(scanner.file_end.0.next_multiple_of(8)) => {
                     let found = format!("the file's end at {}", scanner.file_end);
@@ -336,8 +339,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// What is wrong with a readable frame at this place, as (expected, found).
-    fn misfit(&self, header: &FrameHeader, segment_end: LogOffset) -> Option<(String, String)> {
+    /// Returns `(expected, found)` if a readable header does not continue the log.
+    fn validate_header(&self, header: &FrameHeader, segment_end: LogOffset) -> Option<(String, String)> {
         let limit = u64::from(self.config.frame_limit);
         if header.total_len() > limit {
             return Some((format!("a frame of at most {limit} bytes"), header.total_len().to_string()));
@@ -350,15 +353,15 @@ impl<'a> Recovery<'a> {
         }
         if header.prev_crc != self.tail.chain {
             let first = header.offset == self.tail.base.end;
-            let by = if first { ", where the log begins by raft/meta" } else { "" };
-            let expected = format!("prev_crc {:08x}{by}", self.tail.chain);
+            let by = if first { " (the chain start in raft/meta)" } else { "" };
+            let expected = format!("prev_crc {:08x}{note}", self.tail.chain);
             return Some((expected, format!("{:08x}", header.prev_crc)));
         }
         if !self.index_follows(header.id.index) {
             let last = self.tail.index.last().map_or(0, |l| l.index.0);
             return Some((format!("index {}", last + 1), header.id.index.to_string()));
         }
-        header.batch.is_none().then(|| ("a batch field with its check".into(), "another value".into()))
+        header.batch.is_none().then(|| ("a valid batch field".into(), "a checksum mismatch".into()))
     }
 
     fn accept(&mut self, header: &FrameHeader) {
@@ -378,7 +381,7 @@ impl<'a> Recovery<'a> {
         self.report.frames += 1;
     }
 
-    fn remember(&mut self, header: &FrameHeader, body: bytes::Bytes) {
+    fn cache_entry(&mut self, header: &FrameHeader, body: bytes::Bytes) {
         self.tail.ring.push(PlacedEntry {
             entry: header.entry(body),
             offset: header.offset,
@@ -388,7 +391,7 @@ impl<'a> Recovery<'a> {
         self.tail.ring.trim(Some(header.id.index));
     }
 
-    /// The readable frame is not accepted.
+    /// Ends the scan at a frame whose header is readable.
     fn stop(&self, header: &FrameHeader, expected: String, found: String) -> Stop {
         Stop {
             at: header.offset,
@@ -402,16 +405,17 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// After a failed sync the page cache may show bytes that are not on the disk and count as clean, so that the next sync
-    /// says yes without writing them. Only the last batch can be such; written again, the sync below means it.
-    fn write_last_batch_again(&self, segment: &Segment) -> Result<()> {
+    /// Rewrites the last batch so that the next sync persists it. After a failed sync, the page cache may
+    /// mark unwritten pages clean, and later syncs succeed without writing them. Only the last batch can be
+    /// affected.
+    fn rewrite_last_batch(&self, segment: &Segment) -> Result<()> {
         let (start, end) = (self.batch_start.max(segment.base), self.tail.end);
         if self.tail.index.last().is_none() || start >= end {
             return Ok(());
         }
         let mut bytes = vec![0; (end.0 - start.0) as usize];
         let read = match segment.read_at(&mut bytes, start) {
-            // A checkpoint covers what was flushed. Whoever reads it will note the damage.
+            // Checkpointed entries were flushed. A later read records the corruption.
             Err(why) if why.is_unreadable() && self.checkpointed >= self.tail.index.last() => return Ok(()),
             read => read?,
         };

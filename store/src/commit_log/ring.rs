@@ -1,7 +1,6 @@
-//! The newest entries in memory: what replication, apply and hot reads take, and the only place from which an entry is read
-//! before it is flushed.
+//! In-memory cache of the newest entries, serving replication, apply and hot reads.
 //!
-//! What always holds: every entry that is not flushed is in the ring; entries are dense in index and rise in offset.
+//! Invariants: every unflushed entry is in the ring; indexes are consecutive and offsets increase.
 
 use std::collections::VecDeque;
 
@@ -9,7 +8,7 @@ use super::entry::PlacedEntry;
 use super::frame::{FRAME_HEADER_LEN, frame_len};
 use crate::{LogIndex, LogOffset};
 
-/// What an entry takes beside its body.
+/// Memory overhead of an entry, excluding its body.
 const ENTRY_COST: usize = size_of::<PlacedEntry>();
 
 /// The tail ring.
@@ -30,7 +29,7 @@ impl Ring {
         self.entries.push_back(entry);
     }
 
-    /// Drops the oldest entries above the limit, as far as they are flushed.
+    /// Evicts the oldest flushed entries until the ring is within its limit.
     pub(crate) fn trim(&mut self, flushed: Option<LogIndex>) {
         let Some(flushed) = flushed else { return };
         while self.bytes > self.limit {
@@ -63,7 +62,7 @@ impl Ring {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Entries from `from` (which must be held) up to `to`, as many as fit into `max_bytes`, at least one.
+    /// Returns entries in `from..to` up to `max_bytes`, but at least one. `from` must be in the ring.
     pub(super) fn range(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Vec<PlacedEntry> {
         let Some(first) = self.first() else { return Vec::new() };
         let start = (from.0 - first.0) as usize;
@@ -79,7 +78,7 @@ impl Ring {
         found
     }
 
-    /// The entry whose body holds the byte at `offset`.
+    /// Returns the entry whose body contains `offset`.
     pub(super) fn holding(&self, offset: LogOffset) -> Option<&PlacedEntry> {
         let at = self.entries.partition_point(|e| e.offset <= offset).checked_sub(1)?;
         let entry = &self.entries[at];

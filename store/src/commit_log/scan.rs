@@ -1,7 +1,7 @@
-//! Reading frames from segments one after the other, and telling a torn tail from damage.
+//! Sequential scanning of a segment's frames.
 //!
-//! What the disk cannot read is no error of the scan: it stands there as bytes that are no frame and no part of one
-//! (*holes*), so that what lies around it is found.
+//! Unreadable blocks do not fail the scan. They become *holes* of invalid bytes, so that nearby frames are
+//! found.
 
 use bytes::Bytes;
 
@@ -14,9 +14,9 @@ use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
 const WINDOW: usize = 256 << 10;
-/// Read at once where a longer read failed: what the system reads from a disk at least.
+/// The kernel's minimum read size, used to retry a failed read piece by piece.
 pub(super) const BLOCK: u64 = 4 << 10;
-/// Stands in the window where nothing could be read. Not zero: there is something.
+/// Filler for unreadable bytes. Nonzero, so that a hole is not mistaken for unwritten space.
 const HOLE: u8 = 0xFF;
 
 /// Reads a segment from front to back through a window.
@@ -26,24 +26,24 @@ pub(super) struct Scanner<'a> {
     pub(super) file_end: LogOffset,
     window: Vec<u8>,
     window_at: u64,
-    /// What could not be read in the window.
+    /// Unreadable ranges in the window.
     holes: Vec<Range<u64>>,
-    /// Why, the first time.
+    /// The first read error.
     failed: Option<StoreError>,
 }
 
-/// What a search behind a failure found.
+/// The data found after an invalid frame.
 #[derive(Debug, Default)]
 pub(super) struct Behind {
     /// End of the last bytes that are not zero.
     pub(super) leftover: Option<LogOffset>,
-    /// Readable frames with their node-local mark, if that is whole.
+    /// Readable frame headers.
     pub(super) frames: Vec<FrameHeader>,
 }
 
 impl Behind {
-    /// A frame that cannot belong to the unfinished batch: of another batch than `failed`, or, where the failed header says
-    /// nothing, one that begins a batch, or one of another batch than the first one found.
+    /// Returns a frame that cannot belong to the unfinished batch `failed`. If that batch is unknown, this is
+    /// a frame that starts a batch or whose batch differs from the first one found.
     pub(super) fn later_batch(&self, failed: Option<BatchNumber>) -> Option<&FrameHeader> {
         let mut batch = failed;
         self.frames.iter().find(|frame| {
@@ -62,7 +62,7 @@ impl<'a> Scanner<'a> {
         Ok(Self { segment, file_end, window, window_at, holes: Vec::new(), failed: None })
     }
 
-    /// Up to `len` bytes at `offset`; fewer where the file ends.
+    /// Returns up to `len` bytes at `offset`; fewer at the end of the file.
     fn bytes(&mut self, offset: LogOffset, len: usize) -> Result<&[u8]> {
         let len = (self.file_end.0.saturating_sub(offset.0)).min(len as u64) as usize;
         let inside =
@@ -89,22 +89,22 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// The same, where a part of it cannot be read.
+    /// Fills the window block by block after a read error, recording holes.
     fn fill_by_blocks(&mut self, offset: LogOffset, why: StoreError) -> Result<()> {
         let (base, end) = (self.segment.base.0, offset.0 + self.window.len() as u64);
         let mut at = offset.0;
         while at < end {
             let next = (base + ((at - base) / BLOCK + 1) * BLOCK).min(end);
-            let place = (at - offset.0) as usize..(next - offset.0) as usize;
-            let want = place.len();
-            match self.segment.read_at(&mut self.window[place.clone()], LogOffset(at)) {
+            let range = (at - offset.0) as usize..(next - offset.0) as usize;
+            let want = range.len();
+            match self.segment.read_at(&mut self.window[range.clone()], LogOffset(at)) {
                 Ok(read) if read < want => {
-                    self.window.truncate(place.start + read);
+                    self.window.truncate(range.start + read);
                     return Ok(());
                 }
                 Ok(_) => {}
                 Err(error) if error.is_unreadable() => {
-                    self.window[place].fill(HOLE);
+                    self.window[range].fill(HOLE);
                     self.holes.push(at..next);
                     self.failed.get_or_insert_with(|| why.clone());
                 }
@@ -115,13 +115,13 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Why the bytes there, which lie in the window, are not all readable.
+    /// Returns the read error if the range, which must be in the window, overlaps a hole.
     fn hole_in(&self, offset: LogOffset, len: u64) -> Option<StoreError> {
         let inside = |hole: &Range<u64>| hole.start < offset.0 + len && offset.0 < hole.end;
         if self.holes.iter().any(inside) { self.failed.clone() } else { None }
     }
 
-    /// Why the frame that begins at `offset` cannot be read, if the disk is to blame.
+    /// Returns the read error if the frame at `offset` overlaps a hole.
     pub(super) fn unreadable(&mut self, offset: LogOffset) -> Result<Option<StoreError>> {
         let header = FrameHeader::decode(self.bytes(offset, FRAME_HEADER_LEN)?, offset);
         let len = header.map_or(FRAME_HEADER_LEN as u64, |header| header.total_len());
@@ -129,7 +129,7 @@ impl<'a> Scanner<'a> {
         Ok(self.hole_in(offset, len))
     }
 
-    /// The readable header at `offset`.
+    /// Decodes the header at `offset`. A hole counts as an invalid header.
     pub(super) fn header(&mut self, offset: LogOffset) -> Result<Result<FrameHeader, NotAFrame>> {
         let header = FrameHeader::decode(self.bytes(offset, FRAME_HEADER_LEN)?, offset);
         Ok(match self.hole_in(offset, FRAME_HEADER_LEN as u64) {
@@ -140,7 +140,7 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// The same, where a header that the disk cannot read says nothing.
+    /// Like [`Self::header`], but a hole is an I/O error.
     pub(super) fn certain_header(&mut self, offset: LogOffset) -> Result<Result<FrameHeader, NotAFrame>> {
         let header = self.header(offset)?;
         match self.hole_in(offset, FRAME_HEADER_LEN as u64) {
@@ -149,7 +149,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The body of that frame, or None if the file ends before, or the disk cannot read it.
+    /// Returns the frame's body, or `None` if it is truncated or unreadable.
     pub(super) fn body(&mut self, header: &FrameHeader) -> Result<Option<Bytes>> {
         let len = header.body_len as usize;
         let start = LogOffset(header.offset.0 + FRAME_HEADER_LEN as u64);
@@ -158,7 +158,7 @@ impl<'a> Scanner<'a> {
         Ok(body.filter(|_| self.hole_in(start, len as u64).is_none()))
     }
 
-    /// The whole frame, header and padding with it, or None if the file ends before, or the disk cannot read it.
+    /// Returns the frame with header and padding, or `None` if it is truncated or unreadable.
     pub(super) fn frame(&mut self, header: &FrameHeader) -> Result<Option<&[u8]>> {
         let len = header.total_len() as usize;
         let read = self.bytes(header.offset, len)?.len();
@@ -168,8 +168,7 @@ impl<'a> Scanner<'a> {
         self.bytes(header.offset, len).map(Some)
     }
 
-    /// Looks at everything from `from` on, as far as a write batch that began at or before it can reach, for readable
-    /// frames.
+    /// Searches for readable headers within one maximum write batch of `from`.
     pub(super) fn behind(&mut self, from: LogOffset) -> Result<Behind> {
         let end = LogOffset(self.file_end.0.min(from.0 + WRITE_BATCH_MAX as u64));
         let mut found = Behind::default();

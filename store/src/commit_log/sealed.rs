@@ -1,25 +1,26 @@
-//! Where the frames of a sealed segment lie, kept beside the log so that a start need not read the segment:
-//! `raft/sparse/<segment>.idx`.
+//! Sparse indexes of sealed segments (`raft/sparse/<segment>.idx`), which let recovery skip scanning them.
 //!
 //! ```text
 //!  "MQSI" · version u16 = 2 · zero u16
-//!  base u64 · end u64 · first index u64        end: behind the last frame
+//!  base u64 · end u64 · first index u64        end: after the last frame
 //!  prev_crc u32 · chain u32                    of the first frame; head_crc of the last one
-//!  frames u32 · terms u32 · places u32 · zero u32
+//!  frames u32 · terms u32 · marks u32 · zero u32
 //!  terms times  { first index u64, term u64 }
-//!  places times { frames before it u32, (offset - base) / 8 u32 }      one per 64 KiB, the first and the last frame's
+//!  marks times  { frames before it u32, (offset - base) / 8 u32 }      one per 64 KiB, plus first and last
+//! frame
 //!  crc32c u32 of all before it                 little-endian
 //! ```
 //!
-//! Derived: a file that is missing, damaged or of another content than the segment is not used, the segment is read then.
-//! It is used only if the first and the last frame on disk are the ones it names; the chain value of the last one stands for
-//! all before it. So one that a truncation made obsolete does no harm.
+//! The file is derived data: if it is missing, corrupt or stale, the segment is scanned. It is used only if
+//! it matches the first and last frame on disk, whose chain value covers all earlier frames, so an index made
+//! stale by truncation is harmless.
 
 use std::io::IoSlice;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use bytes::Buf;
 use super::handle::Shared;
 use super::scan::Scanner;
 use crate::error::Result;
@@ -33,7 +34,7 @@ const MAGIC: &[u8; 4] = b"MQSI";
 const VERSION: u16 = 2;
 const HEADER_LEN: usize = 56;
 
-/// Segments that wait to be written down; one that does not fit is read at the next start instead.
+/// Capacity of the sealer's queue. A segment that does not fit is scanned at the next start.
 const QUEUE: usize = 64;
 
 /// A sealed segment as its file describes it.
@@ -76,95 +77,67 @@ impl Sealed {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk::<4>()?;
-        let whole = crc32c::crc32c(body) == u32::from_le_bytes(*crc);
-        let (head, mut rest) = body.split_at_checked(HEADER_LEN)?;
-        if !whole || &head[..4] != MAGIC || u16::from_le_bytes([head[4], head[5]]) != VERSION {
-            return None;
+        let (mut header, mut rest) = body.split_at_checked(HEADER_LEN)?;
+        header = header.strip_prefix(MAGIC)?;
+        if crc32c::crc32c(body) != u32::from_le_bytes(*crc) || header.get_u16_le() != VERSION {
+        return None;
         }
-        let u64_at = |at: usize| head[at..].first_chunk().map(|raw| u64::from_le_bytes(*raw));
-        let u32_at = |at: usize| head[at..].first_chunk().map(|raw| u32::from_le_bytes(*raw));
-        let (count, terms, places) = (u32_at(40)?, u32_at(44)? as usize, u32_at(48)? as usize);
-        if rest.len() != terms.checked_mul(16)?.checked_add(places.checked_mul(8)?)? {
-            return None;
+        header.advance(2);
+        let [base, end, first] = [(); 3].map(|()| header.get_u64_le());
+        let [prev_crc, chain, count, terms, marks] = [(); 5].map(|()| header.get_u32_le());
+        if rest.len() as u64 != 16 * u64::from(terms) + 8 * u64::from(marks) {
+        return None;
         }
-        let mut list = Vec::with_capacity(terms);
-        for _ in 0..terms {
-            let (index, behind) = rest.split_first_chunk::<8>()?;
-            let (term, behind) = behind.split_first_chunk::<8>()?;
-            list.push((u64::from_le_bytes(*index), Term(u64::from_le_bytes(*term))));
-            rest = behind;
-        }
-        let mut marks = Vec::with_capacity(places);
-        while let Some((at, behind)) = rest.split_first_chunk::<4>() {
-            let (unit, behind) = behind.split_first_chunk::<4>()?;
-            marks.push(Mark { at: u32::from_le_bytes(*at), unit: u32::from_le_bytes(*unit) });
-            rest = behind;
-        }
-        let rise = marks.windows(2).all(|pair| pair[0].at < pair[1].at && pair[0].unit < pair[1].unit);
-        let ends = (marks.first()?, marks.last()?.at.checked_add(1)?);
-        if !rise || *ends.0 != (Mark { at: 0, unit: 0 }) || ends.1 != count {
-            return None;
-        }
-        let frames =
-            Frames { base: u64_at(8)?, end: u64_at(16)?, first: u64_at(24)?, count, terms: list, marks };
-        Some(Self { frames, prev_crc: u32_at(32)?, chain: u32_at(36)? })
+        let terms = (0..terms).map(|_| (rest.get_u64_le(), Term(rest.get_u64_le()))).collect();
+        let marks: Vec<_> = (0..marks).map(|_| Mark { at: rest.get_u32_le(), unit: rest.get_u32_le() }).collect();
+        let valid = marks.windows(2).all(|pair| pair[0].at < pair[1].at && pair[0].unit < pair[1].unit)
+        && *marks.first()? == (Mark { at: 0, unit: 0 })
+        && marks.last()?.at.checked_add(1)? == count;
+        valid.then_some(Self { frames: Frames { base, end, first, count, terms, marks }, prev_crc, chain })
     }
 
-    /// What the file of this segment says, if that is what the segment holds: its first and its last frame are read.
+    /// Loads the segment's sparse index if it matches the first and last frame on disk.
     pub(super) fn load(files: &GroupFiles, segment: &Segment) -> Result<Option<Self>> {
         let path = path_of(files, segment.base);
-        let file = match files.fs().open(&path, OpenMode::Read) {
-            Ok(file) => file,
-            Err(error) if error.is_not_found() => return Ok(None),
-            Err(error) => {
-                tracing::warn!(%error, "not used, its segment is read");
-                return Ok(None);
-            }
-        };
-        let read = file.len().and_then(|len| {
-            let mut bytes = vec![0; len as usize];
-            let read = file.read_at(&mut bytes, 0)?;
-            bytes.truncate(read);
-            Ok(bytes)
-        });
-        let sealed = match read {
-            Ok(bytes) => Self::decode(&bytes),
-            Err(error) => {
-                tracing::warn!(%error, "not used, its segment is read");
+        let sealed = match crate::state::read_all(&**files.fs(), &path) {
+        Ok(bytes) => Self::decode(&bytes),
+        Err(error) if error.is_not_found() => return Ok(None),
+        Err(error) => {
+        tracing::warn!(%error, "failed to read sparse index; scanning the segment");
                 return Ok(None);
             }
         };
         let Some(sealed) = sealed.filter(|sealed| sealed.frames.base == segment.base.0) else {
-            tracing::warn!(path = %path.display(), "damaged, its segment is read");
+            tracing::warn!(path = %path.display(), "sparse index is corrupt; scanning the segment");
             return Ok(None);
         };
-        if sealed.fits(segment)? {
+        if sealed.matches(segment)? {
             return Ok(Some(sealed));
         }
-        tracing::info!(path = %path.display(), "of an older content, its segment is read");
+        tracing::info!(path = %path.display(), "sparse index is stale; scanning the segment");
         Ok(None)
     }
 
-    fn fits(&self, segment: &Segment) -> Result<bool> {
+    fn matches(&self, segment: &Segment) -> Result<bool> {
         let mut scanner = Scanner::new(segment)?;
         let (first, last) = self.frames.ends();
-        let (Ok(one), Ok(other)) = (scanner.header(segment.base)?, scanner.header(last.1)?) else {
+        let (Ok(head), Ok(tail_frame)) = (scanner.header(segment.base)?, scanner.header(last.1)?) else {
             return Ok(false);
         };
-        Ok((one.id, one.prev_crc) == (first, self.prev_crc)
-            && (other.id, other.head_crc, other.end().0) == (last.0, self.chain, self.frames.end)
-            && other.end() <= LogOffset(scanner.file_end.0.next_multiple_of(8)))
+        Ok((head.id, head.prev_crc) == (first, self.prev_crc)
+            && (tail_frame.id, tail_frame.head_crc, tail_frame.end().0) == (last.0, self.chain, self.frames.end)
+            && tail_frame.end() <= LogOffset(scanner.file_end.0.next_multiple_of(8)))
     }
 
-    /// Writes the file of a segment whose frames these are; it survives a power cut on return.
+    /// Durably writes the sparse index of a segment.
     pub(super) fn write(files: &GroupFiles, segment: &Segment, frames: Frames) -> Result<()> {
         let mut scanner = Scanner::new(segment)?;
         let (_, last) = frames.ends();
-        let (Ok(one), Ok(other)) = (scanner.header(segment.base)?, scanner.header(last.1)?) else {
+        let (Ok(head), Ok(tail_frame)) = (scanner.header(segment.base)?, scanner.header(last.1)?) else {
             return Ok(());
         };
-        let sealed = Self { frames, prev_crc: one.prev_crc, chain: other.head_crc };
-        if !sealed.fits(segment)? {
+        let sealed = Self { frames, prev_crc: head.prev_crc, chain: tail_frame.head_crc };
+        if !sealed.matches(segment)? {
             return Ok(());
         }
         let path = path_of(files, segment.base);
@@ -182,7 +155,7 @@ impl Sealed {
     }
 }
 
-/// Removes the files of segments that are gone.
+/// Deletes the sparse indexes of segments before `below`.
 pub(super) fn remove(files: &GroupFiles, below: LogOffset) -> Result<()> {
     let dir = files.dir().join("raft").join("sparse");
     if !files.fs().exists(&dir)? {
@@ -197,7 +170,7 @@ pub(super) fn remove(files: &GroupFiles, below: LogOffset) -> Result<()> {
     Ok(())
 }
 
-/// The thread that writes sealed segments down, away from the log writer.
+/// Background thread that writes sparse indexes.
 pub(crate) struct Sealer {
     queue: Option<SyncSender<LogOffset>>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -216,12 +189,12 @@ impl Sealer {
         Ok(Self { queue: Some(queue), thread: Some(thread) })
     }
 
-    /// Never waits. Every frame of the segment is flushed.
+    /// Queues a fully flushed segment for indexing. Never blocks.
     pub(crate) fn seal(&self, base: LogOffset) {
         if let Some(queue) = &self.queue
             && queue.try_send(base).is_err()
         {
-            tracing::debug!(%base, "read at the next start instead");
+            tracing::debug!(%base, "sealer queue is full; the segment will be scanned at the next start");
         }
     }
 }
@@ -232,7 +205,7 @@ impl Drop for Sealer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of sealed segments panicked");
+            tracing::error!("the log sealer panicked");
         }
     }
 }
@@ -242,19 +215,19 @@ fn run(shared: &Shared, sealed: &Receiver<LogOffset>) {
         if shared.tail.lock().failed.is_some() {
             return;
         }
-        if let Err(error) = write_down(shared, base) {
-            // Derived data: nothing is lost. As with the log, what failed is not tried again by this process.
-            tracing::warn!(%error, %base, "sealed segments are not written down any more, the next start reads them");
+        if let Err(error) = seal_segment(shared, base) {
+            // The index is derived data, so nothing is lost. As with the log, failed writes are not retried.
+            tracing::warn!(%error, %base, "failed to write sparse index; new segments will be scanned at the next start");
             return;
         }
     }
 }
 
-/// Writes the file of a segment that is flushed whole, and keeps only some of its places in memory from now on.
-pub(super) fn write_down(shared: &Shared, base: LogOffset) -> Result<()> {
+/// Writes the sparse index of a fully flushed segment and thins its in-memory offsets.
+pub(super) fn seal_segment(shared: &Shared, base: LogOffset) -> Result<()> {
     let frames = {
         let mut tail = shared.tail.lock();
-        // A truncation may have opened it again: what is not flushed cannot be read from the file.
+        // A truncation may have reopened the segment, and unflushed frames cannot be read from disk.
         let last = tail.index.segment(base).map(|(_, last, _)| last.index);
         if last.is_none() || last > tail.flushed {
             return Ok(());
@@ -271,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_comes_back_as_it_went_in_and_every_flipped_bit_and_cut_is_noticed() {
+    fn index_round_trips_and_detects_bit_flips_and_truncation() {
         let frames = Frames {
             base: 4096,
             end: 8000,
@@ -291,8 +264,8 @@ mod tests {
         assert!((0..bytes.len()).all(|len| Sealed::decode(&bytes[..len]).is_none()));
     }
 
-    /// A log of `segments` GiB whose bodies are holes in the files.
-    fn hollow_log(
+    /// Creates a log of `segments` GiB in sparse files.
+    fn sparse_log(
         dir: &std::path::Path,
         config: &super::super::CommitLogConfig,
         segments: u64,
@@ -322,13 +295,13 @@ mod tests {
         crate::EntryId::new(1, entry.index.0 - 1)
     }
 
-    /// RB-40: 20 GiB of log open in less than 2 s, as they are not read.
+    /// A 20 GiB log opens in under 2 s because sealed segments are not scanned.
     #[test]
     fn a_start_does_not_depend_on_the_size_of_the_log() {
         use super::super::{CommitLog, CommitLogConfig};
         let dir = tempfile::tempdir().expect("a temporary folder");
         let config = CommitLogConfig { chain_start: 5, ..CommitLogConfig::default() };
-        let last = hollow_log(dir.path(), &config, 20);
+        let last = sparse_log(dir.path(), &config, 20);
         let open = || {
             let files = GroupFiles::open(Arc::new(crate::fs::OsFileSystem), dir.path()).expect("opens");
             CommitLog::open(Arc::new(files), config.clone(), Some(last)).expect("opens")

@@ -1,5 +1,5 @@
-//! The log's end as appends see it, and the queue to the writer. One short lock around both, so that the queue's order is
-//! the order in which places were given.
+//! The in-memory end of the log and the writer's queue. One lock guards both, so jobs are queued in offset
+//! order.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use crate::group_files::VoteRecord;
 use crate::log_index::EntryIndex;
 use crate::{EntryId, LogIndex, LogOffset, StoreError};
 
-/// A frame on its way to the disk.
+/// A frame waiting to be written.
 #[derive(Debug)]
 pub(crate) struct QueuedFrame {
     pub(crate) id: EntryId,
@@ -30,7 +30,7 @@ impl QueuedFrame {
     }
 }
 
-/// What is cut by a truncation: see [`crate::group_files::Intent`].
+/// The range removed by a truncation; see [`crate::group_files::Intent`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cut {
     pub(crate) cut: LogOffset,
@@ -39,7 +39,7 @@ pub(crate) struct Cut {
     pub(crate) head_crc: u32,
 }
 
-/// Something for the writer to do.
+/// An operation for the writer.
 pub(crate) enum Work {
     Append {
         frames: Vec<QueuedFrame>,
@@ -53,25 +53,24 @@ pub(crate) enum Work {
         epoch: u64,
     },
     Purge(EntryId),
-    /// Only tells that everything before it is done.
+    /// Completes once all earlier operations have.
     Barrier,
 }
 
-/// Work with when it came and whom to tell.
+/// A queued operation and its callback.
 pub(crate) struct Job {
     pub(crate) work: Work,
     pub(crate) queued_at: Instant,
     pub(crate) done: FlushCallback,
 }
 
-/// Where the log goes on when it holds no entries.
+/// The offset and chain value before the first indexed entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Base {
     pub(crate) end: LogOffset,
     pub(crate) chain: u32,
 }
 
-/// See the module.
 pub(crate) struct Tail {
     /// Every frame from `base` on, also those that Raft has purged.
     pub(crate) index: EntryIndex,
@@ -81,7 +80,7 @@ pub(crate) struct Tail {
     /// head_crc of the last frame.
     pub(crate) chain: u32,
     pub(crate) purged: Option<EntryId>,
-    /// What a checkpoint covers is never cut.
+    /// Entries up to here cannot be truncated.
     pub(crate) checkpointed: Option<LogIndex>,
     /// Number of truncations so far.
     pub(crate) epoch: u64,
@@ -95,7 +94,7 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// First entry that Raft has.
+    /// Returns the first unpurged entry.
     pub(crate) fn first(&self) -> Option<EntryId> {
         let first = self.index.first()?;
         match self.purged {
@@ -104,17 +103,17 @@ impl Tail {
         }
     }
 
-    /// Last entry that Raft has.
+    /// Returns the last unpurged entry.
     pub(crate) fn last(&self) -> Option<EntryId> {
         self.index.last().filter(|last| self.purged.is_none_or(|p| last.index > p.index))
     }
 
-    /// Index that the next entry must have; None if any will do.
+    /// Returns the index that the next entry must have, or `None` if any is allowed.
     pub(crate) fn next(&self) -> Option<LogIndex> {
         self.last().or(self.purged).map(|id| LogIndex(id.index.0 + 1))
     }
 
-    /// Why nothing can be appended any more.
+    /// Returns the error for new operations if the log has failed or is stopping.
     pub(crate) fn refusal(&self) -> Option<StoreError> {
         self.failed.clone().or_else(|| self.stopping.then_some(StoreError::Stopped))
     }
@@ -124,7 +123,7 @@ impl Tail {
         StoreError::Missing { index, first: self.first().map_or(next, |f| f.index), end: next }
     }
 
-    /// Gives the entries their places, makes them readable, and queues them. Nothing is changed on an error.
+    /// Assigns offsets to the entries, makes them readable and queues them. Changes nothing on error.
     pub(crate) fn append(
         &mut self,
         config: &CommitLogConfig,
@@ -171,19 +170,21 @@ impl Tail {
         self.queue.push_back(Job { work, queued_at: Instant::now(), done });
     }
 
-    /// Takes everything above `kept` out of memory. `first_cut` is the frame behind it: (prev_crc, head_crc).
-    pub(crate) fn cut(&mut self, kept: Option<LogIndex>, first: LogOffset, first_cut: (u32, u32)) -> Cut {
+    /// Removes entries after `kept` from memory. `first_crcs` is the first removed frame's (prev_crc,
+    /// head_crc).
+    pub(crate) fn truncate(&mut self, kept: Option<LogIndex>, first: LogOffset, first_crcs: (u32, u32)) -> Cut {
         let end = kept.and_then(|k| self.index.end(k)).unwrap_or(self.base.end);
-        let cut = Cut { cut: end, first, old_end: self.end, head_crc: first_cut.1 };
+        let cut = Cut { cut: end, first, old_end: self.end, head_crc: first_crcs.1 };
         self.index.truncate(kept);
         self.ring.truncate(kept);
-        (self.end, self.chain) = (end, first_cut.0);
+        (self.end, self.chain) = (end, first_crcs.0);
         self.epoch += 1;
         self.flushed = self.flushed.min(kept);
         cut
     }
 
-    /// Entries up to `upto` are no longer Raft's. Above the end: the log goes on behind it, at the present place.
+    /// Purges entries up to `upto`. If that is past the end, the log continues after it at the current
+    /// offset.
     pub(crate) fn purge(&mut self, upto: EntryId) {
         if self.purged.is_some_and(|p| p.index >= upto.index) {
             return;

@@ -1,4 +1,4 @@
-//! Frames one after the other, by place: what was purged from the Raft log is visited, too, as long as its bytes are there.
+//! Access by physical offset, including purged frames that are still on disk.
 
 use super::entry::{ItemRead, PlacedEntry};
 use super::frame::{FRAME_HEADER_LEN, FrameHeader};
@@ -12,8 +12,8 @@ use crate::{LogOffset, StoreError};
 const STEP: usize = 1 << 20;
 
 impl CommitLog {
-    /// Visits the frames that begin in `from..to`, as far as they are flushed; `from` is where a frame or a segment begins.
-    /// Everything is checked. Gives the place behind the last visited frame. Blocks on the disk.
+    /// Verifies and visits the flushed frames that start in `from..to`, and returns the end of the last one.
+    /// `from` must be the start of a frame or segment. Blocks.
     pub fn visit_frames(
         &self,
         from: LogOffset,
@@ -40,14 +40,14 @@ impl CommitLog {
         Ok(at)
     }
 
-    /// The chain value of the frame at `offset`, which stands for it and for everything before it. An error says that no
-    /// frame begins there, which may be the caller's mistake: it is not noted as damage.
+    /// Returns the chain value of the frame at `offset`. The offset may be wrong, so a failure is not
+    /// recorded as corruption.
     pub fn chain_at(&self, offset: LogOffset) -> Result<u32> {
         self.read_header(offset).map(|header| header.head_crc)
     }
 
-    /// The item whose body begins at `body_offset`, if one does; unlike [`Self::read_item`] for places that somebody guessed:
-    /// what is no item there is nobody's damage. Only for what lies below the applied end. Blocks on the disk.
+    /// Like [`Self::read_item`], for untrusted offsets: returns `None` instead of recording corruption if no
+    /// item starts there. The offset must be before the applied end. Blocks.
     pub fn item_at(&self, body_offset: LogOffset) -> Result<Option<ItemRead>> {
         if let Some(item) = self.read_item_hot(body_offset) {
             return Ok(Some(item));
@@ -60,7 +60,7 @@ impl CommitLog {
             (LogOffset(body_offset.0 - ITEM_HEADER_LEN as u64), self.shared().tail.lock().epoch);
         match self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at)) {
             Err(StoreError::Corrupt { .. }) => Ok(None),
-            // Unlike a place that was guessed wrong this is the disk's doing.
+            // Unlike a wrong offset, a read error is a disk fault.
             unreadable => self.settle(at, epoch, unreadable.map(Some)),
         }
     }

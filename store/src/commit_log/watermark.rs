@@ -1,26 +1,26 @@
-//! What the local disk holds for sure: the log id up to which everything is flushed.
+//! The flushed watermark: the last entry that is durable on the local disk.
 //!
-//! What always holds: the mark never covers an entry whose write was not followed by a successful fdatasync, nor one that
-//! a truncation took away; it only falls by a truncation, before that call returns.
+//! Invariants: it never covers an entry that is unsynced or truncated. Only a truncation lowers it, and does
+//! so before returning.
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Result, StoreError};
 use crate::{EntryId, LogIndex};
 
-/// The writer's own flushed mark, read without Raft.
+/// The log writer's flushed watermark, readable independently of Raft.
 pub trait FlushedWatermark: Send + Sync {
-    /// Last entry that survives a power cut here, with everything before it.
+    /// Returns the last entry of the durable prefix of the log.
     fn flushed(&self) -> Option<EntryId>;
 
-    /// Blocks until `flushed` is at or above `index`; the writer's error when it stopped before. Must not be called on
-    /// an async worker.
+    /// Blocks until `index` is flushed, or returns the writer's error if it stops first. Not for async
+    /// workers.
     fn wait(&self, index: LogIndex) -> Result<()>;
 }
 
 /// A truncation that the writer has not done yet.
 #[derive(Debug)]
-struct OpenCut {
+struct PendingTruncation {
     epoch: u64,
     kept: Option<EntryId>,
 }
@@ -28,12 +28,11 @@ struct OpenCut {
 #[derive(Debug, Default)]
 struct Mark {
     flushed: Option<EntryId>,
-    cuts: Vec<OpenCut>,
+    truncations: Vec<PendingTruncation>,
     ended: Option<StoreError>,
     waiting: usize,
 }
 
-/// The mark of one log.
 #[derive(Debug, Default)]
 pub(crate) struct Watermark {
     mark: Mutex<Mark>,
@@ -45,11 +44,10 @@ impl Watermark {
         Self { mark: Mutex::new(Mark { flushed, ..Mark::default() }), changed: Condvar::new() }
     }
 
-    /// Entries up to `last`, appended after `epoch` truncations, are flushed. What a later truncation took away is not
-    /// counted.
+    /// Raises the watermark to `last`, appended after `epoch` truncations. Excludes entries truncated since.
     pub(crate) fn raise(&self, last: EntryId, epoch: u64) {
         let mut mark = self.mark.lock();
-        let kept = mark.cuts.iter().filter(|c| c.epoch > epoch).map(|c| c.kept).min_by_key(index_of);
+        let kept = mark.truncations.iter().filter(|c| c.epoch > epoch).map(|c| c.kept).min_by_key(index_of);
         let last = match kept {
             Some(kept) if index_of(&kept) < index_of(&Some(last)) => kept,
             _ => Some(last),
@@ -62,21 +60,21 @@ impl Watermark {
         }
     }
 
-    /// The truncation number `epoch` keeps entries up to `kept`.
+    /// Registers truncation `epoch`, which keeps entries up to `kept`.
     pub(crate) fn lower(&self, kept: Option<EntryId>, epoch: u64) {
         let mut mark = self.mark.lock();
-        mark.cuts.push(OpenCut { epoch, kept });
+        mark.truncations.push(PendingTruncation { epoch, kept });
         if index_of(&mark.flushed) > index_of(&kept) {
             mark.flushed = kept;
         }
     }
 
-    /// The writer has done truncation `epoch`: everything that it takes away was written before.
+    /// Records that the writer has executed truncation `epoch`, and so all appends queued before it.
     pub(crate) fn cut_done(&self, epoch: u64) {
-        self.mark.lock().cuts.retain(|c| c.epoch != epoch);
+        self.mark.lock().truncations.retain(|c| c.epoch != epoch);
     }
 
-    /// The log goes on behind `purged` without having entries up to it.
+    /// Advances to `purged`, which may be past the last entry.
     pub(crate) fn skip_to(&self, purged: EntryId) {
         let mut mark = self.mark.lock();
         if index_of(&Some(purged)) > index_of(&mark.flushed) {
@@ -85,7 +83,7 @@ impl Watermark {
         self.changed.notify_all();
     }
 
-    /// Nothing is flushed any more.
+    /// Fails all current and future waiters.
     pub(crate) fn end(&self, why: StoreError) {
         let mut mark = self.mark.lock();
         mark.ended.get_or_insert(why);
@@ -125,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_truncation_took_away_is_never_counted() {
+    fn truncated_entries_are_never_counted() {
         let mark = Watermark::new(Some(EntryId::new(1, 5)));
         mark.lower(Some(EntryId::new(1, 3)), 1);
         assert_eq!(mark.flushed(), Some(EntryId::new(1, 3)));

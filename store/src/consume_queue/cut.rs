@@ -1,4 +1,4 @@
-//! Restart: what lies on disk, and cutting it to what the state's checkpoint knows.
+//! Restart: discovers the queue files on disk and truncates them to the checkpoint.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,19 +13,19 @@ use super::{FILE_LEN, QueueId, UNITS_PER_FILE};
 use crate::fs::FileSystem;
 use crate::{QueueOffset, StoreError};
 
-/// A file of a queue on disk: its number and its length; none when no plain file has its name.
+/// A queue file's number and length. The length is `None` if the path is not a regular file.
 pub(super) type FoundFile = (u64, Option<u64>);
 
 /// A queue on disk.
-pub(super) struct Found {
+pub(super) struct FoundQueue {
     pub id: QueueId,
-    /// In order.
+    /// Sorted by number.
     pub files: Vec<FoundFile>,
 }
 
-impl Found {
-    /// The range covered without a gap from the first file on. A file behind a short one can only be left over from before
-    /// a crash of the machine; it is not counted, and the cut removes it.
+impl FoundQueue {
+    /// Returns the contiguous offset range from the first file. Files after a short one are left over from a
+    /// power loss; they are ignored here and deleted by truncation.
     pub fn range(&self) -> (u64, u64) {
         let Some((first, _)) = self.files.first() else { return (0, 0) };
         let min = first * UNITS_PER_FILE;
@@ -40,14 +40,14 @@ impl Found {
     }
 }
 
-/// All queues below `root`, each looked at once. Names that are not ours are left alone.
-pub(super) fn find_queues(fs: &dyn FileSystem, root: &Path) -> Result<Vec<Found>, StoreError> {
+/// Lists all queues under `root`, ignoring unrecognized names.
+pub(super) fn find_queues(fs: &dyn FileSystem, root: &Path) -> Result<Vec<FoundQueue>, StoreError> {
     let mut found = Vec::new();
     for topic in fs.read_dir(root)? {
         let Some((topic_id, incarnation)) = parse_topic_dir(&topic) else { continue };
         for queue in fs.read_dir(&root.join(&topic))? {
             let Ok(queue) = queue.parse() else { continue };
-            found.push(Found { id: QueueId { topic_id, incarnation, queue }, files: Vec::new() });
+            found.push(FoundQueue { id: QueueId { topic_id, incarnation, queue }, files: Vec::new() });
         }
     }
     in_parts(&mut found, |part| {
@@ -69,7 +69,7 @@ fn file_numbers(fs: &dyn FileSystem, root: &Path, id: QueueId) -> Result<Vec<u64
 }
 
 /// See [`QueueTable::cut`](super::QueueTable::cut).
-pub(super) fn cut(
+pub(super) fn truncate(
     table: &Table,
     next: &BTreeMap<QueueId, QueueOffset>,
     minimums: &BTreeMap<QueueId, QueueOffset>,
@@ -81,35 +81,35 @@ pub(super) fn cut(
         let (first, max) = queues.get(id).map_or((0, 0), |queue| queue.range());
         let min = minimums.get(id).map_or(first, |min| min.0);
         if min == next.0 {
-            continue; // Nothing is counted on.
+            continue; // The checkpoint needs no units.
         }
         if next.0 < min || next.0 > max || first > min {
-            return Err(lost(table, *id, next.0, first, max));
+            return Err(short_queue_error(table, *id, next.0, first, max));
         }
     }
     for (id, min) in minimums {
         let empty = next.get(id) == Some(min) && min.0 > 0;
         if empty && !queues.contains_key(id) {
-            make_room(table, &mut writer.dirty, *id, min.0)?;
+            create_tail_file(table, &mut writer.dirty, *id, min.0)?;
             queues.insert(*id, std::sync::Arc::new(super::queue::Queue::new(*id, min.0, min.0)));
         }
     }
     let on_disk: Vec<QueueId> = queues.keys().copied().collect();
     for id in on_disk {
         let Some(next) = next.get(&id) else {
-            // Deleted at or below the checkpoint; or made behind it, then the replay begins it anew.
+            // Deleted before the checkpoint, or created after it, in which case replay recreates it.
             queues.remove(&id);
             writer.removed.insert(id);
             continue;
         };
         let (first, _) = queues[&id].range();
         let min = minimums.get(&id).map_or(first, |min| min.0);
-        if cut_files(table, id, next.0)?.removed {
+        if truncate_files(table, id, next.0)?.removed {
             writer.dirty.folders.insert(queue_dir(&table.root, id));
         }
-        let kept = FileId::of(id, next.0.max(1) - 1);
+        let kept = FileId::containing(id, next.0.max(1) - 1);
         if next.0 > min {
-            // Its cut must not be undone by a crash of the machine while newer units are counted on.
+            // Sync the truncation before a checkpoint relies on newer units.
             writer.dirty.files.insert(kept);
         }
         queues.insert(id, std::sync::Arc::new(super::queue::Queue::new(id, min, next.0)));
@@ -117,8 +117,8 @@ pub(super) fn cut(
     Ok(())
 }
 
-/// See [`QueueTable::cut_proven`](super::QueueTable::cut_proven). What [`find_queues`] saw decides: a queue whose files have
-/// the lengths that the checkpoint says costs no call of the file system.
+/// See [`QueueTable::cut_proven`](super::QueueTable::cut_proven). Uses the lengths from [`find_queues`], so a
+/// queue that already matches the checkpoint needs no I/O.
 pub(super) fn cut_proven(
     table: &Table,
     tails: &[QueueRun],
@@ -133,34 +133,34 @@ pub(super) fn cut_proven(
         let (id, next) = (tail.id, tail.next.0);
         let on_disk = found.remove(&id);
         let Some(min) = minimums.get(&id).map(|min| min.0).or((next > 0).then_some(0)) else {
-            // It never held a message as of the checkpoint: the replay begins it anew.
+            // The queue was still empty at the checkpoint; replay recreates it.
             writer.removed.extend(on_disk.map(|_| id));
             continue;
         };
         if on_disk.is_none() {
-            writer.dirty.new_file(table.fs.as_ref(), &table.root, FileId::of(id, next))?;
+            writer.dirty.new_file(table.fs.as_ref(), &table.root, FileId::containing(id, next))?;
         }
         let mut files: BTreeMap<u64, Option<u64>> = on_disk.into_iter().flatten().collect();
-        lost_stretches(table, id, (min, next), &mut files, &mut missing)?;
-        let Cut { removed, shortened } = cut_found(table, id, next, files)?;
+        find_missing_ranges(table, id, (min, next), &mut files, &mut missing)?;
+        let Truncated { removed, shortened } = truncate_found(table, id, next, files)?;
         if removed {
             writer.dirty.folders.insert(queue_dir(&table.root, id));
         }
         if min == next {
-            make_room(table, &mut writer.dirty, id, next)?;
+            create_tail_file(table, &mut writer.dirty, id, next)?;
         } else if shortened {
-            // Must not be undone by a crash of the machine while newer units are counted on.
-            writer.dirty.files.insert(FileId::of(id, next - 1));
+            // Sync the truncation before a checkpoint relies on newer units.
+            writer.dirty.files.insert(FileId::containing(id, next - 1));
         }
         queues.insert(id, std::sync::Arc::new(Queue::unproven(*tail, min)));
     }
-    // Deleted at or below the checkpoint; or made behind it, then the replay begins them anew.
+    // Deleted before the checkpoint, or created after it, in which case replay recreates them.
     writer.removed.extend(found.into_keys());
     Ok(missing)
 }
 
-/// Notes the stretches of `min..next` whose files are missing or short, and makes those files.
-fn lost_stretches(
+/// Records the parts of `min..next` whose files are missing or short, and creates the missing files.
+fn find_missing_ranges(
     table: &Table,
     id: QueueId,
     (min, next): (u64, u64),
@@ -169,25 +169,25 @@ fn lost_stretches(
 ) -> Result<(), StoreError> {
     let mut at = min;
     while at < next {
-        let file = FileId::of(id, at);
+        let file = FileId::containing(id, at);
         let end = next.min(file.first() + UNITS_PER_FILE);
         let len = files.entry(file.number).or_default();
         if len.is_none() {
-            tracing::warn!(queue = %id, file = file.number, "a file of a ConsumeQueue is missing");
+            tracing::warn!(queue = %id, file = file.number, "ConsumeQueue file is missing");
             *len = Some(remade(table.fs.as_ref(), &file_path(&table.root, file))?.len()?);
         }
-        let held = file.first() + len.unwrap_or(0) / UNIT_LEN as u64;
-        if held < end {
-            missing.0.push((id, at.max(held), end));
+        let available = file.first() + len.unwrap_or(0) / UNIT_LEN as u64;
+        if available < end {
+            missing.0.push((id, at.max(available), end));
         }
         at = end;
     }
     Ok(())
 }
 
-/// Makes the file in which a queue goes on at `next`; what lies before it there is never read before it is proven.
-fn make_room(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) -> Result<(), StoreError> {
-    let file = FileId::of(id, next);
+/// Creates the file in which the queue continues at `next`. Earlier bytes are never read unverified.
+fn create_tail_file(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) -> Result<(), StoreError> {
+    let file = FileId::containing(id, next);
     if byte_of(next) > 0 {
         dirty.new_file(table.fs.as_ref(), &table.root, file)?;
         let path = file_path(&table.root, file);
@@ -197,32 +197,32 @@ fn make_room(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) -> Result
     Ok(())
 }
 
-/// What a cut did.
+/// The changes made by a truncation.
 #[derive(Default)]
-struct Cut {
+struct Truncated {
     removed: bool,
     shortened: bool,
 }
 
-/// Removes files behind `next` and gives the others their length.
-fn cut_files(table: &Table, id: QueueId, next: u64) -> Result<Cut, StoreError> {
+/// Deletes the files after `next` and sets the length of the others.
+fn truncate_files(table: &Table, id: QueueId, next: u64) -> Result<Truncated, StoreError> {
     table.files.forget(id);
     let fs = table.fs.as_ref();
     let len = |number| fs.len(&file_path(&table.root, FileId { queue: id, number })).ok();
     let numbers = file_numbers(fs, &table.root, id)?;
-    cut_found(table, id, next, numbers.into_iter().map(|number| (number, len(number))).collect())
+    truncate_found(table, id, next, numbers.into_iter().map(|number| (number, len(number))).collect())
 }
 
-/// As [`cut_files`], of files whose lengths are known.
-fn cut_found(
+/// Like [`cut_files`], with known file lengths.
+fn truncate_found(
     table: &Table,
     id: QueueId,
     next: u64,
     files: BTreeMap<u64, Option<u64>>,
-) -> Result<Cut, StoreError> {
+) -> Result<Truncated, StoreError> {
     let fs = table.fs.as_ref();
     let first = files.first_key_value().map(|(number, _)| *number);
-    let mut cut = Cut::default();
+    let mut truncated = Truncated::default();
     for (number, len) in files.into_iter().rev() {
         let file = FileId { queue: id, number };
         let path = file_path(&table.root, file);
@@ -232,7 +232,7 @@ fn cut_found(
             } else {
                 fs.remove_dir_all(&path)?
             }
-            cut.removed = true;
+            truncated.removed = true;
             continue;
         }
         let keep = if file.first() >= next {
@@ -244,13 +244,13 @@ fn cut_found(
         };
         if len != Some(keep) {
             remade(fs, &path)?.set_len(keep)?;
-            cut.shortened = true;
+            truncated.shortened = true;
         }
     }
-    Ok(cut)
+    Ok(truncated)
 }
 
-/// Unlinks the files of which every unit lies below `min`, but never the last one: its name tells where the queue is.
+/// Deletes files entirely below `min`, except the last, whose name preserves the queue's offset.
 pub(super) fn remove_below(table: &Table, id: QueueId, min: u64) -> Result<(), StoreError> {
     let numbers = file_numbers(table.fs.as_ref(), &table.root, id)?;
     for number in numbers.iter().take(numbers.len().saturating_sub(1)) {
@@ -264,8 +264,8 @@ pub(super) fn remove_below(table: &Table, id: QueueId, min: u64) -> Result<(), S
     Ok(())
 }
 
-fn lost(table: &Table, id: QueueId, next: u64, min: u64, max: u64) -> StoreError {
-    let path = file_path(&table.root, FileId::of(id, next.max(1) - 1));
+fn short_queue_error(table: &Table, id: QueueId, next: u64, min: u64, max: u64) -> StoreError {
+    let path = file_path(&table.root, FileId::containing(id, next.max(1) - 1));
     StoreError::corrupt(
         &path,
         max * UNIT_LEN as u64,

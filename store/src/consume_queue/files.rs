@@ -1,9 +1,10 @@
-//! Where the files of queues are, and the bounded set of those that are open.
+//! Paths of queue files, and an LRU cache of open files.
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::{FILE_LEN, QueueId, UNIT_LEN, UNITS_PER_FILE};
@@ -18,114 +19,78 @@ pub(super) struct FileId {
 }
 
 impl FileId {
-    /// The file that holds unit `position`.
-    pub fn of(queue: QueueId, position: u64) -> Self {
+    /// Returns the file that holds the unit at `position`.
+    pub fn containing(queue: QueueId, position: u64) -> Self {
         Self { queue, number: position / UNITS_PER_FILE }
     }
 
-    /// Position of its first unit.
+    /// Returns the queue offset of the file's first unit.
     pub fn first(self) -> u64 {
         self.number * UNITS_PER_FILE
     }
 }
 
-/// Byte of unit `position` in its file.
+/// Returns the byte offset of a unit within its file.
 pub(super) fn byte_of(position: u64) -> u64 {
     position % UNITS_PER_FILE * UNIT_LEN as u64
 }
 
-/// Folder of a topic incarnation.
 pub(super) fn topic_dir(root: &Path, id: QueueId) -> PathBuf {
     root.join(format!("{}-{}", id.topic_id, id.incarnation))
 }
 
-/// Folder of a queue.
 pub(super) fn queue_dir(root: &Path, id: QueueId) -> PathBuf {
     topic_dir(root, id).join(id.queue.to_string())
 }
 
-/// Path of a file.
 pub(super) fn file_path(root: &Path, id: FileId) -> PathBuf {
     queue_dir(root, id.queue).join(format!("{:020}", id.number * FILE_LEN))
 }
 
-/// Reads the name of a topic folder.
+/// Parses a topic directory name into topic id and incarnation.
 pub(super) fn parse_topic_dir(name: &str) -> Option<(u32, u32)> {
     let (topic, incarnation) = name.split_once('-')?;
     let id = (topic.parse().ok()?, incarnation.parse().ok()?);
     (name == format!("{}-{}", id.0, id.1)).then_some(id)
 }
 
-/// Reads the name of a file and gives its number.
+/// Parses a file name into the file's number.
 pub(super) fn parse_file(name: &str) -> Option<u64> {
     let start: u64 = name.parse().ok()?;
     (name.len() == 20 && start.is_multiple_of(FILE_LEN)).then_some(start / FILE_LEN)
 }
 
-struct Open {
-    file: Arc<dyn File>,
-    used: u64,
-}
-
-#[derive(Default)]
-struct OpenSet {
-    files: HashMap<FileId, Open>,
-    clock: u64,
-}
-
-/// At most `limit` open files; the longest unused ones are closed first.
+/// A bounded cache of open files.
+///
+/// Evicting a file with unsynced bytes is safe: they stay in the page cache, and the later sync reopens the
+/// file and receives any unreported write-back error.
 pub(super) struct OpenFiles {
-    fs: Arc<dyn FileSystem>,
-    root: PathBuf,
-    limit: usize,
-    open: Mutex<OpenSet>,
+fs: Arc<dyn FileSystem>,
+root: PathBuf,
+open: Mutex<LruCache<FileId, Arc<dyn File>>>,
 }
 
 impl OpenFiles {
-    pub fn new(fs: Arc<dyn FileSystem>, root: PathBuf, limit: usize) -> Self {
-        Self { fs, root, limit: limit.max(2), open: Mutex::default() }
-    }
-
-    /// The file, opened if it is not. With `create` it is made when missing.
-    pub fn get(&self, id: FileId, create: bool) -> Result<Arc<dyn File>, StoreError> {
-        let mut open = self.open.lock();
-        open.clock += 1;
-        let clock = open.clock;
-        if let Some(entry) = open.files.get_mut(&id) {
-            entry.used = clock;
-            return Ok(entry.file.clone());
-        }
-        // Opened under the lock: two readers of a cold file must not open it twice, and an open is short.
-        let mode = if create { OpenMode::Create } else { OpenMode::ReadWrite };
-        let file = self.fs.open(&file_path(&self.root, id), mode)?;
-        if open.files.len() >= self.limit {
-            close_oldest(&mut open.files);
-        }
-        open.files.insert(id, Open { file: file.clone(), used: clock });
-        Ok(file)
-    }
-
-    /// Closes one file that goes away.
-    pub fn close(&self, file: FileId) {
-        self.open.lock().files.remove(&file);
-    }
-
-    /// Closes the files of a queue that goes away.
-    pub fn forget(&self, queue: QueueId) {
-        self.open.lock().files.retain(|id, _| id.queue != queue);
-    }
+pub fn new(fs: Arc<dyn FileSystem>, root: PathBuf, limit: usize) -> Self {
+let limit = NonZeroUsize::new(limit.max(2)).expect("at least 2");
+Self { fs, root, open: Mutex::new(LruCache::sparse(limit)) }
 }
 
-/// Closes the longest unused quarter at once, so that a scan over many queues does not sort for each of them.
-///
-/// Closing a file with unsynced bytes loses nothing: they stay in the page cache, the later sync opens the file again
-/// and is told of an error of their write-back that nobody has seen yet.
-fn close_oldest(files: &mut HashMap<FileId, Open>) {
-    let mut by_use: Vec<(u64, FileId)> = files.iter().map(|(id, open)| (open.used, *id)).collect();
-    by_use.sort_unstable();
-    for (_, id) in by_use.iter().take((files.len() / 4).max(1)) {
-        files.remove(id);
-    }
+/// Returns the file, opening it if necessary. With `create`, a missing file is created.
+pub fn get(&self, id: FileId, create: bool) -> Result<Arc<dyn File>, StoreError> {
+let mode = if create { OpenMode::Create } else { OpenMode::ReadWrite };
+// Opening is fast, and holding the lock keeps two readers from opening the same file.
+self.open.lock().try_get_or_insert(id, || self.fs.open(&file_path(&self.root, id), mode)).cloned()
+}
+
+pub fn close(&self, file: FileId) {
+self.open.lock().pop(&file);
+}
+
+/// Closes all files of a queue.
+pub fn forget(&self, queue: QueueId) {
+self.open.lock().retain(|id, _| id.queue != queue);
+}
 }
 
 #[cfg(test)]
@@ -133,9 +98,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_the_drawing() {
+    fn paths_match_documented_layout() {
         let id = QueueId::new(7, 2, 3);
-        let path = file_path(Path::new("q"), FileId::of(id, 300_000));
+        let path = file_path(Path::new("q"), FileId::containing(id, 300_000));
         assert_eq!(path, Path::new("q/7-2/3/00000000000006000000"));
         assert_eq!(parse_file("00000000000006000000"), Some(1));
         assert_eq!(parse_file("00000000000006000020"), None, "no file begins there");

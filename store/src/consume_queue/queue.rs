@@ -16,35 +16,34 @@ struct Published {
     tail: VecDeque<Unit>,
 }
 
-/// What a read found without touching a file.
+/// Result of a read from memory.
 pub(super) enum Hot {
-    /// All that was asked for and is published.
+    /// All requested units that are published.
     Units(Vec<Unit>),
-    /// These positions are published, but not all of them are still in memory; the files hold them all.
+    /// The range is published but must be read from the files.
     Cold { from: u64, to: u64 },
-    /// The position lies below the queue's first unit.
+    /// The offset is below the queue's minimum.
     Below { min: u64 },
 }
 
-/// Published range and hot tail of one queue. Readers never wait for a disk here: the writer takes the lock only to
-/// add what it has already written.
+/// Published range and cached tail of a queue. The lock is never held during I/O.
 pub(super) struct Queue {
     pub id: QueueId,
     /// The newest run as of the restart.
     pub tail: Option<QueueRun>,
     published: RwLock<Published>,
-    /// Stretches in the files that nobody has proven since the restart, in order.
+    /// Sorted ranges not verified since the restart.
     unproven: Mutex<Vec<(u64, u64)>>,
 }
 
 impl Queue {
-    /// A queue of which the units `min..max` lie in files.
+    /// Creates a queue whose units `min..max` are on disk.
     pub fn new(id: QueueId, min: u64, max: u64) -> Self {
         let published = RwLock::new(Published { min, max, tail: VecDeque::new() });
         Self { id, tail: None, published, unproven: Mutex::default() }
     }
 
-    /// A queue whose units from `min` to the end of its newest run lie in files and are to be proven first.
+    /// Creates a queue whose units from `min` to the end of `tail` are on disk and unverified.
     pub fn unproven(tail: QueueRun, min: u64) -> Self {
         let mut queue = Self::new(tail.id, min, tail.next.0);
         queue.tail = Some(tail);
@@ -54,14 +53,14 @@ impl Queue {
         queue
     }
 
-    /// The first position in `from..to` that is not proven.
+    /// Returns the first unverified offset in `from..to`.
     pub fn first_unproven(&self, from: u64, to: u64) -> Option<u64> {
         let unproven = self.unproven.lock();
         let behind = unproven.partition_point(|(_, end)| *end <= from);
         unproven.get(behind).map(|(start, _)| from.max(*start)).filter(|at| *at < to)
     }
 
-    /// All of `from..to` is proven.
+    /// Marks `from..to` as verified.
     pub fn proved(&self, from: u64, to: u64) {
         let mut unproven = self.unproven.lock();
         *unproven = unproven
@@ -71,13 +70,13 @@ impl Queue {
             .collect();
     }
 
-    /// First and next position.
+    /// Returns the minimum and next offset.
     pub fn range(&self) -> (u64, u64) {
         let published = self.published.read();
         (published.min, published.max)
     }
 
-    /// Looks for at most `max` units from `from` on.
+    /// Reads at most `max` units starting at `from`.
     pub fn read_hot(&self, from: u64, max: usize) -> Hot {
         let published = self.published.read();
         if from < published.min {
@@ -104,13 +103,13 @@ impl Queue {
         published.max += (published.tail.len() - before) as u64;
     }
 
-    /// Raises the first position; units below it are gone for readers.
+    /// Raises the minimum offset, hiding earlier units.
     pub fn raise(&self, min: u64) {
         let mut published = self.published.write();
         published.min = published.min.max(min.min(published.max));
     }
 
-    /// Forgets the `count` oldest units of the hot tail; they are read from the file from now on.
+    /// Evicts the `count` oldest cached units.
     pub fn cool(&self, count: usize) {
         let mut published = self.published.write();
         let count = count.min(published.tail.len());
@@ -127,7 +126,7 @@ mod tests {
     use crate::{LogOffset, QueueOffset};
 
     #[test]
-    fn what_is_proven_leaves_the_rest() {
+    fn verifying_a_range_leaves_the_rest_unverified() {
         let id = QueueId::new(1, 1, 0);
         let tail = QueueRun {
             id,

@@ -39,8 +39,8 @@ impl Default for QueueConfig {
 
 /// The ConsumeQueues of a broker group. One thread appends and publishes, any thread reads.
 ///
-/// Published units survive a crash of the process; a crash of the machine only after [`QueueTable::sync`]. What is
-/// missing then is made again from the log.
+/// Published units survive a process crash, and a power loss after [`QueueTable::sync`]. Lost units are
+/// rebuilt from the log.
 #[derive(Clone)]
 pub struct QueueTable(pub(super) Arc<Table>);
 
@@ -49,13 +49,13 @@ pub(super) struct Table {
     pub root: PathBuf,
     pub files: OpenFiles,
     pub queues: RwLock<HashMap<QueueId, Arc<Queue>>>,
-    /// Files as they were when the table was opened, until it is cut.
+    /// Files found at open; consumed by truncation.
     pub found: Mutex<HashMap<QueueId, Vec<cut::FoundFile>>>,
     pub writer: Mutex<Writer>,
     config: QueueConfig,
-    /// What units are proven by; none before [`QueueTable::cut_proven`].
+    /// Source for verification, set by [`QueueTable::cut_proven`].
     pub source: RwLock<Option<Arc<dyn QueueSource>>>,
-    /// One run is proven or made again at a time.
+    /// Serializes verification and rebuilding.
     pub proving: Mutex<()>,
     closed: AtomicBool,
 }
@@ -67,17 +67,17 @@ impl fmt::Debug for QueueTable {
 }
 
 impl QueueTable {
-    /// Opens the queues in `dir`, which is made when missing. [`QueueTable::cut`] must follow before the first append.
+    /// Opens the queues in `dir`, creating it if needed. Call [`QueueTable::cut`] before the first append.
     pub fn open(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Self, StoreError> {
         Self::open_with(fs, dir, QueueConfig::default())
     }
 
-    /// As [`QueueTable::open`], with other bounds.
+    /// Like [`QueueTable::open`], with custom limits.
     pub fn open_with(fs: Arc<dyn FileSystem>, dir: &Path, config: QueueConfig) -> Result<Self, StoreError> {
         create_dir_durably(fs.as_ref(), dir)?;
         let files = OpenFiles::new(fs.clone(), dir.to_path_buf(), config.open_files);
         let found = cut::find_queues(fs.as_ref(), dir)?;
-        let queue = |found: &cut::Found| {
+        let queue = |found: &cut::FoundQueue| {
             let (min, max) = found.range();
             (found.id, Arc::new(Queue::new(found.id, min, max)))
         };
@@ -97,28 +97,28 @@ impl QueueTable {
         })))
     }
 
-    /// Restart: cuts each queue to the next offset that the state's checkpoint names, hides queues it does not name.
-    ///
-    /// `next` comes from the newest checkpoint. A queue that is shorter has lost synced bytes: an error naming it.
+    /// Truncates each queue to its `next` offset from the newest checkpoint, and hides unlisted queues. Fails
+    /// if a queue is shorter, which means that synced data was lost.
     pub fn cut(&self, next: &BTreeMap<QueueId, QueueOffset>) -> Result<(), StoreError> {
-        cut::cut(&self.0, next, &BTreeMap::new())
+        cut::truncate(&self.0, next, &BTreeMap::new())
     }
 
-    /// As [`QueueTable::cut`], with the ranges that the newest checkpoint lists: they say where each queue begins.
+    /// Like [`QueueTable::cut`], but also restores each minimum offset from the checkpoint's `ranges`.
     pub fn cut_to(
         &self,
         next: &BTreeMap<QueueId, QueueOffset>,
         ranges: &[QueueRange],
     ) -> Result<(), StoreError> {
         let minimums = ranges.iter().map(|range| (range.id, range.min)).collect();
-        cut::cut(&self.0, next, &minimums)
+        cut::truncate(&self.0, next, &minimums)
     }
 
-    /// Restart: cuts each queue to the end of its newest run, hides queues without one. From now on units are read from
-    /// files only when `source` proves them; what is missing is made again by [`QueueTable::rebuild`] or when it is read.
+    /// Truncates each queue to the end of its newest run, and hides queues without one. Units on disk are
+    /// then verified against `source` before use; missing ones are rebuilt by [`QueueTable::rebuild`] or on
+    /// read.
     ///
-    /// `tails` has the newest run of each living queue (an empty one if it got nothing since the segment began), all as
-    /// of the newest checkpoint, which also lists the `ranges`.
+    /// `tails` holds the newest, possibly empty, run of each live queue. It and `ranges` come from the newest
+    /// checkpoint.
     pub fn cut_proven(
         &self,
         tails: &[QueueRun],
@@ -130,17 +130,17 @@ impl QueueTable {
         cut::cut_proven(&self.0, tails, &minimums)
     }
 
-    /// Nothing is proven or made again any more. For the time before the folder is opened anew.
+    /// Stops verification and rebuilding. Call it before reopening the directory.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
         drop(self.0.proving.lock());
     }
 
-    /// The position whose unit has that place in the log.
+    /// Returns the queue offset of the unit with the given physical offset.
     pub fn find(&self, id: QueueId, offset: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
         let (min, max) = self.range(id);
         let (mut low, mut high) = (min.0, max.0);
-        // Units lie in the order of the log.
+        // Units are sorted by physical offset.
         while low < high {
             let middle = low + (high - low) / 2;
             match self.read(id, QueueOffset(middle), 1)?.first() {
@@ -153,9 +153,9 @@ impl QueueTable {
         Ok(None)
     }
 
-    /// The first unit of each queue is from now on its first one at or above `floor` (in the segment that holds `floor` or
-    /// a later one, for queues that a source proves). Only the apply thread calls it, with everything published and the
-    /// state written: the outcome is a function of the log. Files go when no kept checkpoint needs them.
+    /// Raises each queue's minimum to [`QueueTable::first_at`]. Must be called on the apply thread with all
+    /// units published and the state written, so that the result is deterministic. Files are deleted once no
+    /// retained checkpoint needs them.
     pub fn drop_below(&self, floor: LogOffset) -> Result<(), StoreError> {
         let mut queues: Vec<Arc<Queue>> = self.0.queues.read().values().cloned().collect();
         queues.sort_unstable_by_key(|queue| queue.id);
@@ -169,8 +169,8 @@ impl QueueTable {
         Ok(())
     }
 
-    /// Position of a queue's first unit at or above `floor` (in the segment that holds `floor` or a later one, for queues
-    /// that a source proves); its next one when there is none. May wait for a disk.
+    /// Returns the first queue offset whose message is at or after `floor`, or the next offset if none is.
+    /// With a [`QueueSource`], `floor` is rounded down to its segment. May block.
     pub fn first_at(&self, id: QueueId, floor: LogOffset) -> Result<QueueOffset, StoreError> {
         let (min, max) = self.range(id);
         if let Some(source) = self.0.source.read().clone() {
@@ -178,7 +178,7 @@ impl QueueTable {
             return Ok(first.clamp(min, max));
         }
         let (mut low, mut high) = (min.0, max.0);
-        // Units lie in the order of the log, so that the first one to stay is found by halving.
+        // Binary search: units are sorted by physical offset.
         while low < high {
             // The first probe is the first unit: below most floors most queues have nothing.
             let middle = if low == min.0 && high == max.0 { low } else { low + (high - low) / 2 };
@@ -188,7 +188,7 @@ impl QueueTable {
                     Some(_) => high = middle,
                     None => return Err(self.0.hole(id, middle, max.0)),
                 },
-                // Raised meanwhile: what is gone lay below.
+                // The minimum was raised concurrently, so the removed units were below the floor.
                 Err(StoreError::BelowMinimum { minimum, .. }) => low = minimum.0,
                 Err(error) => return Err(error),
             }
@@ -196,7 +196,7 @@ impl QueueTable {
         Ok(QueueOffset(low))
     }
 
-    /// First and next position of every queue that ever held a message, by queue.
+    /// Returns the range of every queue that ever held a message, sorted by id.
     pub(crate) fn ranges(&self) -> Vec<QueueRange> {
         let mut ranges: Vec<QueueRange> = (self.0.queues.read().values())
             .map(|queue| (queue.id, queue.range()))
@@ -207,9 +207,8 @@ impl QueueTable {
         ranges
     }
 
-    /// Adds the unit of position `at`; nobody sees it before [`QueueTable::publish`]. Only the apply thread calls it.
-    ///
-    /// An `at` that is not the queue's next position is an error: a hole would shift every later message.
+    /// Buffers the unit at offset `at` until [`QueueTable::publish`]. Must be called on the apply thread.
+    /// Fails unless `at` is the next offset, since a gap would shift every later message.
     pub fn append(&self, id: QueueId, at: QueueOffset, unit: Unit) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
         writer.usable()?;
@@ -226,24 +225,23 @@ impl QueueTable {
         Ok(())
     }
 
-    /// Writes what was appended and makes it visible. Survives a crash of the process, not of the machine.
+    /// Writes the buffered units without syncing, and makes them visible.
     pub fn publish(&self) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
         writer.usable()?;
         let pending = std::mem::take(&mut writer.pending);
-        for one in pending.values() {
-            let written = writer.write(self.0.fs.as_ref(), &self.0.root, &self.0.files, one);
+        for batch in pending.values() {
+            let written = writer.write(self.0.fs.as_ref(), &self.0.root, &self.0.files, batch);
             written.map_err(|error| writer.fail(error))?;
         }
-        for one in pending.into_values() {
-            writer.publish(one, self.0.config.hot_units);
+        for batch in pending.into_values() {
+            writer.publish(batch, self.0.config.hot_units);
         }
         Ok(())
     }
 
-    /// At most `max` published units from `from` on; empty at or behind the end. May wait for a disk.
-    ///
-    /// A position below the queue's first unit is [`StoreError::BelowMinimum`].
+    /// Reads at most `max` published units starting at `from`; none at or past the end. May block. Fails with
+    /// [`StoreError::BelowMinimum`] below the minimum offset.
     pub fn read(&self, id: QueueId, from: QueueOffset, max: usize) -> Result<Vec<Unit>, StoreError> {
         let Some(queue) = self.0.queue(id) else { return Ok(Vec::new()) };
         match queue.read_hot(from.0, max.min(self.0.config.read_units)) {
@@ -258,7 +256,7 @@ impl QueueTable {
         }
     }
 
-    /// As [`QueueTable::read`], from memory only: `None` when a file would have to be read. Never waits for a disk.
+    /// Like [`QueueTable::read`], but returns `None` instead of reading a file.
     #[must_use]
     pub fn read_hot(&self, id: QueueId, from: QueueOffset, max: usize) -> Option<Vec<Unit>> {
         let Some(queue) = self.0.queue(id) else { return Some(Vec::new()) };
@@ -268,14 +266,14 @@ impl QueueTable {
         }
     }
 
-    /// First and next published position; `(0, 0)` for a queue without messages.
+    /// Returns the minimum and next published offset; `(0, 0)` for a queue without messages.
     #[must_use]
     pub fn range(&self, id: QueueId) -> (QueueOffset, QueueOffset) {
         let (min, max) = self.0.queue(id).map_or((0, 0), |queue| queue.range());
         (QueueOffset(min), QueueOffset(max))
     }
 
-    /// All queues that hold or held a message, in order.
+    /// Returns the sorted ids of all queues that hold or held a message.
     #[must_use]
     pub fn queues(&self) -> Vec<QueueId> {
         self.0.queues.read().keys().copied().collect::<BTreeSet<_>>().into_iter().collect()
@@ -303,30 +301,30 @@ impl QueueTable {
         Ok(())
     }
 
-    /// Makes everything published so far survive a crash of the machine: files, then folders.
+    /// Makes all published units durable, syncing files and then directories.
     pub fn sync(&self) -> Result<(), StoreError> {
         let dirty = {
             let mut writer = self.0.writer.lock();
             writer.usable()?;
             std::mem::take(&mut writer.dirty)
         };
-        // Not under the lock: the apply thread goes on appending while a checkpoint waits for the disk.
+        // Sync outside the lock, so that the apply thread can keep appending.
         dirty.sync(self.0.fs.as_ref(), &self.0.root).map_err(|error| self.0.writer.lock().fail(error))
     }
 
-    /// Takes all queues of a topic incarnation away from readers. Only the apply thread calls it, and the incarnation
-    /// never comes back. The files go when both kept checkpoints know of the removal.
+    /// Hides all queues of a topic incarnation permanently. Must be called on the apply thread. The files are
+    /// deleted once all retained checkpoints include the removal.
     pub fn remove(&self, topic_id: u32, incarnation: u32) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
         writer.usable()?;
         let mut queues = self.0.queues.write();
-        let gone: BTreeSet<QueueId> = queues
+        let removed: BTreeSet<QueueId> = queues
             .keys()
             .chain(writer.pending.keys())
             .filter(|id| (id.topic_id, id.incarnation) == (topic_id, incarnation))
             .copied()
             .collect();
-        for id in gone {
+        for id in removed {
             queues.remove(&id);
             writer.pending.remove(&id);
             writer.removed.insert(id);
@@ -334,27 +332,27 @@ impl QueueTable {
         Ok(())
     }
 
-    /// A checkpoint became valid: deletes the files that none of the `kept` ones needs, each given by its ranges.
+    /// Deletes the files that no retained checkpoint needs. `kept` yields each checkpoint's ranges.
     pub(crate) fn settle<'a>(&self, kept: impl Iterator<Item = &'a [QueueRange]>) -> Result<(), StoreError> {
         let kept: Vec<&[QueueRange]> = kept.collect();
-        let needs = |ranges: &&[QueueRange], id: &QueueId| {
+        let min_needed = |ranges: &&[QueueRange], id: &QueueId| {
             let at = ranges.binary_search_by_key(id, |range| range.id).ok()?;
             Some(ranges[at].min.0)
         };
         let mut writer = self.0.writer.lock();
         let mut removed = std::mem::take(&mut writer.removed);
-        for id in removed.extract_if(.., |id| kept.iter().all(|ranges| needs(ranges, id).is_none())) {
+        for id in removed.extract_if(.., |id| kept.iter().all(|ranges| min_needed(ranges, id).is_none())) {
             self.0.delete_files(&mut writer, id)?;
         }
         writer.removed = removed;
         for id in writer.raised.clone() {
             let Some(queue) = self.0.queue(id) else {
-                writer.raised.remove(&id); // Goes as a whole.
+                writer.raised.remove(&id); // The whole queue is being deleted.
                 continue;
             };
             let (now, _) = queue.range();
-            // A checkpoint that does not list the queue makes it anew from its first unit: then nothing goes.
-            let needed = kept.iter().map(|ranges| needs(ranges, &id).unwrap_or(0)).min().unwrap_or(now);
+            // A checkpoint that does not list the queue replays it from offset 0, so it needs every file.
+            let needed = kept.iter().map(|ranges| min_needed(ranges, &id).unwrap_or(0)).min().unwrap_or(now);
             cut::remove_below(&self.0, id, needed.min(now))?;
             if needed >= now {
                 writer.raised.remove(&id);

@@ -12,27 +12,27 @@
 //! * `size`: the record's own total size, without item header, trailer and padding; for a pointer that of its target.
 //! * `tag hash`: Java's `String.hashCode` of the tag, 0 without one.
 //!
-//! What always holds: a unit is a function of the log up to the entry that made it, so queue files are equal byte by
-//! byte on all replicas.
+//! Invariant: a unit depends only on the log up to its entry, so queue files are identical on all replicas.
 
+use bytes::Buf;
 use crate::LogOffset;
 
 /// Bytes of one unit.
 pub const UNIT_LEN: usize = 20;
 
-/// One unit of a ConsumeQueue: where a message lies, how long it is, and what it can be filtered by.
+/// A ConsumeQueue entry: a message's physical offset, size and tag hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Unit {
     /// CommitLog offset of the item's body.
     pub offset: LogOffset,
     /// Total size of the record in bytes.
     pub size: u32,
-    /// Hash of the tag; what a tag filter compares first.
+    /// Hash of the tag, used as a prefilter.
     pub tag_hash: i64,
 }
 
 impl Unit {
-    /// The 20 bytes of the file.
+    /// Encodes the unit.
     #[must_use]
     pub fn encode(&self) -> [u8; UNIT_LEN] {
         let mut bytes = [0; UNIT_LEN];
@@ -42,19 +42,15 @@ impl Unit {
         bytes
     }
 
-    /// Reads what [`Unit::encode`] wrote.
+    /// Decodes a unit.
     #[must_use]
     pub fn decode(bytes: &[u8; UNIT_LEN]) -> Self {
-        let [o0, o1, o2, o3, o4, o5, o6, o7, s0, s1, s2, s3, t0, t1, t2, t3, t4, t5, t6, t7] = *bytes;
-        Self {
-            offset: LogOffset(u64::from_be_bytes([o0, o1, o2, o3, o4, o5, o6, o7])),
-            size: u32::from_be_bytes([s0, s1, s2, s3]),
-            tag_hash: i64::from_be_bytes([t0, t1, t2, t3, t4, t5, t6, t7]),
-        }
+        let mut buf = &bytes[..];
+        Self { offset: LogOffset(buf.get_u64()), size: buf.get_u32(), tag_hash: buf.get_i64() }
     }
 }
 
-/// Reads a run of whole units; a rest shorter than a unit is ignored.
+/// Decodes consecutive units, ignoring a trailing partial one.
 pub(crate) fn decode_run(bytes: &[u8]) -> impl Iterator<Item = Unit> + '_ {
     bytes.as_chunks::<UNIT_LEN>().0.iter().map(Unit::decode)
 }

@@ -26,7 +26,7 @@ impl Pending {
     }
 }
 
-/// What has to be synced before a checkpoint is valid.
+/// Files and directories to sync before the next checkpoint is committed.
 #[derive(Default)]
 pub(super) struct Dirty {
     pub files: BTreeSet<FileId>,
@@ -38,24 +38,24 @@ pub(super) struct Dirty {
 pub(super) struct Writer {
     pub pending: BTreeMap<QueueId, Pending>,
     pub dirty: Dirty,
-    /// Queues that are gone for readers, while a kept checkpoint may need their files.
+    /// Removed queues whose files a retained checkpoint may still need.
     pub removed: BTreeSet<QueueId>,
-    /// Queues whose minimum was raised, while files below it may be there.
+    /// Queues that may still have files below their raised minimum.
     pub raised: BTreeSet<QueueId>,
-    /// Which queue published how many units, oldest first: the hot tails leave memory in this order.
+    /// Published batches (queue and unit count) in eviction order, oldest first.
     pub hot: VecDeque<(Arc<Queue>, usize)>,
     pub hot_units: usize,
-    /// The first error. After a failed write or sync nothing is known about the files; only a restart helps.
+    /// The first write or sync error. File contents are unknown after it, so only a restart recovers.
     pub failed: Option<StoreError>,
 }
 
 impl Writer {
-    /// The first error again, if there was one.
+    /// Returns the first error, if any.
     pub fn usable(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Notes the error and returns it.
+    /// Records the error and returns the first one.
     pub fn fail(&mut self, error: StoreError) -> StoreError {
         self.failed.get_or_insert(error).clone()
     }
@@ -71,27 +71,27 @@ impl Writer {
         let mut at = pending.at;
         let mut bytes = pending.bytes.as_slice();
         while !bytes.is_empty() {
-            let id = FileId::of(pending.queue.id, at);
-            let room = (id.first() + UNITS_PER_FILE - at) as usize * UNIT_LEN;
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            let id = FileId::containing(pending.queue.id, at);
+            let capacity = (id.first() + UNITS_PER_FILE - at) as usize * UNIT_LEN;
+            let (chunk, rest) = bytes.split_at(capacity.min(bytes.len()));
             let create = at == id.first();
             if create {
                 self.dirty.new_file(fs, root, id)?;
             }
             let file = match files.get(id, create) {
-                // A folder may stand in its place.
+                // A directory may occupy the path.
                 Err(_) if create => remade(fs, &file_path(root, id))?,
                 opened => opened?,
             };
-            file.write_at(&[IoSlice::new(now)], byte_of(at))?;
+            file.write_at(&[IoSlice::new(chunk)], byte_of(at))?;
             self.dirty.files.insert(id);
-            at += (now.len() / UNIT_LEN) as u64;
-            bytes = later;
+            at += (chunk.len() / UNIT_LEN) as u64;
+            bytes = rest;
         }
         Ok(())
     }
 
-    /// Publishes what was written, and lets the oldest units leave memory when there are more than `limit`.
+    /// Publishes written units and evicts the oldest cached ones beyond `limit`.
     pub fn publish(&mut self, pending: Pending, limit: usize) {
         let count = pending.bytes.len() / UNIT_LEN;
         pending.queue.publish(decode_run(&pending.bytes));
@@ -106,7 +106,7 @@ impl Writer {
 }
 
 impl Dirty {
-    /// Makes the folders of a file; each of them has a new name in it, so all are synced with the next checkpoint.
+    /// Creates a file's parent directories and marks them all dirty.
     pub fn new_file(&mut self, fs: &dyn FileSystem, root: &Path, id: FileId) -> Result<(), StoreError> {
         let folder = queue_dir(root, id.queue);
         fs.create_dir_all(&folder)?;
@@ -116,11 +116,11 @@ impl Dirty {
         Ok(())
     }
 
-    /// Syncs files, then the folders that name them.
+    /// Syncs the files, then their directories.
     pub fn sync(&self, fs: &dyn FileSystem, root: &Path) -> Result<(), StoreError> {
         let mut files: Vec<FileId> = self.files.iter().copied().collect();
         in_parts(&mut files, |part| {
-            // Opened apart from the bounded set: hundreds of dirty files must not push out those being read.
+            // Bypass the cache, so that hundreds of dirty files do not evict those being read.
             part.iter().try_for_each(|id| fs.open(&file_path(root, *id), OpenMode::ReadWrite)?.sync_all())
         })?;
         let mut folders: Vec<&PathBuf> = self.folders.iter().collect();
@@ -135,17 +135,17 @@ impl Dirty {
     }
 }
 
-/// Calls of the file system that wait for the disk at the same time; syncs then share the disk's own ones.
-const PARTS: usize = 8;
-/// Fewer are done one after the other.
-const PART_LEAST: usize = 32;
+/// Maximum threads for blocking I/O. Concurrent syncs can share one device flush.
+const MAX_THREADS: usize = 8;
+/// Minimum items per thread.
+const MIN_CHUNK: usize = 32;
 
-/// Does something to all of them, many at the same time; the first error.
+/// Runs `run` on chunks of `all` in parallel and returns the first error.
 pub(super) fn in_parts<T: Send>(
     all: &mut [T],
     run: impl Fn(&mut [T]) -> Result<(), StoreError> + Sync,
 ) -> Result<(), StoreError> {
-    let part = all.len().div_ceil(PARTS).max(PART_LEAST);
+    let part = all.len().div_ceil(MAX_THREADS).max(MIN_CHUNK);
     let mut parts = all.chunks_mut(part);
     let first = parts.next().unwrap_or_default();
     std::thread::scope(|scope| {

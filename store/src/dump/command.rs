@@ -1,4 +1,4 @@
-//! The command `dump`: options and lines, the same for every server.
+//! The servers' `dump` command.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -11,25 +11,25 @@ use super::folder::{DumpError, Folder};
 use super::{Describe, Line, Value, Wanted};
 use crate::{FileSystem, LogOffset, OsFileSystem, StoreError};
 
-/// Which folder, what of it, and how.
+/// Options of the command.
 #[derive(Clone, Debug, Args)]
 pub struct Arguments {
     /// The data folder
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Groups by their names; all by default
+    /// Groups to dump; all by default
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     group: Vec<String>,
-    /// First frame: the one at or behind this log offset
+    /// Start at the first frame at or after this log offset
     #[arg(long, value_name = "OFFSET", default_value_t = 0)]
     from: u64,
-    /// Frames at most, for each group
+    /// Maximum number of frames per group
     #[arg(long, value_name = "COUNT", default_value_t = u64::MAX, hide_default_value = true)]
     max: u64,
-    /// Leaves the log out
+    /// Omit the log
     #[arg(long)]
     no_frames: bool,
-    /// Leaves the state out
+    /// Omit the state
     #[arg(long)]
     no_state: bool,
     /// One JSON object per line
@@ -38,7 +38,8 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Shows the folder. Exit code 1: it could not be read; what is damaged is shown and is no failure.
+    /// Runs the command. Exits with 1 if the directory is unreadable; corruption is printed and is not a
+    /// failure.
     #[must_use]
     pub fn run(&self, server: &str, describe: &dyn Describe) -> ExitCode {
         let Self { data, group, from, max, no_frames, no_state, json } = self.clone();
@@ -49,13 +50,13 @@ impl Arguments {
         let folder = Folder { data, groups: group, wanted };
         let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
         let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-        let unwritten = |error| StoreError::io("write", "the output".as_ref(), error);
-        let shown = folder.run(&fs, describe, &mut |line| {
+        let write_error = |error| StoreError::io("write", "the output".as_ref(), error);
+        let result = folder.run(&fs, describe, &mut |line| {
             let text = if json { json_of(&line) } else { text_of(&line) };
-            writeln!(out, "{text}").map_err(unwritten)
+            writeln!(out, "{text}").map_err(write_error)
         });
-        let flushed = out.flush().map_err(|error| DumpError::from(unwritten(error)));
-        match shown.and(flushed) {
+        let flushed = out.flush().map_err(|error| DumpError::from(write_error(error)));
+        match result.and(flushed) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 eprintln!("{server} dump: {error}");
@@ -74,7 +75,7 @@ fn text_of(line: &Line) -> String {
     std::iter::once(line.what.to_owned()).chain(fields).collect()
 }
 
-/// Fields that come again, as those of repeated parts do, become lists.
+/// Formats a line as JSON. Repeated fields become arrays.
 fn json_of(line: &Line) -> String {
     let mut object = serde_json::Map::new();
     object.insert("what".to_owned(), line.what.into());

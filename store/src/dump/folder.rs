@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Describe, Line, Wanted, dump};
 use crate::{FileSystem, StoreError};
 
-/// What is to be shown of a data folder.
+/// A request to dump a data directory.
 #[derive(Clone, Debug)]
 pub struct Folder {
     /// The data folder.
@@ -17,7 +17,7 @@ pub struct Folder {
     pub wanted: Wanted,
 }
 
-/// Why a folder cannot be shown.
+/// Why a directory cannot be dumped.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// A process has it open.
@@ -31,21 +31,21 @@ pub enum DumpError {
     Nothing {
         /// The folder.
         data: PathBuf,
-        /// What was asked for.
+        /// The requested groups that were not found.
         named: Vec<String>,
     },
 }
 
 impl Folder {
-    /// Shows it line by line. The folder is left as it is.
+    /// Dumps the directory line by line without modifying it.
     ///
     /// # Errors
-    /// A process has it open, or it cannot be read at all. Damage in it is shown, not an error.
+    /// Fails if the directory is locked or unreadable. Corruption is reported in the output instead.
     pub fn run(
         &self,
         fs: &Arc<dyn FileSystem>,
         describe: &dyn Describe,
-        show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+        emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
     ) -> Result<(), DumpError> {
         let lock = self.data.join("LOCK");
         let _held = match fs.exists(&lock)? {
@@ -55,8 +55,8 @@ impl Folder {
         let groups = find_groups(fs.as_ref(), &self.data, &self.groups)?;
         let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a folder".as_ref(), e))?;
         for (name, path) in groups {
-            show(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
-            dump(fs, &path, scratch.path(), &self.wanted, describe, show)?;
+            emit(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
+            dump(fs, &path, scratch.path(), &self.wanted, describe, emit)?;
         }
         Ok(())
     }

@@ -1,9 +1,8 @@
-//! A file layer in memory that can take the process or the power away.
+//! An in-memory file system that simulates process crashes and power loss.
 //!
-//! It keeps apart what is on the disk and what only the page cache has. A power cut ([`CrashingFs::power_cut`]) keeps, by a
-//! seed, any subset of the unsynced 512-byte sectors (each in any of its versions since the last sync), any of the file
-//! lengths since then, and any subset of the creations, renames and removals that no folder sync covers. A killed process
-//! ([`CrashingFs::kill`]) loses nothing but its handles: what it wrote stays in the page cache, unsynced.
+//! It models the disk and the page cache separately. [`CrashingFs::power_cut`] keeps a seeded random subset
+//! of the unsynced 512-byte sectors (each in any version since the last sync), file lengths and directory
+//! changes. [`CrashingFs::kill`] only invalidates handles: unsynced writes stay in the page cache.
 
 mod disk;
 mod file;
@@ -22,24 +21,22 @@ use super::{File, FileSystem, HeldLock, OpenMode};
 use crate::StoreError;
 use crate::error::Result;
 
-/// When a call fails.
+/// An injected failure, by operation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The call of that number (counted from 0 over all changing calls), and only that one. It does nothing.
+    /// Fails only the nth mutating operation, counted from 0. It has no effect.
     Once(u64),
-    /// Like `Once`; if the call is the sync of a file, the cache forgets that the file's unsynced bytes are to be written,
-    /// as Linux does: later syncs succeed without them.
+    /// Like `Once`, but a failed file sync marks dirty pages clean, as Linux does. Later syncs skip them.
     LostSync(u64),
-    /// That call and every later one. A write still reaches the page cache: the process died while it ran.
+    /// Fails the nth and all later mutating operations. The nth, if a write, still reaches the page cache.
     ForEver(u64),
-    /// The reading call of that number (opens of what exists, reads, listings; counted on their own), and only that one, with
-    /// the system's input/output error.
+    /// Fails only the nth read operation (open, read or listing, counted separately) with EIO.
     Read(u64),
-    /// That reading call and every later one.
+    /// Fails the nth and all later read operations.
     ReadForEver(u64),
 }
 
-/// What a disk loses at once.
+/// Size of a bad block.
 const BLOCK: u64 = 4 << 10;
 
 /// One process's view of the disk. Clones are the same process.
@@ -62,7 +59,7 @@ impl CrashingFs {
         Self { state: Arc::new(Mutex::new(State::default())), generation: 0 }
     }
 
-    /// The process dies: its handles are of no use any more. Returns the next process's view.
+    /// Kills the process, invalidating its handles. Returns the next process's view.
     #[must_use]
     pub fn kill(&self) -> Self {
         self.next_process(&mut self.state.lock())
@@ -75,8 +72,7 @@ impl CrashingFs {
         Self { state: Arc::clone(&self.state), generation: state.generation }
     }
 
-    /// The power goes: the process dies and what was not synced is lost as far as the seed says. Returns the next process's
-    /// view of what is left, all of which is on the disk.
+    /// Kills the process and discards unsynced data as chosen by `seed`. Returns the next process's view.
     #[must_use]
     pub fn power_cut(&self, seed: u64) -> Self {
         // Under one lock: a sync in between would succeed for bytes that are gone.
@@ -85,7 +81,7 @@ impl CrashingFs {
         self.next_process(&mut state)
     }
 
-    /// Syncs of files and folders block from now on, until [`Self::release`] or the death of the process, which fails them.
+    /// Blocks all syncs until [`Self::release`], or until the process is killed, which fails them.
     pub fn stall(&self) {
         self.state.lock().stalled = true;
     }
@@ -109,19 +105,19 @@ impl CrashingFs {
         Self { state: Arc::new(Mutex::new(copy)), generation: 0 }
     }
 
-    /// Lets calls fail. The count starts now.
+    /// Injects a failure and resets the operation counters.
     pub fn fail(&self, failure: Failure) {
         let mut state = self.state.lock();
         (state.calls, state.reads, state.failure) = (0, 0, Some(failure));
     }
 
-    /// Changing calls since the last [`Self::fail`].
+    /// Returns the number of mutating operations since the last [`Self::fail`].
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.state.lock().calls
     }
 
-    /// Reading calls since the last [`Self::fail`].
+    /// Returns the number of read operations since the last [`Self::fail`].
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.state.lock().reads
@@ -132,7 +128,7 @@ impl CrashingFs {
         self.state.lock().disk.flip_bit(path, byte, bit);
     }
 
-    /// The block of 4 KiB that holds this byte of a file cannot be read any more, until it is written as a whole.
+    /// Makes the 4 KiB block containing `byte` unreadable until it is overwritten entirely.
     pub fn break_block(&self, path: &Path, byte: u64) {
         let mut state = self.state.lock();
         if let Some(Node::File(inode)) = state.disk.find(path) {
@@ -140,16 +136,16 @@ impl CrashingFs {
         }
     }
 
-    fn read<T>(&self, op: &'static str, path: &Path, call: impl FnOnce(&Disk) -> io::Result<T>) -> Result<T> {
+    fn read<T>(&self, op: &'static str, path: &Path, operation: impl FnOnce(&Disk) -> io::Result<T>) -> Result<T> {
         let mut state = self.state.lock();
         state
             .alive(self.generation)
             .and_then(|()| state.fails_read())
-            .and_then(|()| call(&state.disk))
+            .and_then(|()| operation(&state.disk))
             .map_err(|e| StoreError::io(op, path, e))
     }
 
-    /// All blocks can be read again.
+    /// Makes all blocks readable again.
     pub fn mend_blocks(&self) {
         self.state.lock().bad.clear();
     }
@@ -159,7 +155,7 @@ impl CrashingFs {
             && self.state.lock().bad.range((inode, from / BLOCK)..=(inode, (to - 1) / BLOCK)).next().is_some()
     }
 
-    /// A write of a whole block mends it; one of a part has to read the rest first.
+    /// Simulates a write to bad blocks: a full overwrite repairs one, a partial one fails reading the rest.
     fn write_bad(&self, inode: usize, from: u64, to: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         // Behind the file's end there is nothing to read.
@@ -178,7 +174,7 @@ impl CrashingFs {
         &self,
         op: &'static str,
         path: &Path,
-        call: impl FnOnce(&mut Disk) -> io::Result<T>,
+        operation: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> Result<T> {
         let mut state = self.state.lock();
         while state.stalled && state.generation == self.generation && matches!(op, "fsync" | "fdatasync") {
@@ -191,10 +187,10 @@ impl CrashingFs {
             .alive(self.generation)
             .and_then(|()| state.fails(op == "pwritev"))
             .and_then(|fails| {
-                let done = if fails == Some(Effect::Nothing) { None } else { Some(call(&mut state.disk)) };
+                let done = if fails == Some(Effect::Nothing) { None } else { Some(operation(&mut state.disk)) };
                 match (fails, done) {
                     (None, Some(result)) => result,
-                    _ => Err(io::Error::other("made to fail")),
+                    _ => Err(io::Error::other("injected failure")),
                 }
             })
             .map_err(|e| StoreError::io(op, path, e))
@@ -209,7 +205,7 @@ impl FileSystem for CrashingFs {
                 return Err(StoreError::io("open", path, io::ErrorKind::AlreadyExists.into()));
             }
             (Some(Node::File(inode)), _) => inode,
-            (Some(Node::Folder(_)), _) => {
+            (Some(Node::Dir(_)), _) => {
                 return Err(StoreError::io("open", path, io::ErrorKind::IsADirectory.into()));
             }
             (None, OpenMode::Read | OpenMode::ReadWrite) => {
@@ -303,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_synced_stays_what_is_not_may_go_and_a_kill_takes_nothing() {
+    fn power_loss_may_drop_unsynced_data_but_kill_does_not() {
         let (dir, path) = (Path::new("/d"), Path::new("/d/f"));
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..200 {
@@ -351,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_a_folder_stays_in_it_whichever_name_survives() {
+    fn directory_contents_survive_under_either_name() {
         let (a, b) = (Path::new("/a"), Path::new("/b"));
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..50 {

@@ -1,4 +1,5 @@
-//! A file layer that writes down every call with its beginning and end, so that a test can say what came before what.
+//! A file system wrapper that records the start and end of each mutation, so that tests can assert their
+//! order.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -40,11 +41,11 @@ pub enum Event {
     Begin(u64, Op),
     /// It returned; true if it succeeded.
     End(u64, bool),
-    /// Something that the test noted.
+    /// A marker added by the test.
     Mark(String),
 }
 
-/// What happened, in order.
+/// An ordered record of events.
 #[derive(Clone, Debug, Default)]
 pub struct Journal {
     events: Arc<Mutex<(u64, Vec<Event>)>>,
@@ -57,7 +58,7 @@ impl Journal {
         self.events.lock().1.clone()
     }
 
-    /// Notes something of the test's own.
+    /// Adds a marker.
     pub fn mark(&self, what: impl Into<String>) {
         self.events.lock().1.push(Event::Mark(what.into()));
     }
@@ -76,7 +77,7 @@ impl Journal {
     }
 }
 
-/// See the module.
+/// A [`FileSystem`] that records operations in a [`Journal`].
 #[derive(Clone, Debug)]
 pub struct RecordingFs {
     inner: Arc<dyn FileSystem>,
@@ -90,7 +91,7 @@ impl RecordingFs {
         Self { inner, journal: Journal::default() }
     }
 
-    /// What is recorded.
+    /// Returns the journal.
     #[must_use]
     pub fn journal(&self) -> Journal {
         self.journal.clone()

@@ -1,18 +1,20 @@
-//! Files of a data folder replaced by something bad, behind the file layer's back: what a server makes of that is for the
-//! tests of the servers.
+//! Replaces files in a data directory with bad ones, to test how servers start from it.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What a file is replaced by.
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{RngCore, SeedableRng};
+
+/// The replacement for a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bad {
-    /// Nothing: it is gone.
+    /// The file is deleted.
     Missing,
     /// No bytes.
     Empty,
-    /// As many bytes, that say nothing.
+    /// Random bytes of the same length.
     Random,
     /// A folder of its name.
     Folder,
@@ -28,7 +30,7 @@ impl Bad {
         [Self::Missing, Self::Empty, Self::Random, Self::Folder, Self::Foreign, Self::Older];
 }
 
-/// The data folder that was used, with what its files may be replaced by.
+/// A populated data directory and the sources of replacement files.
 #[derive(Clone, Debug)]
 pub struct UsedFolder {
     /// A copy of the folder of a node that was stopped.
@@ -40,22 +42,17 @@ pub struct UsedFolder {
 }
 
 impl UsedFolder {
-    /// Every file below `used`, relative to it, sorted.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Lists all files under `used`, as sorted relative paths.
     pub fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
-        below(&self.used, Path::new(""), &mut found)?;
+        collect_files(&self.used, Path::new(""), &mut found)?;
         found.sort_unstable();
         Ok(found)
     }
 
-    /// Makes `data` a copy of `used` in which one file is bad; false if there is nothing to replace it by, or the same.
-    ///
-    /// # Errors
-    /// Those of the system.
-    #[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
+    /// Copies `used` to `data` and replaces `file`. Returns false if the replacement is unavailable or
+    /// identical.
+    #[expect(clippy::disallowed_methods, reason = "corrupts files outside the file layer")]
     pub fn copy_with(&self, data: &Path, file: &Path, bad: Bad) -> io::Result<bool> {
         if data.exists() {
             fs::remove_dir_all(data)?;
@@ -77,18 +74,16 @@ impl UsedFolder {
     }
 }
 
-/// True if a refusal names the file, as it is or within its group, or a folder of the group that it lies in.
+/// Returns whether an error message names the file, by full or group-relative path, or a parent within the
+/// group.
 #[must_use]
-pub fn names(refusal: &str, file: &Path) -> bool {
+pub fn names(message: &str, file: &Path) -> bool {
     let within = file.ancestors().take_while(|path| path.components().count() >= 2);
     let in_group: PathBuf = file.components().skip(1).collect();
-    within.chain([file, &in_group]).any(|path| refusal.contains(&path.display().to_string()))
+    within.chain([file, &in_group]).any(|path| message.contains(&path.display().to_string()))
 }
 
-/// Copies a folder with all that is in it.
-///
-/// # Errors
-/// Those of the system.
+/// Copies a directory recursively.
 pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -103,12 +98,12 @@ pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn below(root: &Path, at: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {
+fn collect_files(root: &Path, at: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(at))? {
         let entry = entry?;
         let path = at.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            below(root, &path, found)?;
+            collect_files(root, &path, found)?;
         } else {
             found.push(path);
         }
@@ -116,14 +111,9 @@ fn below(root: &Path, at: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes that look like nothing, the same at each call.
+/// Returns deterministic random bytes.
 fn noise(len: usize) -> Vec<u8> {
-    let mut state = 0x9E37_79B9_7F4A_7C15_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state as u8
-    };
-    (0..len).map(|_| next()).collect()
+    let mut bytes = vec![0; len];
+    ChaCha8Rng::seed_from_u64(0).fill_bytes(&mut bytes);
+    bytes
 }

@@ -1,4 +1,4 @@
-//! What a member knows of itself and of its log, in `raft/meta`.
+//! A member's identity and log metadata, stored in `raft/meta`.
 //!
 //! ```text
 //!  version u16 = 2
@@ -16,27 +16,28 @@
 //!
 //! A release that does not know the lost tail rejects a record that has one, so it cannot vote with the truncated log.
 
+use bytes::{Buf, TryGetError};
 use crate::error::Result;
 use crate::snapshot::Install;
 use crate::{EntryId, LogOffset, StoreError};
 
 const VERSION: u16 = 2;
 
-/// A change of the log's files that has begun; recovery finishes it.
+/// An in-progress change to the log's files, which recovery completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Everything from `cut` on goes away.
+    /// Removes everything from `cut` on.
     Truncate {
         /// End of the last frame that is kept.
         cut: LogOffset,
-        /// Place of the first frame that goes; in the next segment if it did not fit behind `cut`.
+        /// Offset of the first removed frame; in the next segment if it did not fit at `cut`.
         first: LogOffset,
         /// End of the log before.
         old_end: LogOffset,
-        /// head_crc of the first frame that goes.
+        /// head_crc of the first removed frame.
         head_crc: u32,
     },
-    /// The staged snapshot takes the place of log, queues and state.
+    /// Replaces the log, queues and state with the staged snapshot.
     Install(Install),
 }
 
@@ -77,7 +78,7 @@ pub struct GroupMeta {
     pub cluster: String,
     /// Name of the group.
     pub group: String,
-    /// Made once for a group, at bootstrap.
+    /// Generated once, at bootstrap.
     pub group_uuid: String,
     /// The members at bootstrap.
     pub members: Vec<String>,
@@ -89,7 +90,7 @@ pub struct GroupMeta {
     pub node_id: u64,
     /// Name of this node.
     pub node: String,
-    /// Made with the folder.
+    /// Generated when the directory is created.
     pub store_id: String,
     /// This member has voted or appended, or is about to.
     pub joined: bool,
@@ -157,62 +158,36 @@ impl GroupMeta {
         Ok(out)
     }
 
-    /// The record, or what is wrong with it.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let mut rest = Rest(bytes);
-        let version = u16::from_le_bytes(rest.array()?);
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+    let buf = &mut bytes;
+    let version = buf.try_get_u16_le()?;
         if version != VERSION {
-            return Err(format!("meta version {version}"));
+            return Err(DecodeError::Invalid(format!("meta version {version}")));
         }
         let [cluster, group, group_uuid, store_id, node] =
-            [rest.text()?, rest.text()?, rest.text()?, rest.text()?, rest.text()?];
-        let count = u16::from_le_bytes(rest.array()?);
-        let members = (0..count).map(|_| rest.text()).collect::<Result<_, _>>()?;
-        let segment_size = rest.u64()?;
-        let frame_limit = rest.u32()?;
-        let node_id = rest.u64()?;
-        let joined = rest.flag()?;
-        let purged = rest.optional_id()?;
-        let physical_start = LogOffset(rest.u64()?);
-        let chain_start = rest.u32()?;
-        let intent = rest.intent()?;
-        let count = u16::from_le_bytes(rest.array()?);
-        let damage = (0..count)
-            .map(|_| {
-                Ok::<_, String>(DamagedRange {
-                    offset: LogOffset(rest.u64()?),
-                    len: rest.u64()?,
-                    chain_before: rest.u32()?,
-                    chain_after: rest.u32()?,
-                })
-            })
-            .collect::<Result<_, _>>()?;
-        let lost_tail = if rest.0.is_empty() {
-            None
-        } else {
-            Some(LostTail { upto: rest.id()?, synced: rest.optional_id()? })
-        };
-        if !rest.0.is_empty() {
-            return Err(format!("{} bytes behind the end", rest.0.len()));
-        }
-        Ok(Self {
-            cluster,
-            group,
-            group_uuid,
-            members,
-            segment_size,
-            frame_limit,
-            node_id,
-            node,
-            store_id,
-            joined,
-            purged,
-            physical_start,
-            chain_start,
-            intent,
-            damage,
-            lost_tail,
-        })
+            [get_text(buf)?, get_text(buf)?, get_text(buf)?, get_text(buf)?, get_text(buf)?];
+            // Fields are listed in wire order.
+            let meta = Self {
+            cluster, group, group_uuid, store_id, node,
+            members: (0..buf.try_get_u16_le()?).map(|_| get_text(buf)).collect::<Result<_, _>>()?,
+            segment_size: buf.try_get_u64_le()?,
+            frame_limit: buf.try_get_u32_le()?,
+            node_id: buf.try_get_u64_le()?,
+            joined: get_flag(buf)?,
+            purged: get_optional_id(buf)?,
+            physical_start: LogOffset(buf.try_get_u64_le()?),
+            chain_start: buf.try_get_u32_le()?,
+            intent: get_intent(buf)?,
+            damage: (0..buf.try_get_u16_le()?).map(|_| get_range(buf)).collect::<Result<_, _>>()?,
+            lost_tail: match buf.is_empty() {
+            true => None,
+            false => Some(LostTail { upto: get_id(buf)?, synced: get_optional_id(buf)? }),
+            },
+            };
+            if !buf.is_empty() {
+            return Err(DecodeError::Invalid(format!("{} trailing bytes", buf.len())));
+            }
+            Ok(meta)
     }
 }
 
@@ -262,64 +237,57 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// What is left to decode.
-pub(super) struct Rest<'a>(pub(super) &'a [u8]);
+/// Why a meta or vote record could not be decoded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DecodeError {
+#[error("a truncated record")]
+Truncated(#[from] TryGetError),
+#[error("{0}")]
+Invalid(String),
+}
 
-impl Rest<'_> {
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
-        let (head, tail) = self.0.split_first_chunk::<N>().ok_or("the record ends early")?;
-        self.0 = tail;
-        Ok(*head)
-    }
+pub(super) fn get_flag(buf: &mut &[u8]) -> Result<bool, DecodeError> {
+match buf.try_get_u8()? {
+flag @ (0 | 1) => Ok(flag == 1),
+other => Err(DecodeError::Invalid(format!("flag {other}, not 0 or 1"))),
+}
+}
 
-    pub(super) fn u64(&mut self) -> Result<u64, String> {
-        self.array().map(u64::from_le_bytes)
-    }
+fn get_id(buf: &mut &[u8]) -> Result<EntryId, DecodeError> {
+Ok(EntryId::new(buf.try_get_u64_le()?, buf.try_get_u64_le()?))
+}
 
-    fn u32(&mut self) -> Result<u32, String> {
-        self.array().map(u32::from_le_bytes)
-    }
+fn get_optional_id(buf: &mut &[u8]) -> Result<Option<EntryId>, DecodeError> {
+get_flag(buf)?.then(|| get_id(buf)).transpose()
+}
 
-    pub(super) fn flag(&mut self) -> Result<bool, String> {
-        match self.array()? {
-            [0] => Ok(false),
-            [1] => Ok(true),
-            [other] => Err(format!("{other} where 0 or 1 has to stand")),
-        }
-    }
+fn get_range(buf: &mut &[u8]) -> Result<DamagedRange, DecodeError> {
+let (offset, len) = (LogOffset(buf.try_get_u64_le()?), buf.try_get_u64_le()?);
+Ok(DamagedRange { offset, len, chain_before: buf.try_get_u32_le()?, chain_after: buf.try_get_u32_le()? })
+}
 
-    fn id(&mut self) -> Result<EntryId, String> {
-        Ok(EntryId::new(self.u64()?, self.u64()?))
-    }
+fn get_intent(buf: &mut &[u8]) -> Result<Option<Intent>, DecodeError> {
+match buf.try_get_u8()? {
+0 => Ok(None),
+1 => Ok(Some(Intent::Truncate {
+cut: LogOffset(buf.try_get_u64_le()?),
+first: LogOffset(buf.try_get_u64_le()?),
+old_end: LogOffset(buf.try_get_u64_le()?),
+head_crc: buf.try_get_u32_le()?,
+})),
+2 => Ok(Some(Intent::Install(Install {
+snapshot: get_id(buf)?,
+physical_start: LogOffset(buf.try_get_u64_le()?),
+chain_start: buf.try_get_u32_le()?,
+}))),
+other => Err(DecodeError::Invalid(format!("intent {other}"))),
+}
+}
 
-    fn optional_id(&mut self) -> Result<Option<EntryId>, String> {
-        self.flag()?.then(|| self.id()).transpose()
-    }
-
-    fn intent(&mut self) -> Result<Option<Intent>, String> {
-        match self.array()? {
-            [0] => Ok(None),
-            [1] => Ok(Some(Intent::Truncate {
-                cut: LogOffset(self.u64()?),
-                first: LogOffset(self.u64()?),
-                old_end: LogOffset(self.u64()?),
-                head_crc: self.u32()?,
-            })),
-            [2] => Ok(Some(Intent::Install(Install {
-                snapshot: self.id()?,
-                physical_start: LogOffset(self.u64()?),
-                chain_start: self.u32()?,
-            }))),
-            [other] => Err(format!("intent {other}")),
-        }
-    }
-
-    fn text(&mut self) -> Result<String, String> {
-        let len = usize::from(u16::from_le_bytes(self.array()?));
-        let (head, tail) = self.0.split_at_checked(len).ok_or("the record ends early")?;
-        self.0 = tail;
-        String::from_utf8(head.to_vec()).map_err(|e| e.to_string())
-    }
+fn get_text(buf: &mut &[u8]) -> Result<String, DecodeError> {
+let mut text = vec![0; usize::from(buf.try_get_u16_le()?)];
+buf.try_copy_to_slice(&mut text)?;
+String::from_utf8(text).map_err(|error| DecodeError::Invalid(error.to_string()))
 }
 
 #[cfg(test)]
@@ -327,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn meta_comes_back_as_it_went_in() {
+    fn meta_round_trips() {
         let mut meta = GroupMeta {
             cluster: "c".into(),
             group: "broker-a".into(),

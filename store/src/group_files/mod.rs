@@ -1,6 +1,5 @@
-//! The small files beside the CommitLog: `raft/vote` and `raft/meta`, each in two slots ([`slot`]).
-//!
-//! They are no records of the log, because they differ between replicas and the log does not.
+//! `raft/vote` and `raft/meta`, each stored in two [`slot`]s. They differ between replicas, so they are not
+//! in the log.
 
 mod meta;
 mod slot;
@@ -8,12 +7,13 @@ mod slot;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Buf;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::StoreError;
 use crate::error::Result;
 use crate::fs::{FileSystem, create_dir_durably};
-use meta::Rest;
+use meta::{DecodeError, get_flag};
 use slot::TwoSlots;
 
 pub use meta::{DamagedRange, GroupMeta, Intent, LostTail};
@@ -22,7 +22,7 @@ pub use meta::{DamagedRange, GroupMeta, Intent, LostTail};
 ///
 /// ```text
 ///  term u64 · node u64 · committed u8 · store u32        little-endian
-///  store = crc32c of the store id in `raft/meta`: the vote of another store is not this one's
+///  store = crc32c of the store id in `raft/meta`, to reject a vote copied from another store
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VoteRecord {
@@ -43,22 +43,21 @@ impl VoteRecord {
         out
     }
 
-    /// The vote and the store that it is of.
-    fn decode(bytes: &[u8]) -> Result<(Self, u32), String> {
-        let mut rest = Rest(bytes);
-        let vote = Self { term: rest.u64()?, node: rest.u64()?, committed: rest.flag()? };
-        Ok((vote, u32::from_le_bytes(rest.array()?)))
+    /// Decodes the vote and its store checksum.
+    fn decode(mut buf: &[u8]) -> Result<(Self, u32), DecodeError> {
+    let vote = Self { term: buf.try_get_u64_le()?, node: buf.try_get_u64_le()?, committed: get_flag(&mut buf)? };
+    Ok((vote, buf.try_get_u32_le()?))
     }
 }
 
-/// A record: its slots, which whoever changes it locks over the disk's time, and its value, which nobody waits for.
+/// A persisted record. Writers hold `slots` during I/O; readers use `value` and never wait for the disk.
 #[derive(Debug)]
-struct Kept<T> {
+struct Persisted<T> {
     slots: Mutex<TwoSlots>,
     value: RwLock<Option<T>>,
 }
 
-impl<T> Kept<T> {
+impl<T> Persisted<T> {
     fn new(slots: TwoSlots, value: Option<T>) -> Self {
         Self { slots: Mutex::new(slots), value: RwLock::new(value) }
     }
@@ -69,13 +68,13 @@ impl<T> Kept<T> {
 pub struct GroupFiles {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    vote: Kept<VoteRecord>,
-    meta: Kept<GroupMeta>,
-    /// Held by whoever changes what the log's files say behind the log: a repair, an install.
+    vote: Persisted<VoteRecord>,
+    meta: Persisted<GroupMeta>,
+    /// Held during a repair or snapshot install, which modify log files directly.
     exchange: Mutex<()>,
 }
 
-/// Meta and vote of the group in `dir`, which is left as it is.
+/// Reads the meta and vote of the group in `dir` without modifying it.
 pub(crate) fn peek(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -87,7 +86,7 @@ pub(crate) fn peek(
 }
 
 impl GroupFiles {
-    /// Opens the files of the group in `dir`, or creates them empty. What it returns survives a power cut.
+    /// Opens or creates the files of the group in `dir`. The loaded values are durable.
     pub fn open(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Self> {
         create_dir_durably(&*fs, dir)?;
         let raft = dir.join("raft");
@@ -99,12 +98,12 @@ impl GroupFiles {
         let vote = decoded(vote, &vote_path, VoteRecord::decode)?;
         let meta = decoded(meta, &meta_path, GroupMeta::decode)?;
         if let (Some((_, found)), Some(meta)) = (vote, &meta)
-            && found != store_of(meta)
+            && found != store_checksum(meta)
         {
             return Err(StoreError::Identity {
                 path: vote_path,
                 what: "checksum of the store id",
-                expected: format!("{:08x}, as in {}", store_of(meta), meta_path.display()),
+                expected: format!("{:08x}, as in {}", store_checksum(meta), meta_path.display()),
                 found: format!("{found:08x}"),
             });
         }
@@ -112,8 +111,8 @@ impl GroupFiles {
         Ok(Self {
             fs,
             dir: dir.to_path_buf(),
-            vote: Kept::new(vote_slots, vote),
-            meta: Kept::new(meta_slots, meta),
+            vote: Persisted::new(vote_slots, vote),
+            meta: Persisted::new(meta_slots, meta),
             exchange: Mutex::default(),
         })
     }
@@ -124,7 +123,7 @@ impl GroupFiles {
         &self.fs
     }
 
-    /// One change of the log's files behind the log at a time.
+    /// Takes the lock that serializes repairs and snapshot installs.
     pub(crate) fn exchange(&self) -> MutexGuard<'_, ()> {
         self.exchange.lock()
     }
@@ -170,8 +169,8 @@ impl GroupFiles {
         self.meta.value.read().as_ref().map(|meta| meta.damage.clone()).unwrap_or_default()
     }
 
-    /// Replaces the meta as a whole: durable in both slots on return. Only before the log is opened; an open log changes
-    /// parts of it on its own, see [`Self::update_meta`].
+    /// Durably replaces the meta record. Only valid before the log is opened; afterwards use
+    /// [`Self::update_meta`].
     pub fn save_meta(&self, meta: &GroupMeta) -> Result<()> {
         let mut slots = self.meta.slots.lock();
         self.write_meta(&mut slots, meta.clone())
@@ -199,26 +198,26 @@ impl GroupFiles {
 
     /// Durable in both slots on return.
     pub(crate) fn save_vote(&self, vote: VoteRecord) -> Result<()> {
-        let store = self.meta.value.read().as_ref().map_or(0, store_of);
+        let store = self.meta.value.read().as_ref().map_or(0, store_checksum);
         self.vote.slots.lock().write(&vote.encode(store))?;
         *self.vote.value.write() = Some(vote);
         Ok(())
     }
 }
 
-/// What stands in a vote for the store that it is of.
-fn store_of(meta: &GroupMeta) -> u32 {
+/// Returns the checksum that ties a vote to its store.
+fn store_checksum(meta: &GroupMeta) -> u32 {
     crc32c::crc32c(meta.store_id.as_bytes())
 }
 
 fn decoded<T>(
     payload: Option<Vec<u8>>,
     path: &Path,
-    decode: fn(&[u8]) -> Result<T, String>,
+    decode: fn(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Option<T>> {
     payload
         .map(|bytes| {
-            decode(&bytes).map_err(|found| StoreError::corrupt(path, 0, "a record of version 1", found))
+            decode(&bytes).map_err(|error| StoreError::corrupt(path, 0, "a record of version 1", error.to_string()))
         })
         .transpose()
 }

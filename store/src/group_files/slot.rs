@@ -1,4 +1,4 @@
-//! A small record kept twice in one file, so that neither a crash nor one rotten slot loses it.
+//! A small record stored twice in one file, so that it survives a crash or one corrupt slot.
 //!
 //! ```text
 //!  slot A at 0, slot B at 4096, each:
@@ -40,8 +40,8 @@ pub(crate) struct TwoSlots {
 
 enum Slot {
     Empty,
-    Whole { sequence: u64, payload: Vec<u8> },
-    Broken { expected: String, found: String },
+    Valid { sequence: u64, payload: Vec<u8> },
+    Corrupt { expected: String, found: String },
 }
 
 impl TwoSlots {
@@ -53,23 +53,23 @@ impl TwoSlots {
         let (a, b) = (read_slot(&bytes[..SLOT_LEN]), read_slot(&bytes[SLOT_LEN..]));
         let mut slots = Self { file, sequence: 0 };
         let (sequence, payload, newer, other) = match (a, b) {
-            (Slot::Whole { sequence: a, payload }, Slot::Whole { sequence: b, .. }) if a >= b => {
+            (Slot::Valid { sequence: a, payload }, Slot::Valid { sequence: b, .. }) if a >= b => {
                 (a, payload, SLOT_A, SLOT_B)
             }
-            (_, Slot::Whole { sequence, payload }) => (sequence, payload, SLOT_B, SLOT_A),
-            (Slot::Whole { sequence, payload }, _) => (sequence, payload, SLOT_A, SLOT_B),
-            // Never reported: the first change ever was not yet whole in A, so B was never begun.
+            (_, Slot::Valid { sequence, payload }) => (sequence, payload, SLOT_B, SLOT_A),
+            (Slot::Valid { sequence, payload }, _) => (sequence, payload, SLOT_A, SLOT_B),
+            // The first write never completed in A, so it was never acknowledged.
             (_, Slot::Empty) => {
                 slots.file.write_at(&[IoSlice::new(&[0; 2 * SLOT_LEN])], SLOT_A)?;
                 slots.file.sync_data()?;
                 return Ok((slots, None));
             }
-            (_, Slot::Broken { expected, found }) => {
+            (_, Slot::Corrupt { expected, found }) => {
                 return Err(StoreError::corrupt(path, SLOT_B, expected, found));
             }
         };
-        // A killed process, or a sync that failed, may have left either slot in the page cache only. Both are written again,
-        // the newer one first: a crash never takes both.
+        // After a crash or failed sync, either slot may be only in the page cache. Rewrite both, the newer
+        // first, so that another crash cannot destroy both.
         let image = slot_image(sequence, &payload);
         for at in [newer, other] {
             slots.file.write_at(&[IoSlice::new(&image)], at)?;
@@ -105,7 +105,7 @@ impl TwoSlots {
     }
 }
 
-/// The newer whole record of the file, which is left as it is; `None` when there is no file or nothing in it.
+/// Reads the newer valid record without modifying the file; `None` if the file is missing or empty.
 pub(crate) fn peek(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>> {
     if !fs.exists(path)? {
         return Ok(None);
@@ -113,12 +113,12 @@ pub(crate) fn peek(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>> 
     let mut bytes = vec![0; 2 * SLOT_LEN];
     fs.open(path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
     match (read_slot(&bytes[..SLOT_LEN]), read_slot(&bytes[SLOT_LEN..])) {
-        (Slot::Whole { sequence: a, payload }, Slot::Whole { sequence: b, .. }) if a >= b => {
+        (Slot::Valid { sequence: a, payload }, Slot::Valid { sequence: b, .. }) if a >= b => {
             Ok(Some(payload))
         }
-        (_, Slot::Whole { payload, .. }) | (Slot::Whole { payload, .. }, _) => Ok(Some(payload)),
+        (_, Slot::Valid { payload, .. }) | (Slot::Valid { payload, .. }, _) => Ok(Some(payload)),
         (_, Slot::Empty) => Ok(None),
-        (_, Slot::Broken { expected, found }) => Err(StoreError::corrupt(path, SLOT_B, expected, found)),
+        (_, Slot::Corrupt { expected, found }) => Err(StoreError::corrupt(path, SLOT_B, expected, found)),
     }
 }
 
@@ -137,7 +137,7 @@ fn read_slot(slot: &[u8]) -> Slot {
     if slot.iter().all(|b| *b == 0) {
         return Slot::Empty;
     }
-    let broken = |expected: String, found: String| Slot::Broken { expected, found };
+    let broken = |expected: String, found: String| Slot::Corrupt { expected, found };
     if &slot[..4] != MAGIC {
         return broken(format!("{MAGIC:?}"), format!("{:?}", &slot[..4]));
     }
@@ -151,7 +151,7 @@ fn read_slot(slot: &[u8]) -> Slot {
         return broken(format!("crc {:08x}", word(4)), format!("{crc:08x}"));
     }
     let sequence = u64::from(word(8)) | (u64::from(word(12)) << 32);
-    Slot::Whole { sequence, payload: slot[HEADER_LEN..HEADER_LEN + len].to_vec() }
+    Slot::Valid { sequence, payload: slot[HEADER_LEN..HEADER_LEN + len].to_vec() }
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn one_rotten_slot_changes_nothing_two_are_damage() {
+    fn one_corrupt_slot_is_tolerated_but_two_are_not() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let path = dir.path().join("record");
         let (mut slots, none) = TwoSlots::open(&OsFileSystem, &path).expect("created");

@@ -1,4 +1,4 @@
-//! One file of the index: entries in order of hash and place, in blocks that are checked one by one.
+//! An index file: entries sorted by hash and offset, in individually checksummed blocks.
 //!
 //! ```text
 //! block 0     0 "MQIX" · version u16 = 1 · zero u16
@@ -31,7 +31,7 @@ const WRITE: usize = 256 * BLOCK;
 
 const _: () = assert!(PER_BLOCK == 255);
 
-/// What block 0 says.
+/// The contents of block 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub segment: LogOffset,
@@ -99,7 +99,7 @@ pub(super) struct IndexFile {
 }
 
 impl IndexFile {
-    /// The file at `path`, if its header is whole and it is as long as that says.
+    /// Loads the file at `path`, verifying its header and length.
     pub fn load(fs: &dyn FileSystem, path: &Path) -> Result<Self, StoreError> {
         let file = fs.open(path, OpenMode::Read)?;
         let mut block = [0; BLOCK];
@@ -120,7 +120,7 @@ impl IndexFile {
         Ok(Reader { file, header: self.header, block: None })
     }
 
-    /// Places of a hash, rising, of entries stored within `seconds`.
+    /// Returns the ascending offsets of entries with `hash` stored within the time range.
     pub fn places(
         &self,
         fs: &dyn FileSystem,
@@ -202,7 +202,7 @@ impl Reader {
     }
 }
 
-/// Writes the entries, which come in order, into a new file at `path`: complete and durable when it has its name.
+/// Atomically and durably writes sorted entries to a new file at `path`.
 pub(super) fn write(
     fs: &dyn FileSystem,
     path: &Path,

@@ -1,4 +1,4 @@
-//! The thread that makes the index.
+//! The background thread that builds the index.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use super::segments::{Segment, Segments};
 use super::{IndexEntry, RETRY, Shared};
 use crate::{LogOffset, StoreError};
 
-/// Log bytes indexed between two looks at what else is to be done.
+/// Log bytes indexed between checks for other work.
 const STEP: u64 = 8 << 20;
-/// Pause before files are looked at again for what is flushed.
-const FLUSH_SHOWN: Duration = Duration::from_millis(1);
+/// Poll interval while waiting for flushed entries to become readable.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const RUN: &str = ".run";
 const TMP: &str = ".tmp";
 
-/// What is to be done next.
+/// The thread's next action.
 enum Next {
     Stop,
-    /// The log begins there now.
+    /// The log now starts at this offset.
     Forget(LogOffset),
     Index {
         segment: LogOffset,
@@ -30,11 +30,11 @@ enum Next {
 
 pub(super) fn run(shared: &Shared) {
     let mut failure = load(shared).err();
-    let mut told = Instant::now();
+    let mut last_report = Instant::now();
     loop {
         if let Some(error) = failure.take() {
-            tracing::error!(%error, "the index does not go on; it is tried again in {RETRY:?}");
-            if pause(shared, error) {
+            tracing::error!(%error, retry_in = ?RETRY, "failed to update message index");
+            if backoff(shared, error) {
                 return;
             }
         }
@@ -47,28 +47,28 @@ pub(super) fn run(shared: &Shared) {
             Next::Index { segment, applied } => step(shared, segment, applied),
         };
         failure = step.err();
-        if told.elapsed() > RETRY {
-            told = Instant::now();
+        if last_report.elapsed() > RETRY {
+            last_report = Instant::now();
             let (covered, applied) = {
                 let progress = shared.progress.lock();
                 (progress.covered, progress.applied)
             };
             if applied.0 - covered.0 > STEP {
-                tracing::info!(%covered, %applied, "the index is being made");
+                tracing::info!(%covered, %applied, "message index is catching up");
             }
         }
     }
-    // What is in memory becomes a run, so that the next start need not read it again.
+    // Persist buffered entries, so that the next start need not rescan the log.
     let open: Vec<LogOffset> = shared.segments.lock().all.keys().copied().collect();
     for segment in open {
         if let Err(error) = write_run(shared, segment) {
-            tracing::warn!(%error, "the next start reads the tail of the log again");
+            tracing::warn!(%error, "failed to flush message index; the next start will rescan the log tail");
         }
     }
 }
 
-/// Waits before something is tried anew; true when the index is closed.
-fn pause(shared: &Shared, error: StoreError) -> bool {
+/// Waits before a retry. Returns true if the index was closed.
+fn backoff(shared: &Shared, error: StoreError) -> bool {
     let deadline = Instant::now() + RETRY;
     let mut progress = shared.progress.lock();
     progress.failed = Some(error);
@@ -78,16 +78,16 @@ fn pause(shared: &Shared, error: StoreError) -> bool {
     progress.closed
 }
 
-/// Reads names and headers, and keeps what belongs to the log.
+/// Loads the index files that match the log and deletes the others.
 fn load(shared: &Shared) -> Result<(), StoreError> {
     let mut files = Vec::new();
     for name in shared.fs.read_dir(&shared.dir)? {
         let path = shared.dir.join(&name);
-        match IndexFile::load(shared.fs.as_ref(), &path).and_then(|file| belongs(shared, &name, file)) {
+        match IndexFile::load(shared.fs.as_ref(), &path).and_then(|file| validate(shared, &name, file)) {
             Ok(file) => files.push(file),
             Err(error) => {
                 if !name.ends_with(TMP) {
-                    tracing::warn!(%error, "a file of the index is not used, it is made again");
+                    tracing::warn!(%error, "invalid index file; rebuilding it");
                 }
                 remove(shared, &path)?;
             }
@@ -112,17 +112,17 @@ fn load(shared: &Shared) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn belongs(shared: &Shared, name: &str, file: IndexFile) -> Result<IndexFile, StoreError> {
+fn validate(shared: &Shared, name: &str, file: IndexFile) -> Result<IndexFile, StoreError> {
     let Header { segment, from, to, tail, chain, .. } = file.header;
     let named = [sealed_path(shared, segment), run_path(shared, segment, from)];
     let start = shared.log.physical_start();
-    let right = named.contains(&file.path)
+    let valid = named.contains(&file.path)
         && segment.0.is_multiple_of(shared.segment_size)
         && (segment..to).contains(&from)
         && (from..to).contains(&tail)
         && segment >= start
         && shared.log.chain_at(tail)? == chain;
-    if right {
+    if valid {
         return Ok(file);
     }
     let found = format!("{name} for {from} to {to} behind {chain:08x}");
@@ -137,7 +137,7 @@ fn run_path(shared: &Shared, segment: LogOffset, from: LogOffset) -> PathBuf {
     shared.dir.join(format!("{:020}-{:020}{RUN}", segment.0, from.0))
 }
 
-/// Removes a file, or a folder that stands in its place.
+/// Deletes a file, or a directory at its path.
 fn remove(shared: &Shared, path: &std::path::Path) -> Result<(), StoreError> {
     match shared.fs.read_dir(path) {
         Ok(_) => shared.fs.remove_dir_all(path),
@@ -172,7 +172,7 @@ fn next(shared: &Shared) -> Next {
     }
 }
 
-/// The first segment below `applied` of which something is not indexed, or which is not sealed although it could be.
+/// Returns the first segment before `applied` that still needs indexing or sealing.
 fn unfinished(segments: &Segments, size: u64, start: LogOffset, applied: LogOffset) -> Option<LogOffset> {
     let mut base = start;
     while base < applied {
@@ -180,11 +180,11 @@ fn unfinished(segments: &Segments, size: u64, start: LogOffset, applied: LogOffs
         let Some(segment) = segments.all.get(&base).filter(|segment| !segment.condemned) else {
             return Some(base);
         };
-        let whole = match segment.sealed {
+        let complete = match segment.sealed {
             Some(_) => true,
             None => applied < end && segment.to >= applied,
         };
-        if !whole {
+        if !complete {
             return Some(base);
         }
         base = end;
@@ -192,26 +192,26 @@ fn unfinished(segments: &Segments, size: u64, start: LogOffset, applied: LogOffs
     None
 }
 
-/// Drops what lies below the log.
+/// Deletes the index of segments before `start`.
 fn forget_below(shared: &Shared, start: LogOffset) {
-    let gone = {
+    let removed = {
         let mut segments = shared.segments.lock();
         let kept = segments.all.split_off(&start);
         std::mem::replace(&mut segments.all, kept)
     };
-    for file in gone.into_values().flat_map(|segment| segment.sealed.into_iter().chain(segment.runs)) {
+    for file in removed.into_values().flat_map(|segment| segment.sealed.into_iter().chain(segment.runs)) {
         if let Err(error) = shared.fs.remove_file(&file.path) {
-            tracing::warn!(%error, "a file of the index stays");
+            tracing::warn!(%error, "failed to delete index file");
         }
     }
 }
 
-/// Goes on with a segment; seals it when it is complete.
+/// Indexes the next part of a segment, and seals it once complete.
 fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), StoreError> {
     if shared.log.flushed_end() < applied {
-        // The writer says that an entry is flushed a moment before it lets readers look it up in the files. What is not
-        // shown yet must not be taken for the end of a segment.
-        std::thread::sleep(FLUSH_SHOWN);
+        // The writer reports an entry as flushed just before it is readable. Do not mistake that for a
+        // segment end.
+        std::thread::sleep(FLUSH_POLL_INTERVAL);
         return Ok(());
     }
     let from = begin(shared, base)?;
@@ -245,7 +245,7 @@ fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), Stor
     Ok(())
 }
 
-/// Where a segment is to go on; begins anew if it was found damaged.
+/// Returns where to resume indexing a segment, restarting it if its index is corrupt.
 fn begin(shared: &Shared, base: LogOffset) -> Result<LogOffset, StoreError> {
     let condemned = {
         let mut progress = shared.progress.lock();
@@ -264,7 +264,7 @@ fn begin(shared: &Shared, base: LogOffset) -> Result<LogOffset, StoreError> {
     Ok(base)
 }
 
-/// Writes down what is in memory of a segment.
+/// Writes a segment's buffered entries as a run.
 fn write_run(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
     let (from, to, (tail, chain), fresh) = {
         let segments = shared.segments.lock();
@@ -292,7 +292,7 @@ fn write_run(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Merges all of a segment that gets no more frames into its file.
+/// Merges the runs of a complete segment into one file.
 fn seal(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
     write_run(shared, base)?;
     let Some(Segment { runs, to, tail, .. }) = shared.segments.lock().all.get(&base).cloned() else {

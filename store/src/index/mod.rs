@@ -1,23 +1,22 @@
-//! The index: where in the log a key is found. Derived from the log, made beside the traffic, rebuilt when it is missing.
+//! The message index, which maps keys to log offsets. Built in the background from the log, and rebuilt if
+//! lost.
 //!
 //! ```text
 //! <group>/index/<segment>              one file for each segment of the CommitLog that gets no more frames
 //! <group>/index/<segment>-<from>.run   sorted runs of the newest segment; merged into one file when it is sealed
 //! ```
 //!
-//! Both kinds have the form drawn in [`file`]. `<segment>` and `<from>` are log offsets of 20 digits.
+//! See [`file`] for the format. `<segment>` and `<from>` are 20-digit log offsets.
 //!
-//! A thread of its own follows the log up to what is applied, oldest segment first: it reads frames, asks its
-//! owner for their keys ([`IndexKeys`]), gathers them in memory, and writes a run when it has many. What is indexed is
-//! committed, so that nothing is ever taken back.
+//! A thread follows the applied log, extracts keys with [`IndexKeys`], buffers them and writes sorted runs.
+//! Indexed entries are committed, so they are never rolled back.
 //!
-//! What always holds:
-//! * Everything from the log's first segment up to [`Index::covered`] is found. Who asks waits until it covers what is
-//!   applied at that moment, so that no answer misses a message.
-//! * A file belongs to the log beside it: its header has the chain value of its last frame.
-//! * A block of a file is checked before it is believed. When one is damaged the index of its segment is made anew, and
-//!   who asks waits.
-//! * Files appear under their names only when they are complete and synced.
+//! Invariants:
+//! - All of the log up to [`Index::covered`] is indexed. A lookup waits for the applied offset, so it misses
+//!   nothing.
+//! - Each file's header holds the chain value of its last frame, which ties it to the log.
+//! - Blocks are verified on read. On corruption, lookups wait while the segment's index is rebuilt.
+//! - Files get their final name only when complete and synced.
 
 mod file;
 mod follow;
@@ -37,7 +36,7 @@ use crate::{LogOffset, StoreError};
 
 use segments::{Segments, Source};
 
-/// What the index remembers of one key of one message.
+/// The index entry for one key of one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexEntry {
     /// Hash of topic and key, see [`key_hash`].
@@ -66,7 +65,7 @@ pub fn key_hash(topic_id: u32, key: &str) -> u64 {
 pub struct IndexConfig {
     /// Entries gathered in memory before they become a run; 24 bytes each.
     pub entries: usize,
-    /// Bytes of log whose entries are in no run at most: a start reads them again.
+    /// Maximum log bytes not yet in a run, which a restart must rescan.
     pub log_bytes: u64,
 }
 
@@ -76,7 +75,7 @@ impl Default for IndexConfig {
     }
 }
 
-/// Time after which something that failed is tried anew.
+/// Backoff after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(crate) struct Shared {
@@ -101,7 +100,7 @@ pub(crate) struct Progress {
     /// Segments below are not indexed.
     pub floor: LogOffset,
     pub closed: bool,
-    /// Why it does not go on at the moment.
+    /// The error currently stalling the index.
     pub failed: Option<StoreError>,
 }
 
@@ -119,8 +118,7 @@ impl std::fmt::Debug for Index {
 }
 
 impl Index {
-    /// Opens the index in `dir` and begins to follow the log, of which everything below `applied` is applied. What does not
-    /// belong to the log is thrown away.
+    /// Opens the index in `dir` and starts indexing up to `applied`. Deletes files that do not match the log.
     pub fn open(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
@@ -150,7 +148,7 @@ impl Index {
         Ok(Self { shared, thread: Arc::new(Mutex::new(Some(thread))) })
     }
 
-    /// Everything below `applied` is applied. Never waits for the disk.
+    /// Advances the applied offset. Never blocks on I/O.
     pub fn follow(&self, applied: LogOffset) {
         let mut progress = self.shared.progress.lock();
         if applied > progress.applied {
@@ -159,13 +157,13 @@ impl Index {
         }
     }
 
-    /// Everything below is applied, as far as the index was told.
+    /// Returns the last applied offset passed to the index.
     #[must_use]
     pub fn applied(&self) -> LogOffset {
         self.shared.progress.lock().applied
     }
 
-    /// Where the index ends: everything below, from the log's start on, is found.
+    /// Returns the offset up to which the log is indexed.
     #[must_use]
     pub fn covered(&self) -> LogOffset {
         self.shared.progress.lock().covered
@@ -178,9 +176,9 @@ impl Index {
         progress.applied.0.saturating_sub(progress.covered.0.max(progress.floor.0))
     }
 
-    /// Visits the places of a hash, newest first, until `visit` says false: those stored within `seconds`, of everything that
-    /// was applied when this was called. Other keys may have the same hash. Waits until `deadline` for what is not indexed
-    /// yet, then [`StoreError::NotIndexed`].
+    /// Visits the offsets of applied messages with `hash` stored within `seconds`, newest first, until
+    /// `visit` returns false. Different keys may share a hash. Fails with [`StoreError::NotIndexed`] if the
+    /// index has not caught up by `deadline`.
     pub fn find(
         &self,
         hash: u64,
@@ -189,15 +187,15 @@ impl Index {
         visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
         let applied = self.shared.progress.lock().applied;
-        // Places that were visited before a damaged block was met are not visited again.
+        // A retry after corruption skips the offsets already visited.
         let mut below = LogOffset(u64::MAX);
         loop {
             let sources = self.sources(applied, deadline)?;
             match self.find_in(&sources, hash, seconds, &mut below, visit) {
                 Ok(()) => return Ok(()),
-                Err(Found::Failed(error)) => return Err(error),
-                Err(Found::Damaged(segment, error)) => {
-                    tracing::warn!(%error, %segment, "the index of a segment is made anew");
+                Err(LookupError::Failed(error)) => return Err(error),
+                Err(LookupError::Corrupt(segment, error)) => {
+                    tracing::warn!(%error, %segment, "index is corrupt; rebuilding it for this segment");
                     let mut progress = self.shared.progress.lock();
                     if self.shared.segments.lock().still_has(segment, &sources) {
                         progress.covered = progress.covered.min(segment);
@@ -216,13 +214,13 @@ impl Index {
         (first, last): (u32, u32),
         below: &mut LogOffset,
         visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
-    ) -> Result<(), Found> {
+    ) -> Result<(), LookupError> {
         for source in sources.iter().rev() {
             let places = source.places(self.shared.fs.as_ref(), hash, (first, last));
-            let places = places.map_err(|error| Found::Damaged(source.segment(), error))?;
+            let places = places.map_err(|error| LookupError::Corrupt(source.segment(), error))?;
             for place in places.into_iter().rev().filter(|place| place < below).collect::<Vec<_>>() {
                 *below = place;
-                if !visit(place).map_err(Found::Failed)? {
+                if !visit(place).map_err(LookupError::Failed)? {
                     return Ok(());
                 }
             }
@@ -230,7 +228,7 @@ impl Index {
         Ok(())
     }
 
-    /// What to look into, once everything below `applied` is in it.
+    /// Waits until the index covers `applied`, and returns the sources to search.
     fn sources(&self, applied: LogOffset, deadline: Instant) -> Result<Vec<Source>, StoreError> {
         let mut progress = self.shared.progress.lock();
         loop {
@@ -246,14 +244,14 @@ impl Index {
         }
     }
 
-    /// Files of segments that end at or below `floor` go; their places are no longer found.
+    /// Deletes the index of segments that end at or before `floor`.
     pub fn drop_below(&self, floor: LogOffset) {
         let mut progress = self.shared.progress.lock();
         progress.floor = progress.floor.max(LogOffset(floor.0 - floor.0 % self.shared.segment_size));
         self.shared.moved.notify_all();
     }
 
-    /// Ends the thread and waits for it. Everything later is refused.
+    /// Stops and joins the thread. Later lookups fail.
     pub fn close(&self) {
         {
             let mut progress = self.shared.progress.lock();
@@ -268,9 +266,9 @@ impl Index {
     }
 }
 
-enum Found {
-    /// A file cannot be believed.
-    Damaged(LogOffset, StoreError),
+enum LookupError {
+    /// An index file is corrupt.
+    Corrupt(LogOffset, StoreError),
     Failed(StoreError),
 }
 

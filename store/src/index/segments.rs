@@ -1,4 +1,4 @@
-//! Which segments are indexed, and by what.
+//! Per-segment state of the index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ pub(super) struct Segment {
     pub sealed: Option<IndexFile>,
     /// Runs without gaps from the segment's start on.
     pub runs: Vec<IndexFile>,
-    /// What is in memory, in the order of the log.
+    /// Buffered entries, in log order.
     pub fresh: Arc<Vec<IndexEntry>>,
     /// Frames below are in runs or memory.
     pub to: LogOffset,
     /// The last of these frames, and its chain value.
     pub tail: (LogOffset, u32),
-    /// Found damaged by a reader: to be made anew.
+    /// A reader found corruption, so the index must be rebuilt.
     pub condemned: bool,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Segments {
     pub(super) all: BTreeMap<LogOffset, Segment>,
 }
 
-/// Something that a reader looks into.
+/// A file or buffer to search.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     File(IndexFile),
@@ -66,7 +66,7 @@ impl Source {
 }
 
 impl Segments {
-    /// Everything to look into, in the order of the log.
+    /// Returns all sources in log order.
     pub(super) fn sources(&self) -> Vec<Source> {
         let mut sources = Vec::new();
         for (base, segment) in &self.all {
@@ -78,7 +78,7 @@ impl Segments {
         sources
     }
 
-    /// Whether the segment still consists of the files that were looked into.
+    /// Returns whether the segment still consists of the files in `sources`.
     pub(super) fn still_has(&self, base: LogOffset, sources: &[Source]) -> bool {
         let Some(segment) = self.all.get(&base) else { return false };
         let now = segment.sealed.iter().chain(&segment.runs).map(|file| &file.path);

@@ -1,4 +1,4 @@
-//! What is known of one segment's frames, in the shape in which it is kept in a file, and ranges of them.
+//! The sparse index of a segment, and ranges of frames to read.
 
 use super::run::Mark;
 use crate::{EntryId, LogIndex, LogOffset, Term};

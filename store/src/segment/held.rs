@@ -1,7 +1,6 @@
-//! Files of segments, held open only while they are used: a log may have more segments than the process may open files.
+//! Lazily opened segment files, since a log may have more segments than the process has file descriptors.
 //!
-//! What always holds: a file with bytes that were written and not synced is not closed, so that the sync that covers them
-//! tells of every error.
+//! Invariant: a file with unsynced writes is never closed, so that its sync reports every write-back error.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -14,7 +13,7 @@ use crate::StoreError;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
 
-/// The segments of one log that are open, the one that was opened first in front.
+/// A log's open segment files, in second-chance eviction order.
 #[derive(Debug)]
 pub(crate) struct OpenSegments {
     most: usize,
@@ -34,14 +33,14 @@ pub(crate) struct HeldFile {
 #[derive(Debug, Default)]
 struct Held {
     file: Option<Arc<dyn File>>,
-    /// Since it was last looked at.
+    /// Whether the file was used since the last eviction pass.
     used: bool,
     written: u64,
     synced: u64,
 }
 
 impl OpenSegments {
-    /// At most so many, but for those that are in use and those with unsynced bytes.
+    /// Creates a cache of `most` files. Files in use or with unsynced writes may exceed the limit.
     pub(crate) fn new(most: usize) -> Arc<Self> {
         Arc::new(Self { most: most.max(1), open: Mutex::default() })
     }
@@ -70,7 +69,7 @@ impl OpenSegments {
 }
 
 impl HeldFile {
-    /// `file` is what is open of `path` now.
+    /// Wraps `file`, an open handle of `path`.
     pub(crate) fn new(
         fs: &Arc<dyn FileSystem>,
         path: PathBuf,
@@ -96,7 +95,7 @@ impl HeldFile {
             return Ok(Arc::clone(file));
         }
         let file = match self.fs.open(&self.path, OpenMode::ReadWrite) {
-            // Given up or cut off meanwhile.
+            // Deleted concurrently by retention or truncation.
             Err(error) if error.is_not_found() => {
                 return Err(StoreError::corrupt(&self.path, 0, "a segment of the log", "no file"));
             }
@@ -108,7 +107,7 @@ impl HeldFile {
         Ok(file)
     }
 
-    /// The same, before something is written.
+    /// Like [`Self::file`], and marks the file dirty.
     fn file_to_write(&self) -> Result<Arc<dyn File>> {
         self.held.lock().written += 1;
         self.file()
@@ -121,7 +120,7 @@ impl HeldFile {
         Ok(())
     }
 
-    /// True if it is closed now. One that was used lately gets another round.
+    /// Closes the file unless it is dirty or recently used. Returns whether it is closed.
     fn close(&self) -> bool {
         let Some(mut held) = self.held.try_lock() else { return false };
         if std::mem::take(&mut held.used) || held.written != held.synced {

@@ -1,4 +1,4 @@
-//! Installing a snapshot by an intent that recovery rolls forward.
+//! Atomic snapshot installation, using an intent that recovery rolls forward.
 //!
 //! ```text
 //!  <group>/commitlog       <group>/commitlog.new       complete, everything in it synced
@@ -9,14 +9,12 @@
 //!  ──► X.old removed
 //! ```
 //!
-//! What always holds: before the intent is synced nothing of the group was touched; from then on every crash ends in the
-//! new state, by the same steps, each of which sees from the names alone whether it is done. All names lie in one folder,
-//! so that a rename is one change of one folder. Crash after X → X.old, before X.new → X: there is no X, and recovery goes
-//! on with the second rename.
+//! Invariant: the group is unchanged until the intent is synced. After that, recovery repeats the same steps,
+//! each of which can tell from the names whether it is done. All names share one parent, so each rename
+//! changes one directory.
 //!
-//! The vote is untouched, so nobody forgets whom it elected. The leader's vote must have been saved before, for the shipped
-//! checkpoint's record names one. An own tail of the log that is to stay is part of the staged one: links of the own
-//! segments, whose frames above S follow the entry at S.
+//! The vote is preserved. The leader's vote must be saved first, because the checkpoint record contains a
+//! vote. Any retained log tail after the snapshot is hard-linked into the staged log.
 
 use std::path::PathBuf;
 
@@ -25,13 +23,13 @@ use crate::group_files::{GroupFiles, GroupMeta, Intent};
 use crate::{EntryId, LogOffset, StoreError};
 
 /// Folders of a group that a snapshot replaces as a whole.
-const FOLDERS: [&str; 3] = ["commitlog", "consumequeue", "state"];
+const DIRS: [&str; 3] = ["commitlog", "consumequeue", "state"];
 /// The one that a group without queues lacks.
 const QUEUES: &str = "consumequeue";
-/// Ending of a folder that stands staged beside the one it replaces.
+/// Suffix of a staged directory.
 pub(super) const STAGED: &str = ".new";
 
-/// What a staged snapshot says of the log that comes with it.
+/// The log boundaries of a staged snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Install {
     /// S: the last entry that the staged state holds.
@@ -42,45 +40,44 @@ pub struct Install {
     pub chain_start: u32,
 }
 
-/// A folder of a group by its name: in its place, staged, replaced.
-struct Places {
+/// The current, staged and replaced paths of a directory.
+struct Paths {
     present: PathBuf,
     new: PathBuf,
     old: PathBuf,
 }
 
-fn places(files: &GroupFiles, name: &str) -> Places {
-    let place = |ending: &str| files.dir().join(format!("{name}{ending}"));
-    Places { present: place(""), new: place(STAGED), old: place(".old") }
+fn paths(files: &GroupFiles, name: &str) -> Paths {
+    let with_suffix = |ending: &str| files.dir().join(format!("{name}{ending}"));
+    Paths { present: with_suffix(""), new: with_suffix(STAGED), old: with_suffix(".old") }
 }
 
-/// Replaces log, queues and state of a group that is not open by what stands staged beside them. On return a crash of the
-/// machine restarts from the snapshot.
+/// Durably replaces the log, queues and state of a closed group with the staged ones.
 ///
 /// # Errors
-/// A snapshot below what was purged here, a part that is not staged, another open intent: nothing was changed. A failed call
-/// to the system: [`finish_install`] finishes it if the intent was written.
+/// Changes nothing if the snapshot precedes the purged entry, a directory is not staged or another intent is
+/// open. After an I/O error, [`finish_install`] completes the install if the intent was written.
 pub fn install(files: &GroupFiles, install: Install) -> Result<()> {
-    let _alone = files.exchange();
+    let _guard = files.exchange();
     check(files, &files.meta().unwrap_or_default(), install)?;
     remove_replaced(files)?;
     files.update_meta(|meta| meta.intent = Some(Intent::Install(install)))?;
     finish(files)
 }
 
-/// Rolls an install forward that a crash interrupted, and removes what one has replaced. To be called before anything
-/// else of the group is opened; [`CommitLog::open`](crate::CommitLog::open) calls it as well.
+/// Completes an interrupted install and deletes the replaced directories. Must run before anything else in
+/// the group is opened; [`CommitLog::open`](crate::CommitLog::open) also calls it.
 ///
 /// # Errors
-/// A failed call to the system, or a folder that is neither staged nor in its place.
+/// Fails on an I/O error, or if a directory exists neither staged nor installed.
 pub fn finish_install(files: &GroupFiles) -> Result<()> {
-    let _alone = files.exchange();
+    let _guard = files.exchange();
     finish(files)
 }
 
 fn finish(files: &GroupFiles) -> Result<()> {
     if let Some(Intent::Install(install)) = files.meta().and_then(|meta| meta.intent) {
-        for name in FOLDERS {
+        for name in DIRS {
             swap(files, name)?;
         }
         files.update_meta(|meta| {
@@ -88,14 +85,14 @@ fn finish(files: &GroupFiles) -> Result<()> {
             meta.purged = further.or(Some(install.snapshot));
             meta.physical_start = install.physical_start;
             meta.chain_start = install.chain_start;
-            // The damaged bytes went with the old files.
+            // The corrupt ranges were in the old files.
             meta.damage = Vec::new();
             meta.intent = None;
         })?;
         tracing::info!(snapshot = %install.snapshot, dir = %files.dir().display(), "snapshot installed");
     } else {
-        // Staged, and never noted: the transfer begins anew.
-        remove_all(files, |places| places.new)?;
+        // Directories staged without an intent are discarded, and the transfer restarts.
+        remove_all(files, |paths| paths.new)?;
     }
     remove_replaced(files)
 }
@@ -114,8 +111,8 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
         return Err(StoreError::Limit { what, value, limit: meta.segment_size });
     }
     let fs = files.fs();
-    for name in FOLDERS {
-        let Places { present, new, old: _ } = places(files, name);
+    for name in DIRS {
+        let Paths { present, new, old: _ } = paths(files, name);
         let needed = name != QUEUES || fs.exists(&present)?;
         if needed && !fs.exists(&new)? {
             return Err(StoreError::corrupt(&new, 0, "a staged folder", "none"));
@@ -125,7 +122,7 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
 }
 
 fn swap(files: &GroupFiles, name: &str) -> Result<()> {
-    let (fs, Places { present, new, old }) = (files.fs(), places(files, name));
+    let (fs, Paths { present, new, old }) = (files.fs(), paths(files, name));
     if fs.exists(&new)? {
         if fs.exists(&present)? {
             fs.rename(&present, &old)?;
@@ -133,21 +130,21 @@ fn swap(files: &GroupFiles, name: &str) -> Result<()> {
         }
         fs.rename(&new, &present)?;
     } else if name != QUEUES && !fs.exists(&present)? {
-        return Err(StoreError::corrupt(&present, 0, "a folder, in its place or staged", "none"));
+        return Err(StoreError::corrupt(&present, 0, "an installed or staged directory", "none"));
     }
-    // Also when nothing was renamed: a killed process may have left its rename in the cache only.
+    // Sync even without a rename: a crashed process may have left one unsynced.
     fs.sync_dir(files.dir())
 }
 
 fn remove_replaced(files: &GroupFiles) -> Result<()> {
-    remove_all(files, |places| places.old)
+    remove_all(files, |paths| paths.old)
 }
 
-fn remove_all(files: &GroupFiles, which: impl Fn(Places) -> PathBuf) -> Result<()> {
+fn remove_all(files: &GroupFiles, which: impl Fn(Paths) -> PathBuf) -> Result<()> {
     let fs = files.fs();
     let mut removed = false;
-    for name in FOLDERS {
-        let path = which(places(files, name));
+    for name in DIRS {
+        let path = which(paths(files, name));
         if fs.exists(&path)? {
             fs.remove_dir_all(&path)?;
             removed = true;

@@ -1,4 +1,4 @@
-//! What a snapshot consists of.
+//! The manifest that lists a snapshot's segments and files.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -37,13 +37,13 @@ pub struct Manifest {
     pub chain: u32,
     /// Segments of the log, oldest first; the last one up to S.
     pub segments: Vec<SegmentOutline>,
-    /// Everything else, without what differs between members.
+    /// State and queue files, excluding member-specific ones.
     pub files: Vec<ShippedFile>,
 }
 
 impl Manifest {
-    /// What belongs to a pinned checkpoint, without its files: those follow from [`shipped_files`].
-    pub fn of(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
+    /// Creates the manifest of a pinned checkpoint. The caller fills in `files` from [`shipped_files`].
+    pub fn for_checkpoint(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
         let segments = log.outline(pin.applied.index)?;
         let (log_end, chain) = (pin.record.log_end, pin.record.chain);
         Ok(Self { snapshot: pin.applied, log_end, chain, segments, files: Vec::new() })
@@ -62,28 +62,28 @@ impl Manifest {
         log + self.files.iter().map(|file| file.len).sum::<u64>()
     }
 
-    /// Refuses one that cannot be a snapshot of a group with this segment size: nothing that it names is trusted before.
+    /// Validates a received manifest against the group's segment size. Nothing in it may be trusted before.
     pub fn check(&self, segment_size: u64) -> Result<()> {
-        let wrong = |expected: String, found: String| {
+        let invalid = |expected: String, found: String| {
             Err(StoreError::corrupt(Path::new("manifest of another member"), 0, expected, found))
         };
         if self.segments.len() > SEGMENTS_MAX || self.files.len() > FILES_MAX {
             let found = format!("{} segments, {} files", self.segments.len(), self.files.len());
-            return wrong(format!("at most {SEGMENTS_MAX} segments and {FILES_MAX} files"), found);
+            return invalid(format!("at most {SEGMENTS_MAX} segments and {FILES_MAX} files"), found);
         }
         let Some(last) = self.segments.last() else {
-            return wrong("segments of the log".to_owned(), "none".to_owned());
+            return invalid("segments of the log".to_owned(), "none".to_owned());
         };
         if (last.last, last.end, last.chain) != (self.snapshot, self.log_end, self.chain) {
             let found = format!("{} at {} with {:08x}", last.last, last.end, last.chain);
             let expected = format!("{} at {} with {:08x}", self.snapshot, self.log_end, self.chain);
-            return wrong(expected, found);
+            return invalid(expected, found);
         }
         for segment in &self.segments {
             let SegmentOutline { base, first, last, end, .. } = *segment;
-            let room = LogOffset(base.0.saturating_add(segment_size));
-            if base.0 % segment_size != 0 || end <= base || end > room || last.index < first.index {
-                return wrong(format!("a segment of {segment_size} bytes"), format!("{segment:?}"));
+            let segment_end = LogOffset(base.0.saturating_add(segment_size));
+            if base.0 % segment_size != 0 || end <= base || end > segment_end || last.index < first.index {
+                return invalid(format!("a segment of {segment_size} bytes"), format!("{segment:?}"));
             }
         }
         for pair in self.segments.windows(2) {
@@ -92,7 +92,7 @@ impl Manifest {
                 && next.prev_crc == before.chain
                 && next.first.index.0 == before.last.index.0 + 1;
             if !follows {
-                return wrong(format!("a segment behind {before:?}"), format!("{next:?}"));
+                return invalid(format!("a segment behind {before:?}"), format!("{next:?}"));
             }
         }
         self.check_files()
@@ -114,8 +114,8 @@ impl Manifest {
     }
 }
 
-/// The files of a pinned checkpoint below the folder `dir`, one after the other. Each is read: one that is not
-/// what the checkpoint lists is [`StoreError::StateDamaged`].
+/// Reads and checksums each file of a pinned checkpoint under `dir`. A mismatch is
+/// [`StoreError::StateDamaged`].
 pub fn shipped_files<'a>(
     fs: &'a dyn FileSystem,
     dir: &'a Path,

@@ -1,5 +1,4 @@
-//! A snapshot that replaces what a member has: what it consists of, how it is gathered, how it gets from the staging
-//! folder into its place.
+//! Snapshots received from another member: manifest, staging and installation.
 
 mod install;
 mod manifest;

@@ -1,4 +1,4 @@
-//! The folder in which a snapshot of another member is gathered.
+//! The staging directory for an incoming snapshot.
 //!
 //! ```text
 //! <group>/staging/commitlog/<segment>          frames, each checked against the chain before it is written
@@ -6,12 +6,11 @@
 //! <group>/staging/state/cp-<S>/{files,state/…}
 //! ```
 //!
-//! What is here already is the progress: after a cut, a crash, or when another member goes on sending, every file is read
-//! again and goes on behind what is right in it. So nothing has to be noted, and nothing that a crash left half is
-//! believed. What the new manifest does not list is removed.
+//! The staged files are the only record of progress. After a disconnect, crash or change of sender, each is
+//! verified again and resumed after its valid prefix. Files not in the new manifest are deleted.
 //!
-//! What this member has in its own log and queues, with the same chain value or checksum after reading it again, is not
-//! fetched: it is linked when nothing of the group is open any more ([`Staging::install`]).
+//! Local segments and queue files that match the manifest are not fetched, but hard-linked once the group is
+//! closed ([`Staging::install`]).
 
 mod part;
 
@@ -31,12 +30,12 @@ use crate::fs::{FileSystem, OpenMode, create_dir_durably};
 use crate::group_files::{GroupFiles, VoteRecord};
 use crate::{LogOffset, StoreError};
 
-const FOLDER: &str = "staging";
+const STAGING_DIR: &str = "staging";
 const COMMITLOG: &str = "commitlog";
 const QUEUES: &str = "consumequeue";
 const RUN_BYTES: usize = 1 << 20;
 
-/// What has to be fetched, by place in the manifest.
+/// A part to fetch, by its index in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// The rest of a segment.
@@ -45,7 +44,7 @@ pub enum Part {
     File(usize),
 }
 
-/// A snapshot on its way.
+/// A snapshot being received.
 #[derive(Debug)]
 pub struct Staging {
     files: Arc<GroupFiles>,
@@ -59,12 +58,9 @@ fn segment_name(base: LogOffset) -> String {
     format!("{:020}", base.0)
 }
 
-/// Removes what an unfinished transfer has left.
-///
-/// # Errors
-/// A failed call to the system.
+/// Deletes the leftovers of an unfinished transfer.
 pub fn remove_staging(files: &GroupFiles) -> Result<()> {
-    let (fs, dir) = (files.fs(), files.dir().join(FOLDER));
+    let (fs, dir) = (files.fs(), files.dir().join(STAGING_DIR));
     if fs.exists(&dir)? {
         fs.remove_dir_all(&dir)?;
         fs.sync_dir(files.dir())?;
@@ -73,11 +69,8 @@ pub fn remove_staging(files: &GroupFiles) -> Result<()> {
 }
 
 impl Staging {
-    /// Compares what is here, in the staging folder and in the group itself, with a checked manifest. Blocks: own segments
-    /// and queue files that may fit are read.
-    ///
-    /// # Errors
-    /// A failed call to the system, or `cancelled`.
+    /// Determines the parts to fetch by comparing staged and local files with a validated manifest. Blocks
+    /// while reading them. Fails with [`StoreError::Stopped`] once `cancelled` is set.
     pub fn prepare(
         files: &Arc<GroupFiles>,
         manifest: Manifest,
@@ -95,7 +88,7 @@ impl Staging {
             let outline = staging.manifest.segments[at];
             if holds(own, &outline) {
                 staging.own_segments.insert(outline.base);
-            } else if !staging.whole_segment(&outline)? {
+            } else if !staging.has_segment(&outline)? {
                 staging.missing.push(Part::Segment(at));
             }
         }
@@ -107,7 +100,7 @@ impl Staging {
             let own = staging.files.dir().join(&file.path);
             if file.path.starts_with(QUEUES) && staging.begins_with(&own, &file)? {
                 staging.own_files.insert(file.path);
-            } else if !staging.whole_file(&file)? {
+            } else if !staging.has_file(&file)? {
                 staging.missing.push(Part::File(at));
             }
         }
@@ -120,13 +113,13 @@ impl Staging {
         &self.manifest
     }
 
-    /// What has to be fetched, in this order.
+    /// Returns the parts to fetch, in order.
     #[must_use]
     pub fn missing(&self) -> &[Part] {
         &self.missing
     }
 
-    /// Goes on with a segment behind the frames that are here.
+    /// Opens a segment for writing, resuming after its staged frames.
     pub fn segment(&self, at: usize) -> Result<SegmentWriter> {
         let outline = self.manifest.segments[at];
         let path = self.segment_path(&outline);
@@ -137,12 +130,12 @@ impl Staging {
         if writer.end() <= outline.end {
             return Ok(writer);
         }
-        // Of a transfer that had more: begun anew.
+        // Left by a transfer of a longer segment; start over.
         self.fs().remove_file(&path)?;
         SegmentWriter::open(&**self.fs(), &path, outline.base, outline.prev_crc)
     }
 
-    /// A fetched segment is whole: proves it by the chain and syncs it. One that is not is removed.
+    /// Verifies a fetched segment's end and chain value and syncs it. Deletes it on a mismatch.
     pub fn finish_segment(&self, at: usize, writer: &SegmentWriter) -> Result<()> {
         let outline = self.manifest.segments[at];
         if (writer.end(), writer.chain()) == (outline.end, outline.chain) {
@@ -154,7 +147,7 @@ impl Staging {
         Err(StoreError::corrupt(writer.path(), 0, expected, found))
     }
 
-    /// Goes on with a file behind the bytes that are here.
+    /// Opens a file for writing, resuming after its staged bytes.
     pub fn file(&self, at: usize) -> Result<FileWriter> {
         let shipped = &self.manifest.files[at];
         let path = self.path(&shipped.path);
@@ -164,7 +157,7 @@ impl Staging {
         let file = self.fs().open(&path, OpenMode::Create)?;
         let mut len = file.len()?;
         if len >= shipped.len {
-            // All of it was here and is not right.
+            // The file is complete but has the wrong checksum.
             file.set_len(0)?;
             len = 0;
         }
@@ -172,7 +165,7 @@ impl Staging {
         Ok(FileWriter { file, path, at: len, crc })
     }
 
-    /// A fetched file is whole: proves it by its checksum and syncs it. One that is not is removed.
+    /// Verifies a fetched file's checksum and syncs it. Deletes it on a mismatch.
     pub fn finish_file(&self, at: usize, writer: &FileWriter) -> Result<()> {
         let shipped = &self.manifest.files[at];
         if (writer.at, writer.crc) == (shipped.len, shipped.crc) {
@@ -184,16 +177,16 @@ impl Staging {
         Err(StoreError::corrupt(&writer.path, 0, expected, found))
     }
 
-    /// Everything was fetched and finished: installs it in place of what the group has, which is not open any more; `own` is
-    /// its stopped log. The log's tail behind S stays if its entry at S is the same. `vote` is this member's own.
+    /// Installs the complete snapshot into the closed group. `own` is its stopped log, whose entries after
+    /// the snapshot are kept if its entry at the snapshot matches. `vote` is this member's vote.
     ///
     /// # Errors
-    /// [`StoreError::Divergence`]: the entry at S is another one although it was covered here. A file of the group is gone
-    /// that was counted on, or a failed call: nothing was changed unless the intent was written, which the next start
-    /// finishes.
+    /// [`StoreError::Divergence`] if a locally checkpointed entry differs from the snapshot's. On that, an
+    /// I/O error or a missing local file, nothing changes unless the intent was written; the next start then
+    /// completes it.
     pub fn install(&self, own: &CommitLog, vote: Option<VoteRecord>) -> Result<()> {
         let fs = Arc::clone(self.fs());
-        let staged = |name: &str| self.files.dir().join(FOLDER).join(name);
+        let staged = |name: &str| self.files.dir().join(STAGING_DIR).join(name);
         for folder in [COMMITLOG, "state"] {
             create_dir_durably(&*fs, &staged(folder))?;
         }
@@ -220,7 +213,7 @@ impl Staging {
                 fs.rename(&staged(folder), &self.files.dir().join(format!("{folder}{STAGED}")))?;
             }
         }
-        fs.sync_dir(&self.files.dir().join(FOLDER))?;
+        fs.sync_dir(&self.files.dir().join(STAGING_DIR))?;
         fs.sync_dir(self.files.dir())?;
         let (physical_start, chain_start) = (
             self.manifest.physical_start(),
@@ -229,15 +222,12 @@ impl Staging {
         install(&self.files, Install { snapshot: self.manifest.snapshot, physical_start, chain_start })?;
         remove_staging(&self.files)
     }
-}
-
-impl Staging {
     fn fs(&self) -> &Arc<dyn FileSystem> {
         self.files.fs()
     }
 
-    fn path(&self, below: &Path) -> PathBuf {
-        self.files.dir().join(FOLDER).join(below)
+    fn path(&self, relative: &Path) -> PathBuf {
+        self.files.dir().join(STAGING_DIR).join(relative)
     }
 
     fn segment_path(&self, outline: &SegmentOutline) -> PathBuf {
@@ -245,48 +235,48 @@ impl Staging {
     }
 
     /// True if the segment was fetched already; then it is synced.
-    fn whole_segment(&self, outline: &SegmentOutline) -> Result<bool> {
+    fn has_segment(&self, outline: &SegmentOutline) -> Result<bool> {
         let path = self.segment_path(outline);
         if !self.fs().exists(&path)? {
             return Ok(false);
         }
         let writer = SegmentWriter::open(&**self.fs(), &path, outline.base, outline.prev_crc)?;
-        let whole = (writer.end(), writer.chain()) == (outline.end, outline.chain);
-        if whole {
+        let complete = (writer.end(), writer.chain()) == (outline.end, outline.chain);
+        if complete {
             writer.sync()?;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     /// True if the file was fetched already; then it is synced.
-    fn whole_file(&self, shipped: &ShippedFile) -> Result<bool> {
+    fn has_file(&self, shipped: &ShippedFile) -> Result<bool> {
         let path = self.path(&shipped.path);
         if !self.fs().exists(&path)? || self.fs().len(&path)? != shipped.len {
             return Ok(false);
         }
-        let whole = checksum(&**self.fs(), &path, shipped.len)? == shipped.crc;
-        if whole {
+        let complete = checksum(&**self.fs(), &path, shipped.len)? == shipped.crc;
+        if complete {
             self.fs().open(&path, OpenMode::ReadWrite)?.sync_all()?;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
-    /// True if the file of this member begins with these bytes. It is only appended to, so it still does when it is linked.
+    /// Returns whether the local file starts with the shipped bytes. It is append-only, so that stays true.
     fn begins_with(&self, own: &Path, shipped: &ShippedFile) -> Result<bool> {
-        // There is none; or of a deleted topic, or given up: checkpoints remove such files meanwhile; or it is no file.
+        // The file may never have existed, may have been deleted by a checkpoint, or may be a directory.
         if !self.fs().len(own).is_ok_and(|len| len >= shipped.len) {
             return Ok(false);
         }
         match checksum(&**self.fs(), own, shipped.len) {
             Ok(crc) => Ok(crc == shipped.crc),
-            // Cut or removed meanwhile, or not readable: then it is fetched.
+            // Truncated, deleted or unreadable: fetch it instead.
             Err(_) => Ok(false),
         }
     }
 
-    /// Gives a file of the group a second name in the staging folder.
-    fn link(&self, below: &Path) -> Result<()> {
-        let (own, staged) = (self.files.dir().join(below), self.path(below));
+    /// Hard-links a local file into the staging directory.
+    fn link(&self, relative: &Path) -> Result<()> {
+        let (own, staged) = (self.files.dir().join(relative), self.path(relative));
         if let Some(dir) = staged.parent() {
             create_dir_durably(&**self.fs(), dir)?;
         }
@@ -296,7 +286,7 @@ impl Staging {
         self.fs().hard_link(&own, &staged)
     }
 
-    /// Stages what the own log has behind S, if its entry at S is the same one; then everything up to S is.
+    /// Stages the local entries after the snapshot if the local log matches at the snapshot's last entry.
     fn keep_tail(&self, own: &CommitLog) -> Result<()> {
         let Manifest { snapshot, log_end, chain, segments, .. } = &self.manifest;
         let Some(last) = segments.last() else { return Ok(()) };
@@ -305,7 +295,7 @@ impl Staging {
             Some((_, found)) if own.covers(snapshot.index) => {
                 return Err(StoreError::Divergence { index: snapshot.index, expected: *chain, found });
             }
-            // Another history, never committed here; or the log ends below S.
+            // The local entry conflicts and was never committed, or the log is shorter.
             _ => return Ok(()),
         }
         if own.end() <= *log_end {
@@ -322,7 +312,7 @@ impl Staging {
         Ok(())
     }
 
-    /// The own frames behind S that lie in the segment of S.
+    /// Appends the local frames that follow the snapshot within its last segment.
     fn append_tail(&self, own: &CommitLog, at: usize, next: Option<LogOffset>) -> Result<()> {
         let mut writer = self.segment(at)?;
         let end = next.unwrap_or(LogOffset(u64::MAX)).min(own.end());
@@ -336,9 +326,9 @@ impl Staging {
         writer.sync()
     }
 
-    /// Removes from the staging folder what the manifest does not list.
+    /// Deletes staged files that the manifest does not list.
     fn prune(&self) -> Result<()> {
-        let root = self.files.dir().join(FOLDER);
+        let root = self.files.dir().join(STAGING_DIR);
         create_dir_durably(&**self.fs(), &root)?;
         let wanted: BTreeSet<PathBuf> = (self.manifest.segments.iter().map(|one| self.segment_path(one)))
             .chain(self.manifest.files.iter().map(|file| self.path(&file.path)))
@@ -347,7 +337,7 @@ impl Staging {
     }
 }
 
-/// A wanted name comes right behind its folder in the order of paths.
+/// Deletes unwanted paths under `dir`, relying on descendants sorting directly after their directory.
 fn prune_folder(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
     for name in fs.read_dir(dir)? {
         let path = dir.join(name);
@@ -364,13 +354,13 @@ fn prune_folder(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> 
     Ok(())
 }
 
-/// True if the own log has these very frames, all of them readable.
+/// Returns whether the local log holds exactly these frames, all readable.
 fn holds(own: &CommitLog, outline: &SegmentOutline) -> bool {
     match own.summary_of(outline.base, outline.last.index) {
         Ok(Some(found)) => found.outline == *outline,
         Ok(None) => false,
         Err(error) => {
-            tracing::info!(base = %outline.base, %error, "the own segment is not used");
+            tracing::info!(base = %outline.base, %error, "cannot reuse local segment; fetching it");
             false
         }
     }

@@ -14,7 +14,7 @@ pub enum Change<'a> {
         /// Its new value.
         value: &'a [u8],
     },
-    /// Removes a key; removing what is not there does nothing.
+    /// Removes a key if it exists.
     Delete {
         /// Index into the families that the store was opened with.
         family: usize,
@@ -31,7 +31,7 @@ struct Op {
     value_len: Option<u32>,
 }
 
-/// Changes that [`State::write`](super::State::write) makes all or none of, together with the applied entry.
+/// Changes that [`State::write`](super::State::write) applies atomically with the applied entry.
 ///
 /// Keys and values lie in one buffer, so that a batch of thousands of small changes costs a few allocations.
 #[derive(Clone, Debug, Default)]
@@ -79,12 +79,12 @@ impl WriteBatch {
         self.bytes.extend_from_slice(key);
     }
 
-    /// Notes the newest entry whose effects are in this batch: the C of a checkpoint.
+    /// Sets the last entry whose effects are in this batch.
     pub fn set_applied(&mut self, id: EntryId) {
         self.applied = Some(id);
     }
 
-    /// Notes the stored bytes of the newest applied membership frame.
+    /// Sets the encoded last applied membership.
     pub fn set_membership(&mut self, bytes: &[u8]) {
         self.membership = Some(bytes.to_vec());
     }

@@ -14,6 +14,7 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Buf;
 use parking_lot::RwLock;
 
 use super::{Change, Rows, STORE_FAMILY, State, WriteBatch, own_changes};
@@ -53,7 +54,7 @@ impl MemoryState {
         let path = dir.join(FILE);
         let bytes = read_all(fs.as_ref(), &path)?;
         let state = Self::new(fs, families);
-        *state.families.write() = Decoder::new(&path, &bytes)?.families(&state.names)?;
+        *state.families.write() = decode(&path, &bytes, &state.names)?;
         Ok(state)
     }
 
@@ -161,71 +162,35 @@ pub(crate) fn read_all(fs: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, Stor
     Ok(bytes)
 }
 
-struct Decoder<'a> {
-    path: &'a Path,
-    bytes: &'a [u8],
-    at: usize,
+fn decode(path: &Path, file: &[u8], names: &[&str]) -> Result<Vec<Family>, StoreError> {
+let corrupt = |at: usize, found: &str| StoreError::corrupt(path, at as u64, "a state checkpoint", found);
+let (body, crc) = file.split_last_chunk::<4>().ok_or_else(|| corrupt(file.len(), "no checksum"))?;
+if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+return Err(corrupt(file.len(), "wrong checksum"));
+}
+let mut buf = body.strip_prefix(MAGIC).unwrap_or_default();
+if buf.try_get_u16_le() != Ok(VERSION) {
+return Err(corrupt(file.len(), "unknown magic or version"));
+}
+if buf.try_get_u16_le().map(usize::from) != Ok(names.len()) {
+return Err(corrupt(body.len() - buf.len(), "a different number of families"));
+}
+let mut families = Vec::new();
+for name in names {
+let family = decode_family(&mut buf, name);
+families.push(family.ok_or_else(|| corrupt(body.len() - buf.len(), &format!("no valid family {name}")))?);
+}
+Ok(families)
 }
 
-impl<'a> Decoder<'a> {
-    fn new(path: &'a Path, file: &'a [u8]) -> Result<Self, StoreError> {
-        let damaged = |what: &str| damaged(path, file.len(), what);
-        let (bytes, crc) = file.split_last_chunk::<4>().ok_or_else(|| damaged("no checksum"))?;
-        if crc32c::crc32c(bytes) != u32::from_le_bytes(*crc) {
-            return Err(damaged("wrong checksum"));
-        }
-        let mut decoder = Self { path, bytes, at: 0 };
-        if decoder.take(MAGIC.len())? != MAGIC || decoder.u16()? != VERSION {
-            return Err(damaged("unknown magic or version"));
-        }
-        Ok(decoder)
-    }
-
-    fn take(&mut self, len: usize) -> Result<&'a [u8], StoreError> {
-        let rest = &self.bytes[self.at..];
-        let Some(taken) = rest.get(..len) else {
-            return Err(damaged(self.path, self.at, "a length that runs past the end"));
-        };
-        self.at += len;
-        Ok(taken)
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], StoreError> {
-        let mut array = [0; N];
-        array.copy_from_slice(self.take(N)?);
-        Ok(array)
-    }
-
-    fn u16(&mut self) -> Result<u16, StoreError> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    fn len(&mut self) -> Result<usize, StoreError> {
-        self.array().map(|bytes| u32::from_le_bytes(bytes) as usize)
-    }
-
-    fn families(mut self, names: &[&str]) -> Result<Vec<Family>, StoreError> {
-        let mut families = Vec::new();
-        if usize::from(self.u16()?) != names.len() {
-            return Err(damaged(self.path, self.at, "another number of families"));
-        }
-        for name in names {
-            let len = usize::from(self.u16()?);
-            if self.take(len)? != name.as_bytes() {
-                return Err(damaged(self.path, self.at, &format!("not the family {name}")));
-            }
-            let entries = u64::from_le_bytes(self.array()?);
-            let mut family = Family::new();
-            for _ in 0..entries {
-                let (key, value) = (self.len()?, self.len()?);
-                family.insert(self.take(key)?.to_vec(), self.take(value)?.to_vec());
-            }
-            families.push(family);
-        }
-        Ok(families)
-    }
+/// Returns `None` if the next family is truncated or has a different name.
+fn decode_family(buf: &mut &[u8], name: &str) -> Option<Family> {
+let len = usize::from(buf.try_get_u16_le().ok()?);
+buf.split_off(..len).filter(|found| *found == name.as_bytes())?;
+let mut family = Family::new();
+for _ in 0..buf.try_get_u64_le().ok()? {
+let (key, value) = (buf.try_get_u32_le().ok()? as usize, buf.try_get_u32_le().ok()? as usize);
+family.insert(buf.split_off(..key)?.to_vec(), buf.split_off(..value)?.to_vec());
 }
-
-fn damaged(path: &Path, at: usize, found: &str) -> StoreError {
-    StoreError::corrupt(path, at as u64, "a state checkpoint", found)
+Some(family)
 }

@@ -1,10 +1,10 @@
 //! The ordered key-value state that `apply` works on.
 //!
-//! What always holds: the changes of a [`WriteBatch`] and the applied entry in it are written together, so the state
-//! always shows exactly the log up to [`applied`]. It is not durable by itself: a restart begins with the newest
-//! checkpoint ([`StateStore`](crate::StateStore)) and applies the log behind it again.
+//! Invariant: a [`WriteBatch`] and its applied entry are written atomically, so the state reflects exactly
+//! the log up to [`applied`]. It is not durable: a restart replays the log from the newest checkpoint
+//! ([`StateStore`](crate::StateStore)).
 //!
-//! Beside the families named by the owner there is one more, kept here:
+//! The store adds one column family to the caller's:
 //!
 //! ```text
 //! family `store`: "applied"    -> term u64, index u64, big-endian
@@ -53,11 +53,10 @@ pub trait State: Send + Sync + fmt::Debug {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError>;
 
-    /// Shows the state as it is when this is called to `read`, which may take its time: what is written meanwhile is not in
-    /// it, and no write waits for it.
+    /// Passes a point-in-time snapshot to `read`, which does not block writes.
     fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows));
 
-    /// Makes all changes or none. Lost by a restart unless a checkpoint follows.
+    /// Applies the batch atomically. Not durable until the next checkpoint.
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError>;
 
     /// Writes the present state into the folder `path`, which must not exist yet, and syncs every file in it and the

@@ -1,7 +1,7 @@
 //! State in RocksDB: a column family per family, no write-ahead log.
 //!
-//! The Raft log is the write-ahead log: what is in memtables when the process dies is applied again from there. A
-//! checkpoint flushes all families as one.
+//! The Raft log serves as the write-ahead log, and is replayed after a crash. A checkpoint flushes all
+//! families atomically.
 
 use std::fmt;
 use std::io;
@@ -62,7 +62,7 @@ impl RocksState {
         Ok(Self::with(fs, path, names, db))
     }
 
-    /// Opens the RocksDB in `path` without writing there; what it logs goes into the folder `scratch`.
+    /// Opens the RocksDB in `path` read-only, with its info log in `scratch`.
     pub fn open_read_only(
         fs: Arc<dyn FileSystem>,
         families: &'static [&'static str],
@@ -146,7 +146,7 @@ fn family_options(cache: &Cache) -> Options {
     options
 }
 
-/// What RocksDB reported, with the folder that it is about: a call that the system refused, or damage.
+/// Converts a RocksDB error into an I/O or corruption error.
 fn state_error(path: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
         ErrorKind::IOError => StoreError::io("rocksdb", path, io::Error::other(error.to_string())),
@@ -192,7 +192,7 @@ impl RocksState {
             }
             rows.next();
         }
-        // An iterator that met damage looks like one at its end; only its status tells.
+        // Only the status distinguishes corruption from the end of the range.
         rows.status().map_err(|error| self.error(&error))
     }
 }

@@ -1,4 +1,4 @@
-//! Where the frames end that recovery accepts: a torn tail, or damage.
+//! Classifies the end of the valid frames as a torn tail or corruption.
 
 use super::Recovery;
 use crate::commit_log::flush_marker::EntryEnd;
@@ -8,18 +8,18 @@ use crate::error::Result;
 use crate::segment::{Segment, Segments};
 use crate::{EntryId, LogOffset, StoreError};
 
-/// Why a segment's frames end where they end.
+/// Where and why the scan of a segment stopped.
 pub(super) struct Stop {
     pub(super) at: LogOffset,
     /// Header of the frame there, if it is readable.
     pub(super) header: Option<FrameHeader>,
-    /// Where to look for what stands behind.
+    /// Where to start searching for later frames.
     pub(super) behind: LogOffset,
     /// head_crc of the last frame that was accepted.
     pub(super) chain: u32,
-    /// The frame there is broken, not a whole one of another history.
+    /// The frame is corrupt, as opposed to an intact frame from a different log.
     pub(super) broken: bool,
-    /// The disk cannot read what stands there. No crash does that: it may have been a whole, confirmed frame.
+    /// The read error at this offset. No crash causes one, so the frame may have been acknowledged.
     pub(super) lost: Option<StoreError>,
     pub(super) expected: String,
     pub(super) found: String,
@@ -45,8 +45,8 @@ impl Stop {
         Self { at, header: None, behind: at, chain, broken: true, lost: None, expected, found }
     }
 
-    /// A segment of which no frame is accepted must begin as a crash leaves one. Its first header lies in one sector: that is
-    /// there, or zeros. Anything else may stand in the place of any number of confirmed batches.
+    /// Checks that each segment without accepted frames starts with a valid header or zeros. That header fits
+    /// in one sector, so a crash leaves nothing else; other bytes may have replaced acknowledged batches.
     pub(super) fn check_unused(&self, segments: &[Segment]) -> Result<()> {
         for segment in segments.iter().filter(|segment| segment.base >= self.at) {
             let mut scanner = Scanner::new(segment)?;
@@ -60,10 +60,11 @@ impl Stop {
         Ok(())
     }
 
-    /// Damage in front of the readable frame `next`: fetched from another member, if the failure is a broken frame.
-    fn before(&self, segment: &Segment, next: &FrameHeader, behind: &str) -> StoreError {
+    /// Builds the error for corruption before the readable frame `next`. It is repairable if the frame is
+    /// `broken`.
+    fn corrupt_before(&self, segment: &Segment, next: &FrameHeader, evidence: &str) -> StoreError {
         if !self.broken {
-            return self.damage(segment, behind);
+            return self.damage(segment, evidence);
         }
         StoreError::Damaged {
             path: segment.file.path().to_path_buf(),
@@ -72,29 +73,29 @@ impl Stop {
             chain_before: self.chain,
             chain_after: next.prev_crc,
             expected: self.expected.clone(),
-            found: format!("{}, with {behind} behind it", self.found),
+            found: format!("{}, followed by {behind}", self.found),
         }
     }
 
-    fn damage(&self, segment: &Segment, behind: &str) -> StoreError {
+    fn damage(&self, segment: &Segment, evidence: &str) -> StoreError {
         StoreError::corrupt(
             segment.file.path(),
             self.at.0 - segment.base.0,
             self.expected.clone(),
-            format!("{}, with {behind} behind it", self.found),
+            format!("{}, followed by {behind}", self.found),
         )
     }
 }
 
 impl Recovery<'_> {
-    /// Torn tail (what is left of it) or damage.
+    /// Returns the remains of a torn tail, or an error if the log is corrupt.
     pub(super) fn judge(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Remains> {
         let behind = Scanner::new(segment)?.behind(stop.behind)?;
         let later_frame =
             behind.later_batch(stop.header.and_then(|header| header.batch).map(|mark| mark.number));
         if let Some(frame) = later_frame.or(behind.frames.first().filter(|_| stop.lost.is_some())) {
-            let what = format!("a later batch at {}", frame.offset);
-            return Err(stop.before(segment, behind.frames.first().unwrap_or(frame), &what));
+            let evidence = format!("a later batch at {}", frame.offset);
+            return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(frame), &evidence));
         }
         let torn = stop.behind > stop.at || behind.leftover.is_some();
         let mut remains = Remains {
@@ -105,18 +106,19 @@ impl Recovery<'_> {
         for (at, next) in later.iter().enumerate() {
             let mut scanner = Scanner::new(next)?;
             if let Ok(header) = scanner.header(next.base)? {
-                let what = format!("the first frame of segment {}", next.base);
-                return Err(stop.before(segment, behind.frames.first().unwrap_or(&header), &what));
+                let evidence = format!("the first frame of segment {}", next.base);
+                return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(&header), &evidence));
             }
-            // The unfinished batch may be the first of the next segment; then this one was synced before, so it is whole.
+            // The unfinished batch may start the next segment, but then this one was synced and cannot be
+            // torn.
             let inside = scanner.behind(next.base)?;
             let impossible = inside.later_batch(None).or_else(|| {
                 let alone = at == 0 && !torn;
                 inside.frames.first().filter(|_| !alone)
             });
             if let Some(frame) = impossible {
-                let what = format!("a frame at {}", frame.offset);
-                return Err(stop.before(segment, behind.frames.first().unwrap_or(frame), &what));
+                let evidence = format!("a frame at {}", frame.offset);
+                return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(frame), &evidence));
             }
             remains.frames.extend(inside.frames.iter().map(EntryEnd::from));
             remains.end = inside.leftover.unwrap_or(remains.end);
@@ -129,11 +131,11 @@ impl Recovery<'_> {
         self.checkpointed.filter(|c| end.is_none_or(|end| end < c.index))
     }
 
-    /// A log that ends below its checkpoint has lost confirmed entries. The checkpoint's record says where they end and with
-    /// which chain value, so another member's frames can be proven.
+    /// Fails if the log ends before its checkpoint, which means that acknowledged entries were lost. The
+    /// checkpoint record provides the end offset and chain value needed to verify a repair.
     pub(super) fn check_checkpoint(&self, segment: &Segment, stop: &Stop) -> Result<()> {
         let Some(c) = self.ends_below_checkpoint() else { return Ok(()) };
-        let what = format!("a checkpoint at entry {c}");
+        let evidence = format!("a checkpoint at entry {c}");
         match self.covered_end.filter(|(end, _)| stop.broken && *end > stop.at) {
             Some((end, chain_after)) => Err(StoreError::Damaged {
                 path: segment.file.path().to_path_buf(),
@@ -142,9 +144,9 @@ impl Recovery<'_> {
                 chain_before: stop.chain,
                 chain_after,
                 expected: stop.expected.clone(),
-                found: format!("{}, with {what} behind it", stop.found),
+                found: format!("{}, followed by {what}", stop.found),
             }),
-            None => Err(stop.damage(segment, &what)),
+            None => Err(stop.damage(segment, &evidence)),
         }
     }
 

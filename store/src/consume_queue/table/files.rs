@@ -23,15 +23,15 @@ impl Table {
         if let Some(queue) = self.queue(id) {
             return Ok(queue);
         }
-        // Made after the checkpoint, hidden by the cut, now made again by the replayed log: the units are written over what
-        // its files hold, and what is behind them there is never read.
+        // A queue created after the checkpoint is hidden at restart and recreated by replay. Its files are
+        // overwritten, and stale bytes after the new units are never read.
         writer.removed.remove(&id);
         let queue = Arc::new(Queue::new(id, 0, 0));
         self.queues.write().insert(id, queue.clone());
         Ok(queue)
     }
 
-    /// Deletes the folder of a queue, and that of its topic when it was the last one.
+    /// Deletes a queue's directory, and its topic's if that becomes empty.
     pub(super) fn delete_files(&self, writer: &mut Writer, id: QueueId) -> Result<(), StoreError> {
         self.files.forget(id);
         writer.dirty.forget(&self.root, id);
@@ -61,9 +61,9 @@ impl Table {
         Err(StoreError::corrupt(&file_path(&self.root, id), found, expected, format!("{found} bytes")))
     }
 
-    /// The replica's queue and the log disagree about how many messages there are: damage, never skipped over.
+    /// Builds the corruption error for a queue that disagrees with the log about its next offset.
     pub(super) fn hole(&self, id: QueueId, next: u64, at: u64) -> StoreError {
-        let path = file_path(&self.root, FileId::of(id, next));
+        let path = file_path(&self.root, FileId::containing(id, next));
         StoreError::corrupt(&path, byte_of(next), format!("unit {next}"), format!("unit {at}"))
     }
 }

@@ -1,16 +1,19 @@
-//! The disk behind the crashing file layer: files and folders by number, each with what is durable and what is not.
+//! The simulated disk: inodes and directories, each with a durable and a cached version.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{RngCore, SeedableRng};
+
 const SECTOR: usize = 512;
 
-/// What a name stands for.
+/// Target of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     File(usize),
-    Folder(usize),
+    Dir(usize),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -25,17 +28,17 @@ struct Inode {
     lengths: Vec<usize>,
 }
 
-/// A change of a folder that no sync covers.
+/// An unsynced directory change.
 #[derive(Clone, Debug)]
 enum NameChange {
     Set(String, Node),
     Remove(String),
-    /// One step: the old name goes and the new one comes, or neither.
+    /// An atomic rename.
     Move(String, String, Node),
 }
 
 #[derive(Clone, Debug, Default)]
-struct Folder {
+struct Dir {
     live: BTreeMap<String, Node>,
     durable: BTreeMap<String, Node>,
     changes: Vec<NameChange>,
@@ -44,27 +47,19 @@ struct Folder {
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     inodes: Vec<Inode>,
-    /// The root is the first one. One that no name leads to any more is never reached again.
-    folders: Vec<Folder>,
+    /// The root is first. Unlinked directories are never reused.
+    folders: Vec<Dir>,
 }
 
 impl Default for Disk {
     fn default() -> Self {
-        Self { inodes: Vec::new(), folders: vec![Folder::default()] }
+        Self { inodes: Vec::new(), folders: vec![Dir::default()] }
     }
 }
 
-/// A small generator of its own, so that a seed means the same everywhere.
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        ((z ^ (z >> 31)) % n as u64) as usize
-    }
+/// Returns a number in `0..n`. ChaCha makes a seed reproducible across platforms and releases.
+fn below(rng: &mut ChaCha8Rng, n: usize) -> usize {
+(rng.next_u64() % n as u64) as usize
 }
 
 impl Inode {
@@ -78,16 +73,16 @@ impl Inode {
         }
     }
 
-    fn power_cut(&mut self, dice: &mut Dice, mode: usize) {
+    fn power_cut(&mut self, rng: &mut ChaCha8Rng, mode: usize) {
         let mut left = self.durable.clone();
         if !self.lengths.is_empty() {
-            let at = choose(dice, mode, self.lengths.len());
+            let at = choose(rng, mode, self.lengths.len());
             let len = at.map_or(left.len(), |at| self.lengths[at]);
             left.resize(len, 0);
         }
         for (sector, versions) in &self.sectors {
             let start = sector * SECTOR;
-            if let Some(at) = choose(dice, mode, versions.len())
+            if let Some(at) = choose(rng, mode, versions.len())
                 && start < left.len()
             {
                 let end = (start + SECTOR).min(left.len());
@@ -96,10 +91,10 @@ impl Inode {
         }
         self.durable.clone_from(&left);
         self.live = left;
-        self.forget();
+        self.mark_clean();
     }
 
-    /// Only what is dirty goes to the disk: see [`Self::forget`].
+    /// Persists only dirty sectors; see [`Self::forget`].
     fn sync(&mut self) {
         if !self.lengths.is_empty() {
             self.durable.resize(self.live.len(), 0);
@@ -112,36 +107,36 @@ impl Inode {
             }
             self.durable[start..end].copy_from_slice(&self.live[start..end]);
         }
-        self.forget();
+        self.mark_clean();
     }
 
-    /// Nothing is dirty any more, whether it reached the disk or not.
-    fn forget(&mut self) {
+    /// Marks everything clean, whether or not it reached the disk.
+    fn mark_clean(&mut self) {
         self.sectors.clear();
         self.lengths.clear();
     }
 }
 
-/// Which of `n` versions reaches the disk, none of them for None. Mode 0: nothing does; 1: the newest; else any.
-fn choose(dice: &mut Dice, mode: usize, n: usize) -> Option<usize> {
+/// Picks which of `n` versions reaches the disk, if any. Mode 0: none; 1: the newest; otherwise random.
+fn choose(rng: &mut ChaCha8Rng, mode: usize, n: usize) -> Option<usize> {
     match mode {
         0 => None,
         1 => Some(n - 1),
-        _ if dice.below(2) == 0 => Some(n - 1),
-        _ => dice.below(n + 1).checked_sub(1),
+        _ if below(rng, 2) == 0 => Some(n - 1),
+        _ => below(rng, n + 1).checked_sub(1),
     }
 }
 
 impl Disk {
     pub(super) fn power_cut(&mut self, seed: u64) {
-        let mut dice = Dice(seed);
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
         for inode in &mut self.inodes {
-            let mode = dice.below(6);
-            inode.power_cut(&mut dice, mode);
+            let mode = below(&mut rng, 6);
+            inode.power_cut(&mut rng, mode);
         }
         for folder in &mut self.folders {
             for change in std::mem::take(&mut folder.changes) {
-                if dice.below(2) == 0 {
+                if below(&mut rng, 2) == 0 {
                     apply(&mut folder.durable, &change);
                 }
             }
@@ -150,18 +145,18 @@ impl Disk {
     }
 
     pub(super) fn find(&self, path: &Path) -> Option<Node> {
-        let Some((folder, name)) = split(path) else { return Some(Node::Folder(0)) };
+        let Some((folder, name)) = split(path) else { return Some(Node::Dir(0)) };
         self.folder(folder).ok()?.live.get(name).copied()
     }
 
     fn number(&self, path: &Path) -> io::Result<usize> {
         match self.find(path) {
-            Some(Node::Folder(number)) => Ok(number),
+            Some(Node::Dir(number)) => Ok(number),
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    fn folder(&self, path: &Path) -> io::Result<&Folder> {
+    fn folder(&self, path: &Path) -> io::Result<&Dir> {
         self.number(path).map(|number| &self.folders[number])
     }
 
@@ -177,8 +172,8 @@ impl Disk {
     }
 
     pub(super) fn create_folder(&mut self, path: &Path) -> io::Result<()> {
-        self.folders.push(Folder::default());
-        self.set(path, Node::Folder(self.folders.len() - 1))
+        self.folders.push(Dir::default());
+        self.set(path, Node::Dir(self.folders.len() - 1))
     }
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
@@ -188,23 +183,23 @@ impl Disk {
         };
         if folder == target {
             let change = NameChange::Move(old.to_owned(), new.to_owned(), node);
-            return self.note(folder, change);
+            return self.record_change(folder, change);
         }
         let change = NameChange::Set(new.to_owned(), node);
-        self.note(target, change)?;
-        self.note(folder, NameChange::Remove(old.to_owned()))
+        self.record_change(target, change)?;
+        self.record_change(folder, NameChange::Remove(old.to_owned()))
     }
 
     pub(super) fn remove(&mut self, path: &Path, folder: bool) -> io::Result<()> {
         let node = self.find(path).ok_or(io::ErrorKind::NotFound)?;
-        if folder != matches!(node, Node::Folder(_)) {
+        if folder != matches!(node, Node::Dir(_)) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let Some((parent, name)) = split(path) else { return Err(io::ErrorKind::InvalidInput.into()) };
-        self.note(parent, NameChange::Remove(name.to_owned()))?;
-        // What is in it goes at once, also when the name comes back.
-        if let Node::Folder(number) = node {
-            self.folders[number] = Folder::default();
+        self.record_change(parent, NameChange::Remove(name.to_owned()))?;
+        // The contents are lost immediately, even if the removal is later undone.
+        if let Node::Dir(number) = node {
+            self.folders[number] = Dir::default();
         }
         Ok(())
     }
@@ -263,9 +258,9 @@ impl Disk {
         self.inodes[inode].sync();
     }
 
-    /// A sync that failed: the cache keeps what was written and counts it as clean.
+    /// Simulates a failed sync: dirty pages stay cached but are marked clean.
     pub(super) fn lose_sync(&mut self, inode: usize) {
-        self.inodes[inode].forget();
+        self.inodes[inode].mark_clean();
     }
 
     pub(super) fn set_len(&mut self, inode: usize, len: u64) {
@@ -292,10 +287,10 @@ impl Disk {
 
     fn set(&mut self, path: &Path, node: Node) -> io::Result<()> {
         let Some((folder, name)) = split(path) else { return Err(io::ErrorKind::InvalidInput.into()) };
-        self.note(folder, NameChange::Set(name.to_owned(), node))
+        self.record_change(folder, NameChange::Set(name.to_owned(), node))
     }
 
-    fn note(&mut self, folder: &Path, change: NameChange) -> io::Result<()> {
+    fn record_change(&mut self, folder: &Path, change: NameChange) -> io::Result<()> {
         let number = self.number(folder)?;
         let folder = &mut self.folders[number];
         apply(&mut folder.live, &change);

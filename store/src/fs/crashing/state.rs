@@ -1,4 +1,4 @@
-//! What all processes share that see one disk.
+//! State shared by all simulated processes on one disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,7 +31,7 @@ pub(super) struct State {
     pub(super) stall_ended: Arc<Condvar>,
 }
 
-/// What a failing call still does.
+/// The effect of a failing operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Nothing,

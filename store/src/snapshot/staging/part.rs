@@ -19,9 +19,10 @@ pub struct FileWriter {
     pub(super) crc: u32,
 }
 
-/// Appends what comes of one part. It survives a power cut after [`super::Staging::finish_file`] or [`super::Staging::finish_segment`].
+/// Appends the chunks of one part. Durable after [`super::Staging::finish_file`] or
+/// [`super::Staging::finish_segment`].
 pub trait PartWriter: Send + 'static {
-    /// Where the next bytes go: in the file, or of a segment in the log.
+    /// Returns the next write position: a file offset, or a log offset for a segment.
     fn at(&self) -> u64;
 
     /// Appends bytes, frames of a segment checked.
