@@ -22,7 +22,7 @@
 //! RocksDB would modify a checkpoint, so it opens a clone: immutable table files are hard-linked, the rest
 //! copied.
 
-mod folder;
+mod directory;
 mod list;
 mod open;
 mod pin;
@@ -41,8 +41,8 @@ use crate::group_files::VoteRecord;
 use crate::state::{State, applied, membership};
 use crate::{EntryId, StoreError};
 
-pub(crate) use folder::{checkpoint_folder, discard, is_record, record_file, split_at};
-use folder::{intact, list, path_of, recorded, remove, remove_leftovers, state_damaged, with_tmp};
+pub(crate) use directory::{checkpoint_folder, discard, is_record, record_file, split_at};
+use directory::{intact, list, path_of, recorded, remove, remove_leftovers, state_damaged, with_tmp};
 use list::FileList;
 pub use list::QueueRange;
 pub(crate) use open::for_dump;

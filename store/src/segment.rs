@@ -7,7 +7,7 @@
 //!
 //! What always holds: a segment's file and its name survive a power cut before its first frame is written.
 
-mod held;
+mod lazy_file;
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use crate::LogOffset;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
-use held::{HeldFile, OpenSegments};
+use lazy_file::{HeldFile, OpenSegments};
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::folder::{intact, list};
+use super::directory::{intact, list};
 use super::record::CheckpointRecord;
 use super::{Backend, STATE};
 use crate::fs::FileSystem;

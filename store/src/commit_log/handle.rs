@@ -33,7 +33,7 @@ pub(crate) struct Shared {
     pub(super) dropping: Mutex<()>,
     /// Serializes recording of corrupt ranges.
     pub(super) noting: Mutex<()>,
-    pub(super) on_damage: Mutex<Option<super::damage::DamageCallback>>,
+    pub(super) on_damage: Mutex<Option<super::corruption::DamageCallback>>,
     /// Injected bug: acknowledge appends before fdatasync, to show that the tests catch it.
     #[cfg(any(test, feature = "testkit"))]
     pub(crate) report_before_sync: std::sync::atomic::AtomicBool,

@@ -15,8 +15,8 @@
 //! - A failed write or sync is fatal: all pending and later operations get that error until the process
 //!   restarts.
 
-mod damage;
-mod drop;
+mod corruption;
+mod retention;
 mod entry;
 mod export;
 pub(crate) mod flush_marker;
@@ -33,7 +33,7 @@ pub(crate) mod tail;
 mod visit;
 pub(crate) mod watermark;
 
-pub use damage::{DamageCallback, forget_damage, repair, repair_noted};
+pub use corruption::{DamageCallback, forget_damage, repair, repair_noted};
 pub use entry::{
     AppendEntry, CommitLogConfig, Covered, FlushCallback, FrameKind, ItemRead, LogEntry, PlacedEntry,
     RecoveryReport,

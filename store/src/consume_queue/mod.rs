@@ -16,15 +16,15 @@
 //!   lost data. Missing or corrupt units are rebuilt from the log before they are read (`verify.rs`).
 //! - Files of a deleted topic, or below a raised minimum, remain while a retained checkpoint needs them.
 
-mod cut;
+mod truncate;
 mod files;
-mod proof;
+mod verify;
 mod queue;
 mod table;
 mod unit;
 mod writer;
 
-pub use proof::{Missing, QueueRun, QueueSource, running_digest};
+pub use verify::{Missing, QueueRun, QueueSource, running_digest};
 pub use table::{QueueConfig, QueueTable};
 pub use unit::{UNIT_LEN, Unit};
 

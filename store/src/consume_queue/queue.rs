@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use parking_lot::{Mutex, RwLock};
 
 use super::QueueId;
-use super::proof::QueueRun;
+use super::verify::QueueRun;
 use super::unit::Unit;
 
 #[derive(Default)]

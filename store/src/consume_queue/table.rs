@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::files::OpenFiles;
-use super::proof::{Missing, QueueRun, QueueSource};
+use super::verify::{Missing, QueueRun, QueueSource};
 use super::queue::{Hot, Queue};
 use super::unit::Unit;
 use super::writer::{Pending, Writer};
-use super::{QueueId, cut};
+use super::{QueueId, truncate};
 use crate::checkpoint::QueueRange;
 use crate::fs::{FileSystem, create_dir_durably};
 use crate::{LogOffset, QueueOffset, StoreError};
@@ -50,7 +50,7 @@ pub(super) struct Table {
     pub files: OpenFiles,
     pub queues: RwLock<HashMap<QueueId, Arc<Queue>>>,
     /// Files found at open; consumed by truncation.
-    pub found: Mutex<HashMap<QueueId, Vec<cut::FoundFile>>>,
+    pub found: Mutex<HashMap<QueueId, Vec<truncate::FoundFile>>>,
     pub writer: Mutex<Writer>,
     config: QueueConfig,
     /// Source for verification, set by [`QueueTable::cut_proven`].
@@ -76,8 +76,8 @@ impl QueueTable {
     pub fn open_with(fs: Arc<dyn FileSystem>, dir: &Path, config: QueueConfig) -> Result<Self, StoreError> {
         create_dir_durably(fs.as_ref(), dir)?;
         let files = OpenFiles::new(fs.clone(), dir.to_path_buf(), config.open_files);
-        let found = cut::find_queues(fs.as_ref(), dir)?;
-        let queue = |found: &cut::FoundQueue| {
+        let found = truncate::find_queues(fs.as_ref(), dir)?;
+        let queue = |found: &truncate::FoundQueue| {
             let (min, max) = found.range();
             (found.id, Arc::new(Queue::new(found.id, min, max)))
         };
@@ -100,7 +100,7 @@ impl QueueTable {
     /// Truncates each queue to its `next` offset from the newest checkpoint, and hides unlisted queues. Fails
     /// if a queue is shorter, which means that synced data was lost.
     pub fn cut(&self, next: &BTreeMap<QueueId, QueueOffset>) -> Result<(), StoreError> {
-        cut::truncate(&self.0, next, &BTreeMap::new())
+        truncate::truncate(&self.0, next, &BTreeMap::new())
     }
 
     /// Like [`QueueTable::cut`], but also restores each minimum offset from the checkpoint's `ranges`.
@@ -110,7 +110,7 @@ impl QueueTable {
         ranges: &[QueueRange],
     ) -> Result<(), StoreError> {
         let minimums = ranges.iter().map(|range| (range.id, range.min)).collect();
-        cut::truncate(&self.0, next, &minimums)
+        truncate::truncate(&self.0, next, &minimums)
     }
 
     /// Truncates each queue to the end of its newest run, and hides queues without one. Units on disk are
@@ -127,7 +127,7 @@ impl QueueTable {
     ) -> Result<Missing, StoreError> {
         *self.0.source.write() = Some(source);
         let minimums = ranges.iter().map(|range| (range.id, range.min)).collect();
-        cut::cut_proven(&self.0, tails, &minimums)
+        truncate::cut_proven(&self.0, tails, &minimums)
     }
 
     /// Stops verification and rebuilding. Call it before reopening the directory.
@@ -353,7 +353,7 @@ impl QueueTable {
             let (now, _) = queue.range();
             // A checkpoint that does not list the queue replays it from offset 0, so it needs every file.
             let needed = kept.iter().map(|ranges| min_needed(ranges, &id).unwrap_or(0)).min().unwrap_or(now);
-            cut::remove_below(&self.0, id, needed.min(now))?;
+            truncate::remove_below(&self.0, id, needed.min(now))?;
             if needed >= now {
                 writer.raised.remove(&id);
             }

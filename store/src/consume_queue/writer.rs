@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::files::{FileId, OpenFiles, byte_of, file_path, queue_dir, topic_dir};
-use super::proof::remade;
+use super::verify::remade;
 use super::queue::Queue;
 use super::unit::{UNIT_LEN, decode_run};
 use super::{QueueId, UNITS_PER_FILE};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::folder::{DumpError, Folder};
+use super::data_dir::{DumpError, Folder};
 use super::{Describe, Line, Value, Wanted};
 use crate::{FileSystem, LogOffset, OsFileSystem, StoreError};
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 
 use super::Rollback;
-use crate::dump::folder::{DumpError, find_groups};
+use crate::dump::data_dir::{DumpError, find_groups};
 use crate::{DataLock, OsFileSystem, StoreError};
 
 /// Options of the command.

@@ -1,17 +1,17 @@
 //! Integration tests of the store, in one binary to save compile time.
 
 mod checkpoint;
-mod checkpoint_power_cut;
+mod checkpoint_power_loss;
 mod commit_log;
 mod consume_queue;
 mod crash;
-mod damage;
+mod corruption;
 mod digest;
-mod exchange;
+mod frame_transfer;
 mod index;
 mod io_error;
 mod lost_tail;
-mod queue_proof;
+mod queue_verify;
 mod recording;
 mod recovery;
 mod rollback;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::files::{FileId, byte_of, file_path, parse_file, parse_topic_dir, queue_dir};
-use super::proof::{Missing, QueueRun, remade};
+use super::verify::{Missing, QueueRun, remade};
 use super::queue::Queue;
 use super::table::Table;
 use super::unit::UNIT_LEN;
