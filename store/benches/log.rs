@@ -73,8 +73,8 @@ fn items(log: &CommitLog, frames: u64) -> Result<Vec<LogOffset>, Box<dyn Error>>
 }
 
 fn read_all(dir: &str) -> Result<(), Box<dyn Error>> {
-    let folder = tempfile::tempdir_in(dir)?;
-    let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), folder.path())?);
+    let directory = tempfile::tempdir_in(dir)?;
+    let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), directory.path())?);
     let config = CommitLogConfig { ring_bytes: 1 << 20, ..CommitLogConfig::default() };
     let (log, _) = CommitLog::open(files, config, None)?;
     let mut places = items(&log, 600)?;
@@ -103,8 +103,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Small entries in fewer bytes, so that each line takes a few seconds.
         let total = total.min(len * 8192);
         for (name, ahead) in [("no", 0), ("yes", 64 << 20), ("no", 0), ("yes", 64 << 20)] {
-            let folder = tempfile::tempdir_in(&dir)?;
-            let mut times = append_all(folder.path(), ahead, len, total)?;
+            let directory = tempfile::tempdir_in(&dir)?;
+            let mut times = append_all(directory.path(), ahead, len, total)?;
             let all: u64 = times.iter().sum();
             times.sort_unstable();
             let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];

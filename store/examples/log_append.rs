@@ -14,11 +14,11 @@ use mq_store::{
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [folder, body, in_flight, seconds] = args.as_slice() else {
+    let [directory, body, in_flight, seconds] = args.as_slice() else {
         return Err("usage: log_append FOLDER BODY_BYTES IN_FLIGHT SECONDS".into());
     };
     let (body, in_flight) = (Bytes::from(vec![7; body.parse()?]), in_flight.parse()?);
-    let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), &PathBuf::from(folder))?);
+    let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), &PathBuf::from(directory))?);
     let (log, _) = CommitLog::open(files, CommitLogConfig::default(), None)?;
     let (permit, done) = sync_channel::<bool>(in_flight);
     for _ in 0..in_flight {

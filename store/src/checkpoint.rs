@@ -41,12 +41,14 @@ use crate::group_files::VoteRecord;
 use crate::state::{State, applied, membership};
 use crate::{EntryId, StoreError};
 
-pub(crate) use directory::{checkpoint_folder, discard, is_record, record_file, split_at};
-use directory::{intact, list, path_of, recorded, remove, remove_leftovers, state_damaged, with_tmp};
+pub(crate) use directory::{checkpoint_dir_name, discard, is_record, record_file, split_at};
+use directory::{
+    corrupt_state_error, list, load_checkpoint, path_of, recorded, remove, remove_leftovers, with_tmp,
+};
 use list::FileList;
 pub use list::QueueRange;
 pub(crate) use open::for_dump;
-use open::{holds, open_state};
+use open::{check_applied, open_state};
 use pin::Pins;
 pub use pin::{CheckpointPin, PinnedFile};
 pub use policy::CheckpointPolicy;
@@ -70,15 +72,15 @@ pub enum Backend {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Newest {
+struct Recorded {
     applied: EntryId,
     record: CheckpointRecord,
 }
 
 /// A valid checkpoint on disk.
 #[derive(Clone, Debug)]
-struct Kept {
-    newest: Newest,
+struct Retained {
+    newest: Recorded,
     membership: Vec<u8>,
     list: Arc<FileList>,
 }
@@ -90,12 +92,12 @@ pub struct StateStore {
     dir: PathBuf,
     state: Arc<dyn State>,
     /// Oldest first; more than two only while one is pinned.
-    kept: Mutex<Vec<Kept>>,
+    kept: Mutex<Vec<Retained>>,
     pins: Arc<Pins>,
     /// The newest readable record, even from a corrupt checkpoint. The log and vote must not be older.
-    newest_recorded: Option<Newest>,
+    newest_recorded: Option<Recorded>,
     /// Why the newest checkpoint was not used.
-    damage: Option<StoreError>,
+    corruption: Option<StoreError>,
 }
 
 impl StateStore {
@@ -113,31 +115,31 @@ impl StateStore {
     ) -> Result<Self, StoreError> {
         create_dir_durably(fs.as_ref(), dir)?;
         remove_leftovers(fs.as_ref(), dir)?;
-        let (mut newest_recorded, mut damage, mut kept) = (None, None, Vec::new());
+        let (mut newest_recorded, mut corruption, mut kept) = (None, None, Vec::new());
         for path in list(fs.as_ref(), dir)?.iter().rev() {
             if let Ok(newest) = recorded(fs.as_ref(), path) {
                 newest_recorded.get_or_insert(newest);
             }
             // The older checkpoint's files are verified only if it is needed.
-            match intact(fs.as_ref(), path, kept.is_empty()) {
+            match load_checkpoint(fs.as_ref(), path, kept.is_empty()) {
                 Ok(one) => kept.insert(0, one),
                 Err(error) => {
                     tracing::error!(checkpoint = %path.display(), %error, "skipping corrupt checkpoint");
-                    damage.get_or_insert(state_damaged(path, error));
+                    corruption.get_or_insert(corrupt_state_error(path, error));
                 }
             }
         }
-        if let (true, Some(damage)) = (kept.is_empty(), &damage) {
-            return Err(damage.clone());
+        if let (true, Some(corruption)) = (kept.is_empty(), &corruption) {
+            return Err(corruption.clone());
         }
         let newest = kept.last().map(|kept| path_of(dir, kept.newest.applied));
         let state = open_state(&fs, dir, families, backend, newest.as_deref())?;
         if let (Some(path), Some(newest)) = (newest, kept.last_mut()) {
-            holds(state.as_ref(), &path, newest.newest.applied)?;
+            check_applied(state.as_ref(), &path, newest.newest.applied)?;
             newest.membership = membership(state.as_ref())?.unwrap_or_default();
         }
         let (dir, kept) = (dir.to_path_buf(), Mutex::new(kept));
-        Ok(Self { fs, dir, state, kept, pins: Arc::default(), newest_recorded, damage })
+        Ok(Self { fs, dir, state, kept, pins: Arc::default(), newest_recorded, corruption })
     }
 
     /// Returns the last entry of the newest checkpoint in `dir`, if any, without opening it. Log recovery
@@ -153,7 +155,7 @@ impl StateStore {
             return Ok(None);
         }
         let Some(newest) = list(fs, dir)?.pop() else { return Ok(None) };
-        if let Ok(Newest { applied, record }) = recorded(fs, &newest) {
+        if let Ok(Recorded { applied, record }) = recorded(fs, &newest) {
             return Ok(Some(Covered { last: applied, end: Some((record.log_end, record.chain)) }));
         }
         let name = newest.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -206,9 +208,9 @@ impl StateStore {
     #[must_use]
     pub fn pin(&self) -> Option<CheckpointPin> {
         let kept = self.kept.lock();
-        let Kept { newest, membership, list } = kept.last()?;
-        let folder = Path::new(self.dir.file_name()?);
-        let checkpoint = path_of(folder, newest.applied);
+        let Retained { newest, membership, list } = kept.last()?;
+        let directory = Path::new(self.dir.file_name()?);
+        let checkpoint = path_of(directory, newest.applied);
         let held = self.pins.acquire(newest.applied.index);
         Some(CheckpointPin::new(newest.applied, newest.record, membership.clone(), list, &checkpoint, held))
     }
@@ -221,7 +223,7 @@ impl StateStore {
         if let Some(purged) = purged
             && applied.is_none_or(|applied| applied.index < purged)
         {
-            return Err(self.damage.clone().unwrap_or_else(|| {
+            return Err(self.corruption.clone().unwrap_or_else(|| {
                 let expected = format!("a state that covers the log's purged part, up to entry {purged}");
                 let found = applied.map_or("no checkpoint".to_owned(), |id| format!("the state after {id}"));
                 let (checkpoint, file) = (self.dir.clone(), self.dir.clone());
@@ -229,7 +231,8 @@ impl StateStore {
             }));
         }
         let newest = self.kept.lock().last().map(|kept| kept.newest);
-        let newest_recorded = newest.into_iter().chain(self.newest_recorded).max_by_key(|newest| newest.applied.index);
+        let newest_recorded =
+            newest.into_iter().chain(self.newest_recorded).max_by_key(|newest| newest.applied.index);
         let Some(newest_recorded) = newest_recorded else { return Ok(()) };
         let path = self.path_of(newest_recorded.applied).join(RECORD);
         newest_recorded.record.check_vote(&path, vote)?;
@@ -279,7 +282,7 @@ impl StateStore {
         fs.sync_dir(&tmp)?;
         let queues = queues.into().map(QueueTable::ranges).unwrap_or_default();
         let membership = self.membership()?.unwrap_or_default();
-        Ok(Some(PendingCheckpoint { newest: Newest { applied, record }, membership, path, queues }))
+        Ok(Some(PendingCheckpoint { newest: Recorded { applied, record }, membership, path, queues }))
     }
 
     fn path_of(&self, applied: EntryId) -> PathBuf {
@@ -287,7 +290,7 @@ impl StateStore {
     }
 
     /// Adds a checkpoint, forgets obsolete ones and returns the file lists of those retained.
-    fn keep(&self, new: Kept) -> Vec<Arc<FileList>> {
+    fn keep(&self, new: Retained) -> Vec<Arc<FileList>> {
         let mut kept = self.kept.lock();
         kept.push(new);
         let excess = kept.len().saturating_sub(KEPT);
@@ -320,7 +323,7 @@ impl StateStore {
 #[derive(Debug)]
 #[must_use = "the checkpoint is not valid until `finish` is called"]
 pub struct PendingCheckpoint {
-    newest: Newest,
+    newest: Recorded,
     membership: Vec<u8>,
     path: PathBuf,
     queues: Vec<QueueRange>,
@@ -345,8 +348,10 @@ impl PendingCheckpoint {
         queues.map_or(Ok(()), QueueTable::sync)?;
         fs.rename(&tmp, &path)?;
         fs.sync_dir(&store.dir)?;
-        let lists = store.keep(Kept { newest, membership, list: Arc::new(list) });
+        let lists = store.keep(Retained { newest, membership, list: Arc::new(list) });
         store.remove_older()?;
-        queues.map_or(Ok(()), |queues| queues.settle(lists.iter().map(|list| list.queues.as_slice())))
+        queues.map_or(Ok(()), |queues| {
+            queues.delete_unneeded_files(lists.iter().map(|list| list.queues.as_slice()))
+        })
     }
 }

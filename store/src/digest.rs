@@ -246,16 +246,18 @@ fn log_parts(
         count: outline.last.index.0 - outline.first.index.0 + 1,
         digest: [digest.to_be_bytes(), outline.chain.to_be_bytes()].concat(),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let start = log.physical_start();
         match log.summaries_within(last, range) {
             // The writer reports an entry as flushed just before it becomes readable from disk.
-            Err(StoreError::Missing { .. }) if began.elapsed() < FLUSH_VISIBLE_TIMEOUT => {
+            Err(StoreError::Missing { .. }) if started.elapsed() < FLUSH_VISIBLE_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(1));
             }
             // The read reported the corruption; wait for the repair.
-            Err(StoreError::Damaged { .. }) if began.elapsed() < REPAIR_TIMEOUT => std::thread::sleep(REPAIR_POLL_INTERVAL),
+            Err(StoreError::Damaged { .. }) if started.elapsed() < REPAIR_TIMEOUT => {
+                std::thread::sleep(REPAIR_POLL_INTERVAL)
+            }
             // Retention deleted the segment that was being read.
             Err(StoreError::Limit { .. }) if log.physical_start() > start => {}
             summaries => {

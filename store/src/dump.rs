@@ -128,7 +128,7 @@ pub fn dump(
     Ok(())
 }
 
-fn damage(error: &StoreError) -> Line {
+fn corruption(error: &StoreError) -> Line {
     Line::new("damage").with("problem", error.to_string())
 }
 
@@ -139,7 +139,7 @@ fn identity(
 ) -> Result<(), StoreError> {
     let (meta, vote) = peek(fs, group);
     match meta {
-        Err(error) => emit(damage(&error))?,
+        Err(error) => emit(corruption(&error))?,
         Ok(None) => emit(Line::new("identity").with("group", "none: this member never joined"))?,
         Ok(Some(meta)) => {
             let line = Line::new("identity")
@@ -170,7 +170,7 @@ fn identity(
         }
     }
     match vote {
-        Err(error) => emit(damage(&error)),
+        Err(error) => emit(corruption(&error)),
         Ok(None) => Ok(()),
         Ok(Some(vote)) => {
             let committed = if vote.committed { "yes" } else { "no" };
@@ -186,7 +186,7 @@ fn identity(
 
 fn log(
     fs: &dyn FileSystem,
-    folder: &Path,
+    directory: &Path,
     wanted: &Wanted,
     describe: &dyn Describe,
     emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
@@ -194,7 +194,7 @@ fn log(
     let mut left = wanted.max;
     let mut chain: Option<u32> = None;
     let mut segments: Vec<(u64, String)> = fs
-        .read_dir(folder)?
+        .read_dir(directory)?
         .into_iter()
         .filter_map(|name| Some((name.parse().ok().filter(|_| name.len() == 20)?, name)))
         .collect();
@@ -203,11 +203,11 @@ fn log(
         if segments.get(which + 1).is_some_and(|(next, _)| LogOffset(*next) <= wanted.from) {
             continue;
         }
-        let path = folder.join(name);
+        let path = directory.join(name);
         let file = match fs.open(&path, OpenMode::Read) {
             Ok(file) => file,
             Err(error) => {
-                emit(damage(&error))?;
+                emit(corruption(&error))?;
                 continue;
             }
         };
@@ -224,7 +224,7 @@ fn log(
                     let next = next_frame(&segment, at)?;
                     let gap = next.map(|_| StoreError::corrupt(&path, at.0 - base, "a frame", "zeros"));
                     if let Some(error) = error.or(gap) {
-                        emit(damage(&error).with("offset", at.0))?;
+                        emit(corruption(&error).with("offset", at.0))?;
                     }
                     let Some(next) = next else { break };
                     (at, chain) = (next, None);
@@ -258,22 +258,22 @@ fn frame_at(
 ) -> Result<Result<(FrameHeader, LogEntry), Option<StoreError>>, StoreError> {
     let mut head = [0; FRAME_HEADER_LEN];
     let read = file.read_at(&mut head, at.0 - base)?;
-    let damaged = |expected: String, found: String| {
+    let corrupted = |expected: String, found: String| {
         Ok(Err(Some(StoreError::corrupt(file.path(), at.0 - base, expected, found))))
     };
     let header = match FrameHeader::decode(&head[..read], at) {
         Ok(header) => header,
         Err(NotAFrame::Nothing) => return Ok(Err(None)),
-        Err(NotAFrame::Unreadable { expected, found }) => return damaged(expected, found),
+        Err(NotAFrame::Unreadable { expected, found }) => return corrupted(expected, found),
     };
     let mut body = vec![0; header.body_len as usize];
     let read = file.read_at(&mut body, at.0 - base + FRAME_HEADER_LEN as u64)?;
     if read < body.len() {
-        return damaged(format!("{} bytes of body", body.len()), format!("{read}"));
+        return corrupted(format!("{} bytes of body", body.len()), format!("{read}"));
     }
     let crc = crc32c::crc32c(&body);
     if crc != header.body_crc {
-        return damaged(format!("body_crc {:08x}", header.body_crc), format!("{crc:08x}"));
+        return corrupted(format!("body_crc {:08x}", header.body_crc), format!("{crc:08x}"));
     }
     let entry = header.entry(body.into());
     Ok(Ok((header, entry)))
@@ -314,7 +314,7 @@ fn frame(
                 let body = header.offset.0 + u64::from(item.position) + crate::item::ITEM_HEADER_LEN as u64;
                 emit(describe.item(&item, Line::new("item").with("offset", body)))?;
             }
-            Err(error) => emit(damage(&error).with("offset", header.offset.0))?,
+            Err(error) => emit(corruption(&error).with("offset", header.offset.0))?,
         }
     }
     Ok(())
@@ -322,13 +322,13 @@ fn frame(
 
 fn state(
     fs: &Arc<dyn FileSystem>,
-    folder: &Path,
+    directory: &Path,
     scratch: &Path,
     describe: &dyn Describe,
     emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let (found, problems) = for_dump(fs, folder, scratch, describe.families())?;
-    problems.iter().try_for_each(|error| emit(damage(error)))?;
+    let (found, problems) = for_dump(fs, directory, scratch, describe.families())?;
+    problems.iter().try_for_each(|error| emit(corruption(error)))?;
     let Some((path, record, state)) = found else {
         return emit(Line::new("checkpoint").with("path", "none"));
     };

@@ -10,7 +10,7 @@ use crate::commit_log::Shared;
 use crate::commit_log::flush_marker::{EntryEnd, FlushMarker};
 use crate::commit_log::frame::{BatchMark, BatchNumber, FRAME_HEADER_LEN, set_batch};
 use crate::commit_log::sealed::Sealer;
-use crate::commit_log::tail::{Cut, Job, QueuedFrame, Work};
+use crate::commit_log::tail::{Job, QueuedFrame, Truncation, Work};
 use crate::commit_log::{FlushCallback, FlushedWatermark};
 use crate::error::Result;
 use crate::group_files::Intent;
@@ -86,9 +86,9 @@ impl Writer {
 
     pub(crate) fn run(mut self) {
         while self.take() {
-            if let Err(why) = self.process_jobs() {
-                tracing::error!(error = %why, "log writer failed; rejecting all further writes");
-                self.end(why);
+            if let Err(error) = self.process_jobs() {
+                tracing::error!(error = %error, "log writer failed; rejecting all further writes");
+                self.end(error);
                 return;
             }
         }
@@ -119,9 +119,9 @@ impl Writer {
                 }
                 other => {
                     // Flush earlier appends first to preserve order.
-                    if let Err(why) = self.flush().and_then(|()| self.execute(&other)) {
+                    if let Err(error) = self.flush().and_then(|()| self.execute(&other)) {
                         self.batch.waiting.push(Waiting::only(done));
-                        return Err(why);
+                        return Err(error);
                     }
                     done(Ok(()));
                     self.shared.tail.lock().writing_since = self.taken.front().map(|job| job.queued_at);
@@ -138,7 +138,8 @@ impl Writer {
         let mut frames = frames.into_iter();
         let mut result = Ok(());
         for frame in frames.by_ref() {
-            let new_segment = self.batch.frames.first().is_some_and(|f| f.offset.0 / size != frame.offset.0 / size);
+            let new_segment =
+                self.batch.frames.first().is_some_and(|f| f.offset.0 / size != frame.offset.0 / size);
             if new_segment || self.batch.bytes + frame.len() > self.batch_limit() {
                 result = self.flush();
                 if result.is_err() {
@@ -173,7 +174,7 @@ impl Writer {
         let (start, bytes) = (self.batch.frames[0].offset, self.batch.bytes);
         let end = LogOffset(start.0 + bytes);
         self.ahead.claim(segment.base, start, end)?;
-        let began = Instant::now();
+        let started = Instant::now();
         self.write(&segment)?;
         #[cfg(any(test, feature = "testkit"))]
         if self.shared.report_before_sync.load(std::sync::atomic::Ordering::Relaxed) {
@@ -181,7 +182,7 @@ impl Writer {
             return segment.file.sync_data();
         }
         self.sync(&segment)?;
-        self.record_throughput(bytes, began.elapsed());
+        self.record_throughput(bytes, started.elapsed());
         self.ahead.check()?;
         self.marker.advance(EntryEnd { id: last, end })?;
         self.complete_batch();
@@ -284,7 +285,7 @@ impl Writer {
                 if !seeded::has(Bug::TruncationInMemory) {
                     self.truncate(*cut)?;
                 }
-                self.shared.watermark.cut_done(*epoch);
+                self.shared.watermark.truncation_done(*epoch);
                 Ok(())
             }
             Work::Purge(upto) => {
@@ -302,8 +303,8 @@ impl Writer {
     }
 
     /// Truncates the files under a durable intent, which recovery completes after a crash.
-    fn truncate(&mut self, cut: Cut) -> Result<()> {
-        let Cut { cut, first, old_end, head_crc } = cut;
+    fn truncate(&mut self, cut: Truncation) -> Result<()> {
+        let Truncation { cut, first, old_end, head_crc } = cut;
         // These entries are removed on purpose: recovery must not report them as lost.
         self.marker.reset(None)?;
         let files = &self.shared.files;
@@ -319,21 +320,21 @@ impl Writer {
     }
 
     /// Stops the writer and fails all pending operations in order.
-    fn end(&mut self, why: StoreError) {
+    fn end(&mut self, error: StoreError) {
         let queued = {
             let mut tail = self.shared.tail.lock();
             tail.stopping = true;
-            if !matches!(why, StoreError::Stopped) {
-                tail.failed.get_or_insert(why.clone());
+            if !matches!(error, StoreError::Stopped) {
+                tail.failed.get_or_insert(error.clone());
             }
             std::mem::take(&mut tail.queue)
         };
-        self.shared.watermark.end(why.clone());
+        self.shared.watermark.end(error.clone());
         for waiting in std::mem::take(&mut self.batch.waiting) {
-            (waiting.done)(Err(why.clone()));
+            (waiting.done)(Err(error.clone()));
         }
         for job in self.taken.drain(..).chain(queued) {
-            (job.done)(Err(why.clone()));
+            (job.done)(Err(error.clone()));
         }
     }
 }

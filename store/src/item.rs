@@ -179,7 +179,9 @@ impl ItemIter {
         let body_len = header.len as usize;
         if body_len > rest.len() - ITEM_HEADER_LEN || padded(ITEM_HEADER_LEN + body_len) > rest.len() {
             let available = rest.len() - ITEM_HEADER_LEN;
-            return Err(self.fail(format!("an item body of at most {available} bytes"), format!("{body_len}")));
+            return Err(
+                self.fail(format!("an item body of at most {available} bytes"), format!("{body_len}"))
+            );
         }
         let crc = item_crc(rest, body_len);
         if crc != header.crc {

@@ -30,7 +30,7 @@ pub use checkpoint::{
     StateStore,
 };
 pub use commit_log::{
-    AppendEntry, CommitLog, CommitLogConfig, DamageCallback, FRAME_HEADER_LEN, FlushCallback,
+    AppendEntry, CommitLog, CommitLogConfig, CorruptionCallback, FRAME_HEADER_LEN, FlushCallback,
     FlushedWatermark, FrameKind, FrameRun, ItemRead, LogEntry, PlacedEntry, RecoveryReport, SegmentSummary,
     SegmentWriter,
 };
@@ -42,7 +42,7 @@ pub use data_lock::DataLock;
 pub use digest::{DigestError, DigestPart, DigestReport, DigestSource, Digests};
 pub use error::{Result, StoreError};
 pub use fs::{FileSystem, OsFileSystem};
-pub use group_files::{DamagedRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};
+pub use group_files::{CorruptRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};
 pub use index::{Index, IndexConfig, IndexEntry, IndexKeys, key_hash};
 pub use item::{BodyBuilder, EncodedItem, FrameBody, ItemView, items};
 pub use position::{EntryId, LogIndex, LogOffset, QueueOffset, Term};

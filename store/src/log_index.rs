@@ -145,12 +145,12 @@ impl EntryIndex {
     }
 
     /// Inserts the offsets requested by [`Self::unknown_from`], starting at entry `from`.
-    pub(crate) fn put_places(&mut self, from: LogIndex, places: &[LogOffset]) {
+    pub(crate) fn insert_offsets(&mut self, from: LogIndex, offsets: &[LogOffset]) {
         let Some(at) = self.run_of(from) else { return };
         let run = &mut self.runs[at];
         let from = (from.0 - run.first) as u32;
-        debug_assert_eq!(from as usize + places.len(), run.dense_from as usize, "all that are missing");
-        let mut offsets: Vec<u32> = places.iter().map(|place| ((place.0 - run.base) / 8) as u32).collect();
+        debug_assert_eq!(from as usize + offsets.len(), run.dense_from as usize, "all that are missing");
+        let mut offsets: Vec<u32> = offsets.iter().map(|place| ((place.0 - run.base) / 8) as u32).collect();
         offsets.append(&mut run.offsets);
         run.offsets = offsets;
         run.marks.retain(|mark| mark.at < from);
@@ -170,7 +170,7 @@ impl EntryIndex {
     }
 
     /// Returns the number of stored offsets.
-    pub(crate) fn places(&self) -> usize {
+    pub(crate) fn offsets(&self) -> usize {
         self.runs.iter().map(|run| run.marks.len() + run.offsets.len()).sum()
     }
 
@@ -193,21 +193,21 @@ impl EntryIndex {
     pub(crate) fn span(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Option<Span> {
         let run = &self.runs[self.run_of(from)?];
         let at = (from.0 - run.first) as usize;
-        let most = (to.0.min(run.next()).saturating_sub(run.first) as usize).max(at + 1);
+        let max_count = (to.0.min(run.next()).saturating_sub(run.first) as usize).max(at + 1);
         if at < run.dense_from as usize {
             let mark = run.known(at);
             return Some(Span {
                 start: LogOffset(run.base + u64::from(mark.unit) * 8),
                 skip: at as u64 - u64::from(mark.at),
                 end: LogOffset(run.end),
-                frames: (most - at) as u64,
+                frames: (max_count - at) as u64,
                 exact: false,
             });
         }
         let start = run.offset(at)?;
         let limit = start.saturating_add(max_bytes);
         // The ends rise: find how many frames end within the limit.
-        let (mut low, mut high) = (at + 1, most);
+        let (mut low, mut high) = (at + 1, max_count);
         while low < high {
             let middle = (low + high).div_ceil(2);
             if run.end_of(middle - 1)? <= limit {
@@ -339,8 +339,8 @@ mod tests {
             sparse.thin(LogOffset(0));
             let (from, at, end) = sparse.unknown_from(LogIndex(keep)).expect("thinned");
             assert_eq!((LogOffset(from.0 << 10), end), (at, LogOffset(1 << 20)));
-            let places: Vec<LogOffset> = (from.0..1024).map(|i| LogOffset(i << 10)).collect();
-            sparse.put_places(from, &places);
+            let offsets: Vec<LogOffset> = (from.0..1024).map(|i| LogOffset(i << 10)).collect();
+            sparse.insert_offsets(from, &offsets);
             assert_eq!(sparse.place(LogIndex(1023)), dense.place(LogIndex(1023)));
             for index in [&mut dense, &mut sparse] {
                 index.truncate(Some(LogIndex(keep)));
@@ -361,15 +361,15 @@ mod tests {
     fn a_second_truncation_reads_only_what_the_first_one_left_sealed() {
         let mut index = long();
         index.thin(LogOffset(0));
-        let places = |from: u64, to: u64| (from..to).map(|i| LogOffset(i << 10)).collect::<Vec<_>>();
+        let offsets = |from: u64, to: u64| (from..to).map(|i| LogOffset(i << 10)).collect::<Vec<_>>();
         let (from, ..) = index.unknown_from(LogIndex(700)).expect("thinned");
-        index.put_places(from, &places(from.0, 1024));
+        index.insert_offsets(from, &offsets(from.0, 1024));
         index.truncate(Some(LogIndex(700)));
         // Not flushed: it cannot be read from the file.
         index.push(EntryId::new(9, 701), LogOffset(701 << 10), LogOffset(702 << 10));
         let (from, at, end) = index.unknown_from(LogIndex(300)).expect("thinned");
         assert_eq!((from, at, end), (LogIndex(256), LogOffset(256 << 10), LogOffset(640 << 10)));
-        index.put_places(from, &places(256, 640));
+        index.insert_offsets(from, &offsets(256, 640));
         assert_eq!(index.end(LogIndex(701)), Some(LogOffset(702 << 10)));
         index.truncate(Some(LogIndex(300)));
         assert_eq!(

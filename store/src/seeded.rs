@@ -58,7 +58,7 @@ impl Bug {
 
 /// Why a server must not start.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum SeededBugError {
     /// This build has no bugs.
     #[error("{VARIABLE}={0} asks for a bug, and this build has none built in; unset it")]
     NotBuiltIn(String),
@@ -68,7 +68,7 @@ pub enum Refused {
 }
 
 /// Enables the bug named in the environment. Call it first at startup, and exit on error.
-pub fn admit() -> Result<(), Refused> {
+pub fn admit() -> Result<(), SeededBugError> {
     match std::env::var_os(VARIABLE) {
         None => Ok(()),
         Some(text) => enable(&text.to_string_lossy(), cfg!(feature = "seeded-bugs")),
@@ -76,20 +76,20 @@ pub fn admit() -> Result<(), Refused> {
 }
 
 /// Like [`admit`], for servers without seeded bugs: never enables one.
-pub fn admit_none() -> Result<(), Refused> {
+pub fn admit_none() -> Result<(), SeededBugError> {
     match std::env::var_os(VARIABLE) {
         Some(text) if !cfg!(feature = "seeded-bugs") => {
-            Err(Refused::NotBuiltIn(text.to_string_lossy().into_owned()))
+            Err(SeededBugError::NotBuiltIn(text.to_string_lossy().into_owned()))
         }
         _ => Ok(()),
     }
 }
 
-fn enable(text: &str, built_in: bool) -> Result<(), Refused> {
+fn enable(text: &str, built_in: bool) -> Result<(), SeededBugError> {
     if !built_in {
-        return Err(Refused::NotBuiltIn(text.to_owned()));
+        return Err(SeededBugError::NotBuiltIn(text.to_owned()));
     }
-    let bug = Bug::named(text).ok_or_else(|| Refused::Unknown(text.to_owned()))?;
+    let bug = Bug::named(text).ok_or_else(|| SeededBugError::Unknown(text.to_owned()))?;
     tracing::error!(?bug, "{text} is built in; stored data may be lost");
     #[cfg(feature = "seeded-bugs")]
     choose(bug);
@@ -154,16 +154,20 @@ pub use selection::choose;
 pub(crate) use selection::skips_sync;
 pub use selection::{has, set_following};
 
+#[doc(hidden)]
+#[deprecated(note = "use `SeededBugError`")]
+pub type Refused = SeededBugError;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn unknown_bugs_and_builds_without_the_feature_are_rejected() {
-        assert_eq!(enable("B2", false), Err(Refused::NotBuiltIn("B2".into())));
-        assert_eq!(enable("", false), Err(Refused::NotBuiltIn(String::new())));
+        assert_eq!(enable("B2", false), Err(SeededBugError::NotBuiltIn("B2".into())));
+        assert_eq!(enable("", false), Err(SeededBugError::NotBuiltIn(String::new())));
         for text in ["B5", "b2", "", "B2,B3"] {
-            assert_eq!(enable(text, true), Err(Refused::Unknown(text.into())));
+            assert_eq!(enable(text, true), Err(SeededBugError::Unknown(text.into())));
         }
         assert_eq!(Bug::named("B28"), Some(Bug::FailedSyncRetried));
     }

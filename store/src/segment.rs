@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use crate::LogOffset;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
-use lazy_file::{HeldFile, OpenSegments};
+use lazy_file::{LazyFile, OpenSegments};
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -85,14 +85,14 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// Opens every segment in `dir` that begins at or above `start`; about `most` files stay open.
+    /// Opens every segment in `dir` that begins at or above `start`; about `max_count` files stay open.
     pub(crate) fn open(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
-        (size, most): (u64, usize),
+        (size, max_count): (u64, usize),
         start: LogOffset,
     ) -> Result<Self> {
-        let (mut all, held) = (BTreeMap::new(), OpenSegments::new(most));
+        let (mut all, held) = (BTreeMap::new(), OpenSegments::new(max_count));
         for name in fs.read_dir(&dir)? {
             let Some(base) = base_of(&name).filter(|base| base.0 % size == 0) else {
                 tracing::warn!(file = name, dir = %dir.display(), "ignoring file that is not a segment");
@@ -104,7 +104,7 @@ impl Segments {
                 continue;
             }
             let file = fs.open(&dir.join(&name), OpenMode::ReadWrite)?;
-            let file = HeldFile::new(&fs, dir.join(&name), file, &held);
+            let file = LazyFile::new(&fs, dir.join(&name), file, &held);
             all.insert(base.0, Segment::new(base, file));
         }
         Ok(Self { fs, dir, size, held, all: RwLock::new(all) })
@@ -140,7 +140,7 @@ impl Segments {
         let file = self.fs.open(&self.path(base), OpenMode::CreateNew)?;
         file.sync_all()?;
         self.fs.sync_dir(&self.dir)?;
-        let file = HeldFile::new(&self.fs, self.path(base), file, &self.held);
+        let file = LazyFile::new(&self.fs, self.path(base), file, &self.held);
         let segment = Segment::new(base, file);
         self.all.write().insert(base.0, segment.clone());
         Ok(segment)

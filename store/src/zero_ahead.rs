@@ -63,7 +63,7 @@ pub(crate) struct ZeroAhead {
     shared: Arc<Shared>,
     fs: Arc<dyn FileSystem>,
     /// Greatest range in front of the writer, bytes; 0 = nothing is zeroed.
-    most: u64,
+    max_count: u64,
     segment_size: u64,
     thread: Option<JoinHandle<()>>,
     /// Since when `bytes` were written, and how many the second before that.
@@ -75,9 +75,9 @@ pub(crate) struct ZeroAhead {
 }
 
 impl ZeroAhead {
-    pub(crate) fn new(fs: Arc<dyn FileSystem>, most: u64, segment_size: u64) -> Self {
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, max_count: u64, segment_size: u64) -> Self {
         let (shared, since) = (Arc::default(), Instant::now());
-        Self { shared, fs, most, segment_size, thread: None, since, bytes: 0, before: 0, batch: 0 }
+        Self { shared, fs, max_count, segment_size, thread: None, since, bytes: 0, before: 0, batch: 0 }
     }
 
     /// Claims `[from, to)` for the writer, so that nothing before `to` is zeroed. An error from the zeroing
@@ -125,17 +125,17 @@ impl ZeroAhead {
 
     /// Records a write up to `end`, and requests more zeroing if the writer is busy.
     pub(crate) fn wrote(&mut self, segment: &Segment, bytes: u64, end: LogOffset) {
-        if self.most == 0 {
+        if self.max_count == 0 {
             return;
         }
         self.count(bytes);
         let rate = self.before.max(self.bytes);
-        if rate >= (self.most / BUSY_SHARE).max(1)
+        if rate >= (self.max_count / BUSY_SHARE).max(1)
             && self.batch < LARGE_BATCH
-            && let Err(error) = self.request(segment, end, rate.min(self.most))
+            && let Err(error) = self.request(segment, end, rate.min(self.max_count))
         {
             tracing::warn!(%error, "failed to zero ahead of the log; disabling it");
-            self.most = 0;
+            self.max_count = 0;
         }
     }
 
@@ -219,12 +219,12 @@ fn run(shared: &Shared) {
         });
         match result {
             Ok(()) => {}
-            Err(why) if why.is_no_space() => {
-                tracing::warn!(error = %why, path = %file.path().display(), "no space to zero ahead of the log");
+            Err(error) if error.is_no_space() => {
+                tracing::warn!(error = %error, path = %file.path().display(), "no space to zero ahead of the log");
                 state.requested = None;
             }
-            Err(why) => {
-                state.failed.get_or_insert(why);
+            Err(error) => {
+                state.failed.get_or_insert(error);
                 state.requested = None;
             }
         }
@@ -321,9 +321,9 @@ mod tests {
         assert_eq!(idle.file.len().expect("has a length"), 0, "too little for the thread to begin");
         assert!(ahead.thread.is_none());
         ahead.wrote(&busy, 100 << 10, LogOffset(100 << 10));
-        let began = Instant::now();
+        let started = Instant::now();
         while busy.file.len().expect("has a length") < 200 << 10 {
-            assert!(began.elapsed() < Duration::from_secs(10));
+            assert!(started.elapsed() < Duration::from_secs(10));
             std::thread::sleep(Duration::from_millis(1));
         }
         drop(ahead);
@@ -340,9 +340,9 @@ mod tests {
         // The write, then the sync.
         fs.fail(Failure::ForEver(1));
         ahead.wrote(&segment, 32 << 10, LogOffset(32 << 10));
-        let began = Instant::now();
+        let started = Instant::now();
         while ahead.check().is_ok() {
-            assert!(began.elapsed() < Duration::from_secs(10));
+            assert!(started.elapsed() < Duration::from_secs(10));
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(ahead.claim(LogOffset(0), LogOffset(32 << 10), LogOffset(33 << 10)).is_err());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::list::FileList;
 use super::record::CheckpointRecord;
-use super::{FILES, Kept, LIVE, Newest, PREFIX, RECORD, STATE, TMP};
+use super::{FILES, LIVE, PREFIX, RECORD, Recorded, Retained, STATE, TMP};
 use crate::fs::FileSystem;
 use crate::state::read_all;
 use crate::{EntryId, LogOffset, StoreError};
@@ -35,10 +35,10 @@ pub(super) fn remove(fs: &dyn FileSystem, path: &Path) -> Result<(), StoreError>
 }
 
 pub(super) fn path_of(dir: &Path, applied: EntryId) -> PathBuf {
-    dir.join(checkpoint_folder(applied))
+    dir.join(checkpoint_dir_name(applied))
 }
 
-pub(crate) fn checkpoint_folder(applied: EntryId) -> String {
+pub(crate) fn checkpoint_dir_name(applied: EntryId) -> String {
     format!("{PREFIX}{:020}", applied.index.0)
 }
 
@@ -51,22 +51,26 @@ pub(crate) fn is_record(path: &Path) -> bool {
 
 /// Returns the path, relative to the group directory, and the contents of a checkpoint's record file.
 pub(crate) fn record_file(applied: EntryId, record: &CheckpointRecord) -> (PathBuf, Vec<u8>) {
-    let path = Path::new("state").join(checkpoint_folder(applied)).join(RECORD);
+    let path = Path::new("state").join(checkpoint_dir_name(applied)).join(RECORD);
     (path, record.encode(applied).to_vec())
 }
 
 /// Loads a checkpoint's record and file list. With `verify_files`, also verifies every state file.
-pub(super) fn intact(fs: &dyn FileSystem, checkpoint: &Path, verify_files: bool) -> Result<Kept, StoreError> {
+pub(super) fn load_checkpoint(
+    fs: &dyn FileSystem,
+    checkpoint: &Path,
+    verify_files: bool,
+) -> Result<Retained, StoreError> {
     let newest = recorded(fs, checkpoint)?;
     let path = checkpoint.join(FILES);
     let list = FileList::decode(&path, &read_all(fs, &path)?, newest.applied)?;
     if verify_files {
         list.check(fs, &checkpoint.join(STATE))?;
     }
-    Ok(Kept { newest, membership: Vec::new(), list: Arc::new(list) })
+    Ok(Retained { newest, membership: Vec::new(), list: Arc::new(list) })
 }
 
-pub(super) fn state_damaged(checkpoint: &Path, error: StoreError) -> StoreError {
+pub(super) fn corrupt_state_error(checkpoint: &Path, error: StoreError) -> StoreError {
     let checkpoint = checkpoint.to_path_buf();
     match error {
         StoreError::Corrupt { path: file, offset: _, expected, found } => {
@@ -94,7 +98,7 @@ pub(super) fn list(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<PathBuf>, Stor
 }
 
 /// Reads the record and checks that it matches the directory name.
-pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Newest, StoreError> {
+pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Recorded, StoreError> {
     let path = checkpoint.join(RECORD);
     let bytes = read_all(fs, &path).map_err(|error| match error.is_not_found() {
         true => StoreError::corrupt(&path, 0, "a checkpoint record", "no file"),
@@ -105,7 +109,7 @@ pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Newest,
     if checkpoint.file_name().is_none_or(|found| found != name.as_str()) {
         return Err(StoreError::corrupt(&path, 16, format!("the record of {}", checkpoint.display()), name));
     }
-    Ok(Newest { applied: recorded, record })
+    Ok(Recorded { applied: recorded, record })
 }
 
 /// Returns the last entry of the newest intact checkpoint that ends at or before `offset`, and the later checkpoints,
@@ -118,8 +122,8 @@ pub(crate) fn split_at(
     let mut later = Vec::new();
     let all = if fs.exists(dir)? { list(fs, dir)? } else { Vec::new() };
     for path in all.into_iter().rev() {
-        match intact(fs, &path, true) {
-            Ok(Kept { newest, .. }) if newest.record.log_end <= offset => {
+        match load_checkpoint(fs, &path, true) {
+            Ok(Retained { newest, .. }) if newest.record.log_end <= offset => {
                 return Ok((Some(newest.applied), later));
             }
             _ => later.push(path),

@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
 use bytes::Buf;
+use parking_lot::Mutex;
 
 use crate::consume_queue::QueueId;
 use crate::fs::{FileSystem, OpenMode};
@@ -108,18 +108,21 @@ impl FileList {
     }
 
     pub fn decode(path: &Path, bytes: &[u8], applied: EntryId) -> Result<Self, StoreError> {
-        let damaged = |found: &str| StoreError::corrupt(path, 0, "a checkpoint file list", found);
-        let (body, crc) = bytes.split_last_chunk::<4>().ok_or_else(|| damaged("no checksum"))?;
+        let corrupted = |found: &str| StoreError::corrupt(path, 0, "a checkpoint file list", found);
+        let (body, crc) = bytes.split_last_chunk::<4>().ok_or_else(|| corrupted("no checksum"))?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-            return Err(damaged("wrong checksum"));
+            return Err(corrupted("wrong checksum"));
         }
-        let mut rest = body.strip_prefix(MAGIC).ok_or_else(|| damaged("unknown magic"))?;
-        let header = (rest.try_get_u16_le(), rest.try_get_u16_le(), rest.try_get_u64_le(), rest.try_get_u64_le());
-        let (Ok(VERSION), Ok(0), Ok(term), Ok(index)) = header else { return Err(damaged("an invalid header")) };
+        let mut rest = body.strip_prefix(MAGIC).ok_or_else(|| corrupted("unknown magic"))?;
+        let header =
+            (rest.try_get_u16_le(), rest.try_get_u16_le(), rest.try_get_u64_le(), rest.try_get_u64_le());
+        let (Ok(VERSION), Ok(0), Ok(term), Ok(index)) = header else {
+            return Err(corrupted("an invalid header"));
+        };
         if EntryId::new(term, index) != applied {
-            return Err(damaged(&format!("the list of {term}-{index}, not of {applied}")));
+            return Err(corrupted(&format!("the list of {term}-{index}, not of {applied}")));
         }
-        decode_entries(&mut rest).filter(|_| rest.is_empty()).ok_or_else(|| damaged("a length mismatch"))
+        decode_entries(&mut rest).filter(|_| rest.is_empty()).ok_or_else(|| corrupted("a length mismatch"))
     }
 
     /// Verifies the names, lengths and checksums of all files in the `state` directory.
@@ -182,20 +185,20 @@ fn checksum(fs: &dyn FileSystem, path: &Path) -> Result<(u64, u32), StoreError> 
 }
 
 fn decode_entries(buf: &mut &[u8]) -> Option<FileList> {
-let (files, queues) = (buf.try_get_u32_le().ok()?, buf.try_get_u32_le().ok()?);
-let mut list = FileList::default();
-for _ in 0..files {
-let len = usize::from(buf.try_get_u16_le().ok()?);
-let name = std::str::from_utf8(buf.split_off(..len)?).ok()?.to_owned();
-list.files.push(StateFile { name, len: buf.try_get_u64_le().ok()?, crc: buf.try_get_u32_le().ok()? });
-}
-for _ in 0..queues {
-let mut entry = buf.split_off(..3 * 4 + 2 * 8)?;
-let id = QueueId::new(entry.get_u32_le(), entry.get_u32_le(), entry.get_u32_le());
-let (min, next) = (QueueOffset(entry.get_u64_le()), QueueOffset(entry.get_u64_le()));
-list.queues.push(QueueRange { id, min, next });
-}
-Some(list)
+    let (files, queues) = (buf.try_get_u32_le().ok()?, buf.try_get_u32_le().ok()?);
+    let mut list = FileList::default();
+    for _ in 0..files {
+        let len = usize::from(buf.try_get_u16_le().ok()?);
+        let name = std::str::from_utf8(buf.split_off(..len)?).ok()?.to_owned();
+        list.files.push(StateFile { name, len: buf.try_get_u64_le().ok()?, crc: buf.try_get_u32_le().ok()? });
+    }
+    for _ in 0..queues {
+        let mut entry = buf.split_off(..3 * 4 + 2 * 8)?;
+        let id = QueueId::new(entry.get_u32_le(), entry.get_u32_le(), entry.get_u32_le());
+        let (min, next) = (QueueOffset(entry.get_u64_le()), QueueOffset(entry.get_u64_le()));
+        list.queues.push(QueueRange { id, min, next });
+    }
+    Some(list)
 }
 
 #[cfg(test)]
@@ -217,9 +220,9 @@ mod tests {
             StateFile { name, len: BYTES as u64, crc }
         };
         let list = FileList { files: (0..8).map(file).collect(), queues: Vec::new() };
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         list.check(&crate::OsFileSystem, dir.path()).expect("all the same");
-        let took = began.elapsed();
+        let took = started.elapsed();
         println!("{} MiB of state compared in {took:?}", (8 * BYTES) >> 20);
         assert!(took < std::time::Duration::from_secs(10), "{took:?}");
         for number in [0, 7] {

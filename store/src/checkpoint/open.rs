@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::directory::{intact, list};
+use super::directory::{list, load_checkpoint};
 use super::record::CheckpointRecord;
 use super::{Backend, STATE};
 use crate::fs::FileSystem;
@@ -40,12 +40,12 @@ pub(crate) fn for_dump(
         return Ok((None, problems));
     }
     for path in list(fs.as_ref(), dir)?.into_iter().rev() {
-        let opened = intact(fs.as_ref(), &path, true).and_then(|kept| {
-            let folder = path.join(STATE);
-            let state: Arc<dyn State> = if fs.exists(&folder.join(crate::state::MEMORY_FILE))? {
-                Arc::new(MemoryState::load(fs.clone(), families, &folder)?)
+        let opened = load_checkpoint(fs.as_ref(), &path, true).and_then(|kept| {
+            let directory = path.join(STATE);
+            let state: Arc<dyn State> = if fs.exists(&directory.join(crate::state::MEMORY_FILE))? {
+                Arc::new(MemoryState::load(fs.clone(), families, &directory)?)
             } else {
-                open_rocks_read_only(fs, &folder, families, scratch)?
+                open_rocks_read_only(fs, &directory, families, scratch)?
             };
             Ok((kept.newest.record, state))
         });
@@ -60,22 +60,23 @@ pub(crate) fn for_dump(
 #[cfg(feature = "rocksdb")]
 fn open_rocks_read_only(
     fs: &Arc<dyn FileSystem>,
-    folder: &Path,
+    directory: &Path,
     families: &'static [&'static str],
     scratch: &Path,
 ) -> Result<Arc<dyn State>, StoreError> {
-    Ok(Arc::new(crate::state::RocksState::open_read_only(fs.clone(), families, folder, scratch)?))
+    Ok(Arc::new(crate::state::RocksState::open_read_only(fs.clone(), families, directory, scratch)?))
 }
 
 #[cfg(not(feature = "rocksdb"))]
 fn open_rocks_read_only(
     _fs: &Arc<dyn FileSystem>,
-    folder: &Path,
+    directory: &Path,
     _families: &'static [&'static str],
     _scratch: &Path,
 ) -> Result<Arc<dyn State>, StoreError> {
-    let why = std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
-    Err(StoreError::io("open", folder, why))
+    let error =
+        std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
+    Err(StoreError::io("open", directory, error))
 }
 
 #[cfg(feature = "rocksdb")]
@@ -88,7 +89,7 @@ fn open_rocks(
     let live = dir.join(super::LIVE);
     fs.create_dir_all(&live)?;
     if let Some(newest) = newest {
-        clone_folder(fs.as_ref(), &newest.join(STATE), &live)?;
+        clone_dir(fs.as_ref(), &newest.join(STATE), &live)?;
     }
     Ok(Arc::new(crate::state::RocksState::open(fs.clone(), families, &live, newest.is_none())?))
 }
@@ -100,13 +101,14 @@ fn open_rocks(
     _families: &'static [&'static str],
     _newest: Option<&Path>,
 ) -> Result<Arc<dyn State>, StoreError> {
-    let why = std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
-    Err(StoreError::io("open", dir, why))
+    let error =
+        std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
+    Err(StoreError::io("open", dir, error))
 }
 
 /// Links table and blob files, which never change, and copies the rest, which the opened RocksDB writes to.
 #[cfg(feature = "rocksdb")]
-fn clone_folder(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), StoreError> {
+fn clone_dir(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), StoreError> {
     for name in fs.read_dir(from)? {
         let (from, to) = (from.join(&name), to.join(&name));
         match Path::new(&name).extension().and_then(|ext| ext.to_str()) {
@@ -118,7 +120,11 @@ fn clone_folder(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), Store
 }
 
 /// Checks that the state's applied entry matches the checkpoint record.
-pub(super) fn holds(state: &dyn State, checkpoint: &Path, recorded: EntryId) -> Result<(), StoreError> {
+pub(super) fn check_applied(
+    state: &dyn State,
+    checkpoint: &Path,
+    recorded: EntryId,
+) -> Result<(), StoreError> {
     let actual = applied(state)?;
     if actual == Some(recorded) {
         return Ok(());

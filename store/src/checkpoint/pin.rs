@@ -83,7 +83,8 @@ impl CheckpointPin {
             len: bytes.len() as u64,
             crc: Some(crc32c::crc32c(bytes)),
         };
-        let mut files = vec![encoded_file(RECORD, &record.encode(applied)), encoded_file(FILES, &list.encode(applied))];
+        let mut files =
+            vec![encoded_file(RECORD, &record.encode(applied)), encoded_file(FILES, &list.encode(applied))];
         files.extend(list.files.iter().map(|file| PinnedFile {
             path: checkpoint.join(STATE).join(&file.name),
             len: file.len,

@@ -65,22 +65,23 @@ impl CheckpointRecord {
     }
 
     pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<(EntryId, Self), StoreError> {
-        let damaged = |found: String| StoreError::corrupt(path, 0, "a checkpoint record", found);
+        let corrupted = |found: String| StoreError::corrupt(path, 0, "a checkpoint record", found);
         let bytes: &[u8; RECORD_LEN] =
-            bytes.try_into().map_err(|_| damaged(format!("{} bytes, not {RECORD_LEN}", bytes.len())))?;
+            bytes.try_into().map_err(|_| corrupted(format!("{} bytes, not {RECORD_LEN}", bytes.len())))?;
         let crc = crc32c::crc32c(&bytes[..RECORD_LEN - 4]);
         let stored = (&bytes[RECORD_LEN - 4..]).get_u32_le();
         if crc != stored {
-            return Err(damaged(format!("checksum {stored:08x} over bytes with {crc:08x}")));
+            return Err(corrupted(format!("checksum {stored:08x} over bytes with {crc:08x}")));
         }
         let mut fields = &bytes[MAGIC.len()..];
         let (version, flags) = (fields.get_u16_le(), fields.get_u16_le());
         if &bytes[..4] != MAGIC || version != VERSION {
-            return Err(damaged(format!("magic {:02x?}, version {version}", &bytes[..4])));
+            return Err(corrupted(format!("magic {:02x?}, version {version}", &bytes[..4])));
         }
         let applied = EntryId::new(fields.get_u64_le(), fields.get_u64_le());
         let (term, node) = (fields.get_u64_le(), fields.get_u64_le());
-        let vote = (flags & VOTED != 0).then_some(VoteRecord { term, node, committed: flags & COMMITTED != 0 });
+        let vote =
+            (flags & VOTED != 0).then_some(VoteRecord { term, node, committed: flags & COMMITTED != 0 });
         Ok((applied, Self { vote, log_end: LogOffset(fields.get_u64_le()), chain: fields.get_u32_le() }))
     }
 
@@ -113,7 +114,10 @@ impl CheckpointRecord {
         let found = log.read(applied.index, next, 0)?;
         let Some(found) = found.first() else { return Err(mismatch("no such entry".to_owned())) };
         if found.entry.term != applied.term || found.head_crc != self.chain {
-            return Err(mismatch(format!("an entry of term {} with {:08x}", found.entry.term, found.head_crc)));
+            return Err(mismatch(format!(
+                "an entry of term {} with {:08x}",
+                found.entry.term, found.head_crc
+            )));
         }
         Ok(())
     }

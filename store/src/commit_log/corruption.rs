@@ -14,7 +14,7 @@ use super::handle::CommitLog;
 use super::scan::{BLOCK, Scanner};
 use crate::error::Result;
 use crate::fs::OpenMode;
-use crate::group_files::{DamagedRange, GroupFiles};
+use crate::group_files::{CorruptRange, GroupFiles};
 use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
@@ -22,34 +22,34 @@ use crate::{LogOffset, StoreError};
 const RANGES_MAX: usize = 32;
 
 /// Called with a corrupt range after it has been recorded.
-pub type DamageCallback = Box<dyn Fn(&DamagedRange) + Send + Sync>;
+pub type CorruptionCallback = Box<dyn Fn(&CorruptRange) + Send + Sync>;
 
 impl CommitLog {
     /// Returns the ranges recorded as corrupt. Reads of them fail until they are repaired.
     #[must_use]
-    pub fn damage(&self) -> Vec<DamagedRange> {
-        self.shared().files.damage()
+    pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        self.shared().files.corrupt_ranges()
     }
 
     /// Sets the callback for newly found corruption. It runs on the reader's thread, after the range is
     /// recorded.
-    pub fn on_damage(&self, callback: DamageCallback) {
-        *self.shared().on_damage.lock() = Some(callback);
+    pub fn on_corruption(&self, callback: CorruptionCallback) {
+        *self.shared().on_corruption.lock() = Some(callback);
     }
 
     /// Classifies a failed read at `at`. A concurrent truncation or segment deletion is not corruption; real
     /// corruption is recorded and reported. Other results pass through.
-    pub(super) fn settle<T>(&self, at: LogOffset, epoch: u64, read: Result<T>) -> Result<T> {
+    pub(super) fn classify_read<T>(&self, at: LogOffset, epoch: u64, read: Result<T>) -> Result<T> {
         let shared = self.shared();
         let (expected, found) = match &read {
             Err(StoreError::Corrupt { expected, found, .. }) => (expected.clone(), found.clone()),
-            Err(why @ StoreError::Io { source, .. }) if why.is_unreadable() => {
+            Err(error @ StoreError::Io { source, .. }) if error.is_unreadable() => {
                 ("bytes".to_owned(), source.to_string())
             }
             _ => return read,
         };
         let base = LogOffset(at.0 - at.0 % shared.config.segment_size);
-        let damaged = |range: &DamagedRange| StoreError::Damaged {
+        let corrupted = |range: &CorruptRange| StoreError::Damaged {
             path: shared.segments.path(base),
             from: range.offset,
             to: range.end(),
@@ -67,7 +67,7 @@ impl CommitLog {
         }
         // Avoid rescanning the segment for a known range.
         if let Some(range) = self.known_range(base, at, &read) {
-            return Err(damaged(&range));
+            return Err(corrupted(&range));
         }
         let ranges = self.scan_segment(base)?;
         let Some(range) = ranges.iter().find(|r| r.offset <= at && at < r.end()).or(ranges.first()) else {
@@ -79,12 +79,12 @@ impl CommitLog {
         for range in &ranges {
             self.record_corruption(range)?;
         }
-        Err(damaged(range))
+        Err(corrupted(range))
     }
 
     /// Returns the recorded range that a failed read at `at` hit. An I/O error has no offset, so any range
     /// the read could have reached matches; further corruption shows up once that one is repaired.
-    fn known_range<T>(&self, base: LogOffset, at: LogOffset, read: &Result<T>) -> Option<DamagedRange> {
+    fn known_range<T>(&self, base: LogOffset, at: LogOffset, read: &Result<T>) -> Option<CorruptRange> {
         let failed = match read {
             Err(StoreError::Corrupt { offset, .. }) => {
                 LogOffset(base.0 + offset)..LogOffset(base.0 + offset + 1)
@@ -92,16 +92,16 @@ impl CommitLog {
             _ => at..LogOffset(base.0 + self.shared().config.segment_size),
         };
         let at = at..LogOffset(at.0 + 1);
-        let overlaps = |range: &DamagedRange, bytes: &Range<LogOffset>| {
+        let overlaps = |range: &CorruptRange, bytes: &Range<LogOffset>| {
             range.offset < bytes.end && bytes.start < range.end()
         };
-        self.damage().into_iter().find(|range| overlaps(range, &at) || overlaps(range, &failed))
+        self.corrupt_ranges().into_iter().find(|range| overlaps(range, &at) || overlaps(range, &failed))
     }
 
-    fn record_corruption(&self, range: &DamagedRange) -> Result<()> {
+    fn record_corruption(&self, range: &CorruptRange) -> Result<()> {
         let shared = self.shared();
-        let _guard = shared.noting.lock();
-        if shared.files.damage().iter().any(|r| r.offset <= range.offset && range.end() <= r.end()) {
+        let _guard = shared.corruption_lock.lock();
+        if shared.files.corrupt_ranges().iter().any(|r| r.offset <= range.offset && range.end() <= r.end()) {
             return Ok(());
         }
         tracing::error!(
@@ -111,14 +111,14 @@ impl CommitLog {
             "log corruption detected; the range is unreadable until repaired from another member"
         );
         shared.files.update_meta(|meta| add(&mut meta.damage, *range))?;
-        if let Some(callback) = &*shared.on_damage.lock() {
+        if let Some(callback) = &*shared.on_corruption.lock() {
             callback(range);
         }
         Ok(())
     }
 
     /// Scans the flushed part of the segment at `base` for corrupt ranges.
-    fn scan_segment(&self, base: LogOffset) -> Result<Vec<DamagedRange>> {
+    fn scan_segment(&self, base: LogOffset) -> Result<Vec<CorruptRange>> {
         let shared = self.shared();
         let size = shared.config.segment_size;
         let known_range = {
@@ -185,7 +185,7 @@ fn ranges(
     start: (LogOffset, u32),
     end: (LogOffset, u32),
     frame_limit: u64,
-) -> Result<Vec<DamagedRange>> {
+) -> Result<Vec<CorruptRange>> {
     let mut found = Vec::new();
     let (mut at, mut chain) = start;
     while at < end.0 {
@@ -195,21 +195,21 @@ fn ranges(
             continue;
         }
         let mut next = LogOffset(at.0 + 8);
-        let mut behind = end;
+        let mut after = end;
         while next < end.0 {
             if let Some(header) = intact_frame(scanner, next, frame_limit)? {
-                behind = (next, header.prev_crc);
+                after = (next, header.prev_crc);
                 break;
             }
             next = LogOffset(next.0 + 8);
         }
-        found.push(DamagedRange {
+        found.push(CorruptRange {
             offset: at,
-            len: behind.0.0 - at.0,
+            len: after.0.0 - at.0,
             chain_before: chain,
-            chain_after: behind.1,
+            chain_after: after.1,
         });
-        (at, chain) = behind;
+        (at, chain) = after;
     }
     Ok(found)
 }
@@ -225,7 +225,7 @@ fn intact_frame(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> R
 }
 
 /// Inserts a range in order, merging ranges that touch.
-fn add(list: &mut Vec<DamagedRange>, range: DamagedRange) {
+fn add(list: &mut Vec<CorruptRange>, range: CorruptRange) {
     list.push(range);
     list.sort_by_key(|r| r.offset);
     let mut at = 0;
@@ -243,7 +243,7 @@ fn add(list: &mut Vec<DamagedRange>, range: DamagedRange) {
     }
 }
 
-fn join(list: &mut Vec<DamagedRange>, at: usize) {
+fn join(list: &mut Vec<CorruptRange>, at: usize) {
     let next = list.remove(at + 1);
     let one = &mut list[at];
     if next.end() > one.end() {
@@ -256,15 +256,15 @@ fn join(list: &mut Vec<DamagedRange>, at: usize) {
 /// return the repair is durable and the range is no longer recorded.
 ///
 /// May be called before the log is opened, or on ranges before the tail of an open log.
-pub fn repair(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()> {
-    let _guard = files.exchange();
+pub fn repair(files: &GroupFiles, range: &CorruptRange, bytes: &Bytes) -> Result<()> {
+    let _guard = files.lock_files();
     replace(files, range, bytes)
 }
 
 /// Like [`repair`], for part of a recorded range in a group that may be stopping. Does nothing if the range
 /// is no longer recorded or a truncation or snapshot install is in progress.
-pub fn repair_noted(files: &GroupFiles, part: &DamagedRange, bytes: &Bytes) -> Result<()> {
-    let _guard = files.exchange();
+pub fn repair_recorded(files: &GroupFiles, part: &CorruptRange, bytes: &Bytes) -> Result<()> {
+    let _guard = files.lock_files();
     let meta = files.meta().unwrap_or_default();
     let recorded = meta.damage.iter().any(|range| range.offset <= part.offset && part.end() <= range.end());
     if meta.intent.is_some() || !recorded {
@@ -274,16 +274,16 @@ pub fn repair_noted(files: &GroupFiles, part: &DamagedRange, bytes: &Bytes) -> R
 }
 
 /// Removes a range from the record after all its parts have been repaired.
-pub fn forget_damage(files: &GroupFiles, range: &DamagedRange) -> Result<()> {
-    let _guard = files.exchange();
-    if files.damage().contains(range) {
+pub fn clear_corruption(files: &GroupFiles, range: &CorruptRange) -> Result<()> {
+    let _guard = files.lock_files();
+    if files.corrupt_ranges().contains(range) {
         files.update_meta(|meta| meta.damage.retain(|recorded| recorded != range))
     } else {
         Ok(())
     }
 }
 
-fn replace(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()> {
+fn replace(files: &GroupFiles, range: &CorruptRange, bytes: &Bytes) -> Result<()> {
     let meta = files.meta().unwrap_or_default();
     let size = meta.segment_size.max(1);
     let mismatch = |expected: String, found: String| {
@@ -298,7 +298,8 @@ fn replace(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()
         let expected = format!("chain value {:08x} at the end", range.chain_after);
         return Err(mismatch(expected, format!("{:08x}", last.head_crc)));
     }
-    let ends_segment = range.end().0.is_multiple_of(size) && end.0 > range.end().0 - size && end < range.end();
+    let ends_segment =
+        range.end().0.is_multiple_of(size) && end.0 > range.end().0 - size && end < range.end();
     if end != range.end() && !ends_segment {
         return Err(mismatch(format!("frames up to {}", range.end()), format!("frames up to {end}")));
     }
@@ -309,12 +310,12 @@ fn replace(files: &GroupFiles, range: &DamagedRange, bytes: &Bytes) -> Result<()
         let count = frames[at..].iter().take_while(|f| f.offset.0 - f.offset.0 % size == base.0).count();
         let in_segment = &frames[at..at + count];
         let len: u64 = in_segment.iter().map(|f| frame_len(f.entry.body.len())).sum();
-        let behind = rest.split_off(len as usize);
+        let after = rest.split_off(len as usize);
         mark_batch(&mut rest, in_segment, BatchNumber::default());
         // If the next frame is in another segment, the rest of this one must be zero.
         let sealed = at + count < frames.len() || ends_segment;
         write(files, base, in_segment[0].offset, &rest, sealed)?;
-        rest = behind;
+        rest = after;
         at += count;
     }
     files.update_meta(|meta| meta.damage.retain(|r| r.offset < range.offset || r.end() > range.end()))?;
@@ -326,14 +327,14 @@ fn write(files: &GroupFiles, base: LogOffset, at: LogOffset, bytes: &[u8], seale
     let dir = files.dir().join("commitlog");
     let file = files.fs().open(&dir.join(format!("{:020}", base.0)), OpenMode::Create)?;
     let segment = Segment::new(base, file);
-    let (behind, end) = (LogOffset(at.0 + bytes.len() as u64), segment.end()?);
-    let unused = if sealed { end.0.saturating_sub(behind.0) } else { 0 };
+    let (after, end) = (LogOffset(at.0 + bytes.len() as u64), segment.end()?);
+    let unused = if sealed { end.0.saturating_sub(after.0) } else { 0 };
     // Write through to the end of the block at once: an unreadable block can only be replaced entirely.
-    let in_block = unused.min((behind.0 - base.0).next_multiple_of(BLOCK) - (behind.0 - base.0));
+    let in_block = unused.min((after.0 - base.0).next_multiple_of(BLOCK) - (after.0 - base.0));
     let zeros = &ZEROS[..in_block as usize];
     segment.file.write_at(&[IoSlice::new(bytes), IoSlice::new(zeros)], at.0 - base.0)?;
     if unused > in_block {
-        segment.zero(LogOffset(behind.0 + in_block), end)?;
+        segment.zero(LogOffset(after.0 + in_block), end)?;
     }
     segment.file.sync_all()?;
     files.fs().sync_dir(&dir)

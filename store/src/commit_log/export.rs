@@ -62,7 +62,7 @@ impl CommitLog {
         }
         let epoch = self.shared().tail.lock().epoch;
         let read = self.read_run(start, end, max_bytes);
-        self.settle(start, epoch, read)
+        self.classify_read(start, epoch, read)
     }
 
     fn read_run(&self, start: LogOffset, end: LogOffset, max_bytes: usize) -> Result<FrameRun> {
@@ -82,14 +82,14 @@ impl CommitLog {
             bytes.truncate(len);
             if len == 0 {
                 let found = format!("{read} bytes without one");
-                return Err(super::read::damage(&segment, start, "a whole frame", found));
+                return Err(super::read::corruption(&segment, start, "a whole frame", found));
             }
             let prev_crc = FrameHeader::decode(&bytes, start).map_or(0, |header| header.prev_crc);
             clear_marks(&mut bytes);
             let bytes = Bytes::from(bytes);
-            super::frames::check_frames(&bytes, start, prev_crc).map_err(|why| match why {
+            super::frames::check_frames(&bytes, start, prev_crc).map_err(|error| match error {
                 StoreError::Corrupt { offset, expected, found, .. } => {
-                    super::read::damage(&segment, LogOffset(offset), expected, found)
+                    super::read::corruption(&segment, LogOffset(offset), expected, found)
                 }
                 other => other,
             })?;
@@ -132,7 +132,7 @@ impl CommitLog {
         range: &Range<LogOffset>,
     ) -> Result<Vec<SegmentSummary>> {
         let config = &self.shared().config;
-        let summaries = self.of_segments(upto, |base, _, last| {
+        let summaries = self.map_segments(upto, |base, _, last| {
             let within = base < range.end && range.start.0 < base.0 + config.segment_size;
             within.then(|| summarise(config, &self.segment_of(base)?, Some(last))).transpose()
         })?;
@@ -169,30 +169,35 @@ pub(super) fn summarise(
         }
         let header = match scanner.header(at)? {
             Ok(header) => header,
-            Err(why) if upto.is_some() || sum.is_none() => {
-                return Err(super::read::not_a_frame(segment, at, why));
+            Err(error) if upto.is_some() || sum.is_none() => {
+                return Err(super::read::not_a_frame(segment, at, error));
             }
             Err(_) => break,
         };
         let total = header.total_len();
         if total > u64::from(config.frame_limit) {
             let expected = format!("a frame of at most {} bytes", config.frame_limit);
-            return Err(super::read::damage(segment, at, expected, total.to_string()));
+            return Err(super::read::corruption(segment, at, expected, total.to_string()));
         }
         if let Some(before) =
             sum.as_ref().map(|sum| sum.outline.chain).filter(|chain| *chain != header.prev_crc)
         {
             let expected = format!("prev_crc {before:08x}");
-            return Err(super::read::damage(segment, at, expected, format!("{:08x}", header.prev_crc)));
+            return Err(super::read::corruption(segment, at, expected, format!("{:08x}", header.prev_crc)));
         }
         let Some(frame) = scanner.frame(&header)? else {
-            return Err(super::read::damage(segment, at, format!("a frame up to {}", header.end()), "less"));
+            return Err(super::read::corruption(
+                segment,
+                at,
+                format!("a frame up to {}", header.end()),
+                "less",
+            ));
         };
         let body = &frame[super::FRAME_HEADER_LEN..][..header.body_len as usize];
         let crc = crc32c::crc32c(body);
         if crc != header.body_crc && !seeded::has(Bug::ChecksumNotVerified) {
             let expected = format!("body_crc {:08x}", header.body_crc);
-            return Err(super::read::damage(segment, at, expected, format!("{crc:08x}")));
+            return Err(super::read::corruption(segment, at, expected, format!("{crc:08x}")));
         }
         pending.clear();
         pending.extend_from_slice(frame);
@@ -206,5 +211,5 @@ pub(super) fn summarise(
         at = header.end();
         (outline.last, outline.chain, outline.end) = (header.id, header.head_crc, at);
     }
-    sum.ok_or_else(|| super::read::damage(segment, at, "a frame", "nothing"))
+    sum.ok_or_else(|| super::read::corruption(segment, at, "a frame", "nothing"))
 }

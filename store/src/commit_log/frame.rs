@@ -20,10 +20,10 @@
 //! Invariants: a frame is 8-byte aligned and never spans segments. Every field except `batch` depends only on
 //! the log's content and is identical on all replicas.
 
-use bytes::Buf;
 use super::{FrameKind, LogEntry};
 use crate::item::padded;
 use crate::{EntryId, LogIndex, LogOffset, Term};
+use bytes::Buf;
 
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_LEN: usize = 72;

@@ -62,13 +62,17 @@ pub(super) fn walk(
         if let (Err(_), Some(size)) = (&header, segment_size) {
             header = FrameHeader::decode(rest, LogOffset(offset.0.next_multiple_of(size)));
         }
-        let header = header.map_err(|why| match why {
+        let header = header.map_err(|error| match error {
             NotAFrame::Nothing => invalid_frame(offset, "a frame", "nothing"),
             NotAFrame::Unreadable { expected, found } => invalid_frame(offset, expected, found),
         })?;
         let (offset_found, len) = (header.offset, header.total_len() as usize);
         if len > rest.len() {
-            return Err(invalid_frame(offset_found, format!("a frame of {len} bytes"), rest.len().to_string()));
+            return Err(invalid_frame(
+                offset_found,
+                format!("a frame of {len} bytes"),
+                rest.len().to_string(),
+            ));
         }
         if header.prev_crc != chain {
             return Err(invalid_frame(
@@ -205,7 +209,11 @@ impl SegmentWriter {
         if let (Some(before), Some(first)) = (self.last, frames.first())
             && first.entry.index <= before.index
         {
-            return Err(invalid_frame(self.end, format!("an index above {before}"), first.entry.index.to_string()));
+            return Err(invalid_frame(
+                self.end,
+                format!("an index above {before}"),
+                first.entry.index.to_string(),
+            ));
         }
         let number = self.number.next();
         let mut marked = bytes.to_vec();

@@ -32,8 +32,8 @@ pub(crate) struct Shared {
     /// Serializes segment deletion.
     pub(super) dropping: Mutex<()>,
     /// Serializes recording of corrupt ranges.
-    pub(super) noting: Mutex<()>,
-    pub(super) on_damage: Mutex<Option<super::corruption::DamageCallback>>,
+    pub(super) corruption_lock: Mutex<()>,
+    pub(super) on_corruption: Mutex<Option<super::corruption::CorruptionCallback>>,
     /// Injected bug: acknowledge appends before fdatasync, to show that the tests catch it.
     #[cfg(any(test, feature = "testkit"))]
     pub(crate) report_before_sync: std::sync::atomic::AtomicBool,
@@ -115,8 +115,8 @@ impl CommitLog {
             watermark: Arc::new(Watermark::new(flushed)),
             physical_start: std::sync::atomic::AtomicU64::new(physical_start),
             dropping: Mutex::new(()),
-            noting: Mutex::new(()),
-            on_damage: Mutex::new(None),
+            corruption_lock: Mutex::new(()),
+            on_corruption: Mutex::new(None),
             #[cfg(any(test, feature = "testkit"))]
             report_before_sync: std::sync::atomic::AtomicBool::new(false),
         });
@@ -143,8 +143,8 @@ impl CommitLog {
     pub fn append(&self, entries: Vec<AppendEntry>, done: FlushCallback) -> Result<()> {
         let shared = self.shared();
         let mut tail = shared.tail.lock();
-        if let Some(why) = tail.refusal() {
-            return Err(why);
+        if let Some(error) = tail.rejection() {
+            return Err(error);
         }
         if entries.is_empty() {
             tail.enqueue(Work::Barrier, done);
@@ -185,15 +185,15 @@ impl CommitLog {
     fn enqueue(&self, done: FlushCallback, build: impl FnOnce(&mut Tail) -> Result<Work>) {
         let shared = self.shared();
         let mut tail = shared.tail.lock();
-        let work = tail.refusal().map_or_else(|| build(&mut tail), Err);
+        let work = tail.rejection().map_or_else(|| build(&mut tail), Err);
         match work {
             Ok(work) => {
                 tail.enqueue(work, done);
                 shared.work.notify_one();
             }
-            Err(why) => {
+            Err(error) => {
                 drop(tail);
-                done(Err(why));
+                done(Err(error));
             }
         }
     }
@@ -213,7 +213,7 @@ impl CommitLog {
         }
         let kept = kept.filter(|k| tail.index.id(*k).is_some());
         if let Some((from, at, end)) = kept.and_then(|k| tail.index.unknown_from(k)) {
-            tail.index.put_places(from, &self.places(at, end)?);
+            tail.index.insert_offsets(from, &self.offsets(at, end)?);
         }
         let next = kept.map_or_else(|| tail.index.first().map(|f| f.index), |k| Some(LogIndex(k.0 + 1)));
         let Some((next, first)) = next.and_then(|n| Some((n, tail.index.start(n)?))) else {
@@ -287,8 +287,8 @@ impl CommitLog {
 
     /// Returns the number of entry offsets in memory: all for the active segment, a sample for the others.
     #[must_use]
-    pub fn places_in_memory(&self) -> usize {
-        self.shared().tail.lock().index.places()
+    pub fn offsets_in_memory(&self) -> usize {
+        self.shared().tail.lock().index.offsets()
     }
 
     /// Returns when the oldest unflushed operation was submitted. Used to detect a stalled disk.

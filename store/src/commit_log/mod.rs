@@ -16,7 +16,6 @@
 //!   restarts.
 
 mod corruption;
-mod retention;
 mod entry;
 mod export;
 pub(crate) mod flush_marker;
@@ -26,6 +25,7 @@ mod handle;
 mod outline;
 mod read;
 mod recover;
+mod retention;
 mod ring;
 mod scan;
 pub(crate) mod sealed;
@@ -33,7 +33,7 @@ pub(crate) mod tail;
 mod visit;
 pub(crate) mod watermark;
 
-pub use corruption::{DamageCallback, forget_damage, repair, repair_noted};
+pub use corruption::{CorruptionCallback, clear_corruption, repair, repair_recorded};
 pub use entry::{
     AppendEntry, CommitLogConfig, Covered, FlushCallback, FrameKind, ItemRead, LogEntry, PlacedEntry,
     RecoveryReport,
@@ -50,3 +50,21 @@ pub use watermark::FlushedWatermark;
 
 /// Maximum write batch size. Recovery scans this far past a torn frame.
 pub(crate) const WRITE_BATCH_MAX: usize = 16 << 20;
+
+#[doc(hidden)]
+#[allow(deprecated, reason = "former path")]
+pub use crate::compat::DamageCallback;
+#[doc(hidden)]
+#[deprecated(note = "use `clear_corruption`")]
+pub fn forget_damage(files: &crate::GroupFiles, range: &crate::CorruptRange) -> crate::Result<()> {
+    clear_corruption(files, range)
+}
+#[doc(hidden)]
+#[deprecated(note = "use `repair_recorded`")]
+pub fn repair_noted(
+    files: &crate::GroupFiles,
+    part: &crate::CorruptRange,
+    bytes: &bytes::Bytes,
+) -> crate::Result<()> {
+    repair_recorded(files, part, bytes)
+}

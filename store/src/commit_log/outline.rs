@@ -74,7 +74,7 @@ impl CommitLog {
             (known, near.unwrap_or(tail.base.end), tail.epoch)
         };
         let header = self.stored_header(index, known);
-        let header = self.settle(near, epoch, header)?;
+        let header = self.classify_read(near, epoch, header)?;
         let FrameHeader { id, offset, store_time, lease_time, kind, .. } = header;
         Ok(Some((kind, FrameTimes { id, offset, store_time, lease_time })))
     }
@@ -99,7 +99,7 @@ impl CommitLog {
         let mut scanner = Scanner::new(&segment)?;
         loop {
             let header = scanner.header(offset)?;
-            let header = header.map_err(|why| super::read::not_a_frame(&segment, offset, why))?;
+            let header = header.map_err(|error| super::read::not_a_frame(&segment, offset, error))?;
             if at >= index {
                 return if header.id.index == index { Ok(header) } else { Err(missing) };
             }
@@ -109,11 +109,11 @@ impl CommitLog {
 
     /// Outlines each segment, oldest first, up to the flushed entry `upto`. Reads two headers per segment.
     pub fn outline(&self, upto: LogIndex) -> Result<Vec<SegmentOutline>> {
-        self.of_segments(upto, |base, first, last| self.outline_of(base, first, last))
+        self.map_segments(upto, |base, first, last| self.outline_of(base, first, last))
     }
 
     /// Calls `describe` with the base, first entry and last index of each segment up to `upto`, oldest first.
-    pub(super) fn of_segments<T>(
+    pub(super) fn map_segments<T>(
         &self,
         upto: LogIndex,
         describe: impl Fn(LogOffset, EntryId, LogIndex) -> Result<T>,
@@ -133,7 +133,7 @@ impl CommitLog {
                 break;
             }
             let result = describe(base, first, last.index.min(upto));
-            all.push(self.settle(base, epoch, result)?);
+            all.push(self.classify_read(base, epoch, result)?);
         }
         Ok(all)
     }

@@ -50,16 +50,16 @@ impl CommitLog {
                 return Err(tail.missing(from));
             }
         }
-        self.settle(span.start, epoch, result)
+        self.classify_read(span.start, epoch, result)
     }
 
     /// Returns the offsets of the frames in `at..end`.
-    pub(super) fn places(&self, at: LogOffset, end: LogOffset) -> Result<Vec<LogOffset>> {
+    pub(super) fn offsets(&self, at: LogOffset, end: LogOffset) -> Result<Vec<LogOffset>> {
         let segment = self.segment_of(at)?;
         let mut scanner = Scanner::new(&segment)?;
         let (mut at, mut found) = (at, Vec::new());
         while at < end {
-            let header = scanner.header(at)?.map_err(|why| not_a_frame(&segment, at, why))?;
+            let header = scanner.header(at)?.map_err(|error| not_a_frame(&segment, at, error))?;
             found.push(at);
             at = header.end();
         }
@@ -116,7 +116,7 @@ impl CommitLog {
             });
         }
         let read = self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at));
-        self.settle(at, epoch, read)
+        self.classify_read(at, epoch, read)
     }
 
     pub(super) fn read_item_at(&self, segment: &Segment, at: LogOffset) -> Result<ItemRead> {
@@ -124,17 +124,17 @@ impl CommitLog {
         let position = u64::from(header.position);
         if position < FRAME_HEADER_LEN as u64 || position > at.0 - segment.base.0 {
             let expected = "an item position inside of the segment";
-            return Err(damage(segment, at, expected, position.to_string()));
+            return Err(corruption(segment, at, expected, position.to_string()));
         }
         let frame_at = LogOffset(at.0 - position);
-        if self.damage().iter().any(|range| range.offset <= frame_at && frame_at < range.end()) {
-            return Err(damage(segment, at, "an item of an intact frame", "a frame recorded as corrupt"));
+        if self.corrupt_ranges().iter().any(|range| range.offset <= frame_at && frame_at < range.end()) {
+            return Err(corruption(segment, at, "an item of an intact frame", "a frame recorded as corrupt"));
         }
         let frame = header_in(segment, frame_at)?;
         let frame_len = u64::from(frame.body_len) + FRAME_HEADER_LEN as u64;
         if position + padded(ITEM_HEADER_LEN + header.len as usize) as u64 > frame_len {
             let expected = format!("an item inside of the frame at {}", frame.offset);
-            return Err(damage(segment, at, expected, format!("{} bytes at {position}", header.len)));
+            return Err(corruption(segment, at, expected, format!("{} bytes at {position}", header.len)));
         }
         Ok(item_read(header, bytes, &frame))
     }
@@ -239,13 +239,13 @@ fn frames_in(
                 break;
             }
             let expected = format!("a frame up to {}", header.end());
-            return Err(damage(segment, offset, expected, format!("{left} bytes")));
+            return Err(corruption(segment, offset, expected, format!("{left} bytes")));
         }
         let body = bytes.slice(body_at..body_end);
         let crc = crc32c::crc32c(&body);
         if crc != header.body_crc && !seeded::has(Bug::ChecksumNotVerified) {
             let expected = format!("body_crc {:08x}", header.body_crc);
-            return Err(damage(segment, offset, expected, format!("{crc:08x}")));
+            return Err(corruption(segment, offset, expected, format!("{crc:08x}")));
         }
         at += header.total_len() as usize;
         found.push(PlacedEntry {
@@ -269,22 +269,22 @@ fn read_item_bytes(segment: &Segment, at: LogOffset, limit: u64) -> Result<(Item
     let mut bytes = vec![0; ITEM_HEADER_LEN + ITEM_READ_AHEAD];
     let mut read = segment.read_at(&mut bytes, at)?;
     let Some(header) = bytes[..read].first_chunk().map(ItemHeader::decode) else {
-        return Err(damage(segment, at, "an item header of 16 bytes", format!("{read} bytes")));
+        return Err(corruption(segment, at, "an item header of 16 bytes", format!("{read} bytes")));
     };
     let len = ITEM_HEADER_LEN + header.len as usize;
     if len as u64 > limit {
-        return Err(damage(segment, at, format!("an item of at most {limit} bytes"), len.to_string()));
+        return Err(corruption(segment, at, format!("an item of at most {limit} bytes"), len.to_string()));
     }
     if len > bytes.len() {
         bytes.resize(len, 0);
         read += segment.read_at(&mut bytes[read..], LogOffset(at.0 + read as u64))?;
     }
     if read < len {
-        return Err(damage(segment, at, format!("an item of {len} bytes"), format!("{read} bytes")));
+        return Err(corruption(segment, at, format!("an item of {len} bytes"), format!("{read} bytes")));
     }
     let crc = item_crc(&bytes, header.len as usize);
     if crc != header.crc && !seeded::has(Bug::ChecksumNotVerified) {
-        return Err(damage(segment, at, format!("item crc {:08x}", header.crc), format!("{crc:08x}")));
+        return Err(corruption(segment, at, format!("item crc {:08x}", header.crc), format!("{crc:08x}")));
     }
     Ok((header, Bytes::from(bytes)))
 }
@@ -304,18 +304,18 @@ fn item_read(header: ItemHeader, bytes: Bytes, frame: &FrameHeader) -> ItemRead 
 }
 
 fn decode_header(segment: &Segment, bytes: &[u8], offset: LogOffset) -> Result<FrameHeader> {
-    FrameHeader::decode(bytes, offset).map_err(|why| not_a_frame(segment, offset, why))
+    FrameHeader::decode(bytes, offset).map_err(|error| not_a_frame(segment, offset, error))
 }
 
-pub(super) fn not_a_frame(segment: &Segment, offset: LogOffset, why: NotAFrame) -> StoreError {
-    let (expected, found) = match why {
+pub(super) fn not_a_frame(segment: &Segment, offset: LogOffset, error: NotAFrame) -> StoreError {
+    let (expected, found) = match error {
         NotAFrame::Nothing => ("a frame".into(), "nothing".into()),
         NotAFrame::Unreadable { expected, found } => (expected, found),
     };
-    damage(segment, offset, expected, found)
+    corruption(segment, offset, expected, found)
 }
 
-pub(super) fn damage(
+pub(super) fn corruption(
     segment: &Segment,
     at: LogOffset,
     expected: impl Into<String>,

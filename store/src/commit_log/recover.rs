@@ -93,11 +93,11 @@ pub(super) fn recover(
     let (last, stop) = recovery.read_all(files, &segments, &all)?;
     if let Some(stop) = stop {
         let later = &all[last + 1..];
-        let remains = recovery.judge(&all[last], &stop, later)?;
+        let remains = recovery.classify_tail(&all[last], &stop, later)?;
         recovery.check_checkpoint(&all[last], &stop)?;
-        if let Some(why) = stop.lost {
+        if let Some(error) = stop.lost {
             // The unreadable bytes may hold acknowledged entries: fail without modifying the log.
-            return Err(why);
+            return Err(error);
         }
         stop.check_unused(&all[last..])?;
         let corrupt = recovery.corrupt_entry(&all[last], &stop)?;
@@ -145,7 +145,7 @@ pub(crate) fn inspect(
         let (last, Some(mut stop)) = recovery.read_all(files, segments, &all)? else {
             return recovery.check_empty(segments).map(|()| None);
         };
-        recovery.judge(&all[last], &stop, &all[last + 1..])?;
+        recovery.classify_tail(&all[last], &stop, &all[last + 1..])?;
         recovery.check_checkpoint(&all[last], &stop)?;
         stop.lost.take().map_or(Ok(()), Err)?;
         match stop.check_unused(&all[last..]) {
@@ -166,7 +166,7 @@ pub(crate) fn inspect(
 fn finish_truncation(segments: &Segments, cut: LogOffset, first: LogOffset, head_crc: u32) -> Result<()> {
     for at in [cut, first] {
         let Some(segment) = segments.containing(at) else { continue };
-        if let Ok(header) = Scanner::new(&segment)?.certain_header(at)?
+        if let Ok(header) = Scanner::new(&segment)?.header_or_io_error(at)?
             && header.head_crc != head_crc
         {
             tracing::warn!(%cut, "ignoring stale intent of a completed truncation");
@@ -220,7 +220,7 @@ impl<'a> Recovery<'a> {
     ) -> Result<(usize, Option<Stop>)> {
         let Some(oldest) = all.first() else { return Ok((0, None)) };
         if oldest.base != self.tail.base.end {
-            if let Ok(header) = Scanner::new(oldest)?.certain_header(oldest.base)? {
+            if let Ok(header) = Scanner::new(oldest)?.header_or_io_error(oldest.base)? {
                 return Err(StoreError::Damaged {
                     path: segments.path(self.tail.base.end),
                     from: self.tail.base.end,
@@ -301,9 +301,9 @@ impl<'a> Recovery<'a> {
         loop {
             let header = match scanner.header(at)? {
                 Ok(header) => header,
-                Err(why) => {
+                Err(error) => {
                     let lost = scanner.unreadable(at)?;
-                    return Ok(Stop { lost, ..Stop::unreadable(at, why, self.tail.chain) });
+                    return Ok(Stop { lost, ..Stop::unreadable(at, error, self.tail.chain) });
                 }
             };
             if let Some((expected, found)) = self.validate_header(&header, segment_end) {
@@ -396,7 +396,7 @@ impl<'a> Recovery<'a> {
         Stop {
             at: header.offset,
             header: Some(*header),
-            behind: LogOffset(header.offset.0 + FRAME_HEADER_LEN as u64),
+            after: LogOffset(header.offset.0 + FRAME_HEADER_LEN as u64),
             chain: self.tail.chain,
             broken: true,
             lost: None,
@@ -416,7 +416,9 @@ impl<'a> Recovery<'a> {
         let mut bytes = vec![0; (end.0 - start.0) as usize];
         let read = match segment.read_at(&mut bytes, start) {
             // Checkpointed entries were flushed. A later read records the corruption.
-            Err(why) if why.is_unreadable() && self.checkpointed >= self.tail.index.last() => return Ok(()),
+            Err(error) if error.is_unreadable() && self.checkpointed >= self.tail.index.last() => {
+                return Ok(());
+            }
             read => read?,
         };
         bytes.truncate(read);

@@ -48,7 +48,7 @@ impl CommitLog {
     /// is persisted first, so a restart finishes an interrupted deletion. Blocks.
     pub fn drop_below(&self, floor: LogOffset) -> Result<()> {
         let shared = self.shared();
-        let _one = shared.dropping.lock();
+        let _guard = shared.dropping.lock();
         if shared.tail.lock().stopping {
             return Err(StoreError::Stopped);
         }
@@ -81,7 +81,7 @@ impl CommitLog {
         }
         let epoch = self.shared().tail.lock().epoch;
         let mut scanner = super::scan::Scanner::new(&segment)?;
-        let header = scanner.header(start)?.map_err(|why| super::read::not_a_frame(&segment, start, why));
-        self.settle(start, epoch, header.map(Some))
+        let header = scanner.header(start)?.map_err(|error| super::read::not_a_frame(&segment, start, error));
+        self.classify_read(start, epoch, header.map(Some))
     }
 }

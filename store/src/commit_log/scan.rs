@@ -34,14 +34,14 @@ pub(super) struct Scanner<'a> {
 
 /// The data found after an invalid frame.
 #[derive(Debug, Default)]
-pub(super) struct Behind {
+pub(super) struct Trailing {
     /// End of the last bytes that are not zero.
     pub(super) leftover: Option<LogOffset>,
     /// Readable frame headers.
     pub(super) frames: Vec<FrameHeader>,
 }
 
-impl Behind {
+impl Trailing {
     /// Returns a frame that cannot belong to the unfinished batch `failed`. If that batch is unknown, this is
     /// a frame that starts a batch or whose batch differs from the first one found.
     pub(super) fn later_batch(&self, failed: Option<BatchNumber>) -> Option<&FrameHeader> {
@@ -90,7 +90,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Fills the window block by block after a read error, recording holes.
-    fn fill_by_blocks(&mut self, offset: LogOffset, why: StoreError) -> Result<()> {
+    fn fill_by_blocks(&mut self, offset: LogOffset, error: StoreError) -> Result<()> {
         let (base, end) = (self.segment.base.0, offset.0 + self.window.len() as u64);
         let mut at = offset.0;
         while at < end {
@@ -106,7 +106,7 @@ impl<'a> Scanner<'a> {
                 Err(error) if error.is_unreadable() => {
                     self.window[range].fill(HOLE);
                     self.holes.push(at..next);
-                    self.failed.get_or_insert_with(|| why.clone());
+                    self.failed.get_or_insert_with(|| error.clone());
                 }
                 Err(error) => return Err(error),
             }
@@ -133,18 +133,18 @@ impl<'a> Scanner<'a> {
     pub(super) fn header(&mut self, offset: LogOffset) -> Result<Result<FrameHeader, NotAFrame>> {
         let header = FrameHeader::decode(self.bytes(offset, FRAME_HEADER_LEN)?, offset);
         Ok(match self.hole_in(offset, FRAME_HEADER_LEN as u64) {
-            Some(why) => {
-                Err(NotAFrame::Unreadable { expected: "a frame's header".into(), found: why.to_string() })
+            Some(error) => {
+                Err(NotAFrame::Unreadable { expected: "a frame's header".into(), found: error.to_string() })
             }
             None => header,
         })
     }
 
     /// Like [`Self::header`], but a hole is an I/O error.
-    pub(super) fn certain_header(&mut self, offset: LogOffset) -> Result<Result<FrameHeader, NotAFrame>> {
+    pub(super) fn header_or_io_error(&mut self, offset: LogOffset) -> Result<Result<FrameHeader, NotAFrame>> {
         let header = self.header(offset)?;
         match self.hole_in(offset, FRAME_HEADER_LEN as u64) {
-            Some(why) => Err(why),
+            Some(error) => Err(error),
             None => Ok(header),
         }
     }
@@ -169,9 +169,9 @@ impl<'a> Scanner<'a> {
     }
 
     /// Searches for readable headers within one maximum write batch of `from`.
-    pub(super) fn behind(&mut self, from: LogOffset) -> Result<Behind> {
+    pub(super) fn after(&mut self, from: LogOffset) -> Result<Trailing> {
         let end = LogOffset(self.file_end.0.min(from.0 + WRITE_BATCH_MAX as u64));
-        let mut found = Behind::default();
+        let mut found = Trailing::default();
         let mut at = from;
         while at < end {
             let window = self.bytes(at, WINDOW.min((end.0 - at.0) as usize))?;
@@ -202,7 +202,7 @@ pub(crate) fn next_frame(segment: &Segment, offset: LogOffset) -> Result<Option<
     let mut scanner = Scanner::new(segment)?;
     let from = scanner.header(offset)?.map_or(offset, |header| header.end());
     for at in (from.0..scanner.file_end.0).step_by(WRITE_BATCH_MAX) {
-        if let Some(header) = scanner.behind(LogOffset(at))?.frames.first() {
+        if let Some(header) = scanner.after(LogOffset(at))?.frames.first() {
             return Ok(Some(header.offset));
         }
     }

@@ -20,7 +20,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use bytes::Buf;
 use super::handle::Shared;
 use super::scan::Scanner;
 use crate::error::Result;
@@ -29,6 +28,7 @@ use crate::group_files::GroupFiles;
 use crate::log_index::{Frames, Mark};
 use crate::segment::Segment;
 use crate::{LogOffset, StoreError, Term};
+use bytes::Buf;
 
 const MAGIC: &[u8; 4] = b"MQSI";
 const VERSION: u16 = 2;
@@ -80,19 +80,20 @@ impl Sealed {
         let (mut header, mut rest) = body.split_at_checked(HEADER_LEN)?;
         header = header.strip_prefix(MAGIC)?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*crc) || header.get_u16_le() != VERSION {
-        return None;
+            return None;
         }
         header.advance(2);
         let [base, end, first] = [(); 3].map(|()| header.get_u64_le());
         let [prev_crc, chain, count, terms, marks] = [(); 5].map(|()| header.get_u32_le());
         if rest.len() as u64 != 16 * u64::from(terms) + 8 * u64::from(marks) {
-        return None;
+            return None;
         }
         let terms = (0..terms).map(|_| (rest.get_u64_le(), Term(rest.get_u64_le()))).collect();
-        let marks: Vec<_> = (0..marks).map(|_| Mark { at: rest.get_u32_le(), unit: rest.get_u32_le() }).collect();
+        let marks: Vec<_> =
+            (0..marks).map(|_| Mark { at: rest.get_u32_le(), unit: rest.get_u32_le() }).collect();
         let valid = marks.windows(2).all(|pair| pair[0].at < pair[1].at && pair[0].unit < pair[1].unit)
-        && *marks.first()? == (Mark { at: 0, unit: 0 })
-        && marks.last()?.at.checked_add(1)? == count;
+            && *marks.first()? == (Mark { at: 0, unit: 0 })
+            && marks.last()?.at.checked_add(1)? == count;
         valid.then_some(Self { frames: Frames { base, end, first, count, terms, marks }, prev_crc, chain })
     }
 
@@ -100,10 +101,10 @@ impl Sealed {
     pub(super) fn load(files: &GroupFiles, segment: &Segment) -> Result<Option<Self>> {
         let path = path_of(files, segment.base);
         let sealed = match crate::state::read_all(&**files.fs(), &path) {
-        Ok(bytes) => Self::decode(&bytes),
-        Err(error) if error.is_not_found() => return Ok(None),
-        Err(error) => {
-        tracing::warn!(%error, "failed to read sparse index; scanning the segment");
+            Ok(bytes) => Self::decode(&bytes),
+            Err(error) if error.is_not_found() => return Ok(None),
+            Err(error) => {
+                tracing::warn!(%error, "failed to read sparse index; scanning the segment");
                 return Ok(None);
             }
         };
@@ -125,7 +126,8 @@ impl Sealed {
             return Ok(false);
         };
         Ok((head.id, head.prev_crc) == (first, self.prev_crc)
-            && (tail_frame.id, tail_frame.head_crc, tail_frame.end().0) == (last.0, self.chain, self.frames.end)
+            && (tail_frame.id, tail_frame.head_crc, tail_frame.end().0)
+                == (last.0, self.chain, self.frames.end)
             && tail_frame.end() <= LogOffset(scanner.file_end.0.next_multiple_of(8)))
     }
 
@@ -276,11 +278,11 @@ mod tests {
 
         let body = bytes::Bytes::from(vec![0; config.frame_limit as usize - super::super::FRAME_HEADER_LEN]);
         let mut entry = LogEntry::new(FrameKind::Items, crate::EntryId::new(1, 0), body);
-        let folder = dir.join("commitlog");
-        create_dir_durably(&OsFileSystem, &folder).expect("creates");
+        let directory = dir.join("commitlog");
+        create_dir_durably(&OsFileSystem, &directory).expect("creates");
         let (mut at, mut chain, mut number) = (0, config.chain_start, BatchNumber::default());
         for base in (0..segments).map(|n| n * config.segment_size) {
-            let path = folder.join(format!("{base:020}"));
+            let path = directory.join(format!("{base:020}"));
             let file = OsFileSystem.open(&path, OpenMode::CreateNew).expect("creates");
             while at < base + config.segment_size {
                 let (mut head, crc) = encode_header(&entry, LogOffset(at), chain);
@@ -310,9 +312,9 @@ mod tests {
         assert_eq!((first.skipped, first.last), (0, Some(last)));
         log.stop();
         drop(log);
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let (log, again) = open();
-        let took = began.elapsed();
+        let took = started.elapsed();
         assert_eq!((again.skipped, again.segments, again.frames), (19, 20, first.frames));
         assert_eq!((log.end(), log.last()), (LogOffset(20 << 30), Some(last)));
         assert!(took < std::time::Duration::from_secs(2), "{took:?}");

@@ -32,7 +32,7 @@ impl QueuedFrame {
 
 /// The range removed by a truncation; see [`crate::group_files::Intent`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct Truncation {
     pub(crate) cut: LogOffset,
     pub(crate) first: LogOffset,
     pub(crate) old_end: LogOffset,
@@ -49,7 +49,7 @@ pub(crate) enum Work {
     },
     Vote(VoteRecord),
     Truncate {
-        cut: Cut,
+        cut: Truncation,
         epoch: u64,
     },
     Purge(EntryId),
@@ -114,7 +114,7 @@ impl Tail {
     }
 
     /// Returns the error for new operations if the log has failed or is stopping.
-    pub(crate) fn refusal(&self) -> Option<StoreError> {
+    pub(crate) fn rejection(&self) -> Option<StoreError> {
         self.failed.clone().or_else(|| self.stopping.then_some(StoreError::Stopped))
     }
 
@@ -172,9 +172,14 @@ impl Tail {
 
     /// Removes entries after `kept` from memory. `first_crcs` is the first removed frame's (prev_crc,
     /// head_crc).
-    pub(crate) fn truncate(&mut self, kept: Option<LogIndex>, first: LogOffset, first_crcs: (u32, u32)) -> Cut {
+    pub(crate) fn truncate(
+        &mut self,
+        kept: Option<LogIndex>,
+        first: LogOffset,
+        first_crcs: (u32, u32),
+    ) -> Truncation {
         let end = kept.and_then(|k| self.index.end(k)).unwrap_or(self.base.end);
-        let cut = Cut { cut: end, first, old_end: self.end, head_crc: first_crcs.1 };
+        let cut = Truncation { cut: end, first, old_end: self.end, head_crc: first_crcs.1 };
         self.index.truncate(kept);
         self.ring.truncate(kept);
         (self.end, self.chain) = (end, first_crcs.0);

@@ -61,7 +61,7 @@ impl CommitLog {
         match self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at)) {
             Err(StoreError::Corrupt { .. }) => Ok(None),
             // Unlike a wrong offset, a read error is a disk fault.
-            unreadable => self.settle(at, epoch, unreadable.map(Some)),
+            unreadable => self.classify_read(at, epoch, unreadable.map(Some)),
         }
     }
 }

@@ -70,7 +70,7 @@ impl Watermark {
     }
 
     /// Records that the writer has executed truncation `epoch`, and so all appends queued before it.
-    pub(crate) fn cut_done(&self, epoch: u64) {
+    pub(crate) fn truncation_done(&self, epoch: u64) {
         self.mark.lock().truncations.retain(|c| c.epoch != epoch);
     }
 
@@ -84,9 +84,9 @@ impl Watermark {
     }
 
     /// Fails all current and future waiters.
-    pub(crate) fn end(&self, why: StoreError) {
+    pub(crate) fn end(&self, error: StoreError) {
         let mut mark = self.mark.lock();
-        mark.ended.get_or_insert(why);
+        mark.ended.get_or_insert(error);
         self.changed.notify_all();
     }
 }
@@ -102,8 +102,8 @@ impl FlushedWatermark for Watermark {
             if mark.flushed.is_some_and(|f| f.index >= index) {
                 return Ok(());
             }
-            if let Some(why) = &mark.ended {
-                return Err(why.clone());
+            if let Some(error) = &mark.ended {
+                return Err(error.clone());
             }
             mark.waiting += 1;
             self.changed.wait(&mut mark);
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(mark.flushed(), Some(EntryId::new(1, 3)));
         mark.raise(EntryId::new(1, 9), 0);
         assert_eq!(mark.flushed(), Some(EntryId::new(1, 3)), "entries 4 to 9 were queued before the cut");
-        mark.cut_done(1);
+        mark.truncation_done(1);
         mark.raise(EntryId::new(2, 4), 1);
         assert_eq!(mark.flushed(), Some(EntryId::new(2, 4)));
     }

@@ -65,32 +65,32 @@ pub(super) fn parse_file(name: &str) -> Option<u64> {
 /// Evicting a file with unsynced bytes is safe: they stay in the page cache, and the later sync reopens the
 /// file and receives any unreported write-back error.
 pub(super) struct OpenFiles {
-fs: Arc<dyn FileSystem>,
-root: PathBuf,
-open: Mutex<LruCache<FileId, Arc<dyn File>>>,
+    fs: Arc<dyn FileSystem>,
+    root: PathBuf,
+    open: Mutex<LruCache<FileId, Arc<dyn File>>>,
 }
 
 impl OpenFiles {
-pub fn new(fs: Arc<dyn FileSystem>, root: PathBuf, limit: usize) -> Self {
-let limit = NonZeroUsize::new(limit.max(2)).expect("at least 2");
-Self { fs, root, open: Mutex::new(LruCache::sparse(limit)) }
-}
+    pub fn new(fs: Arc<dyn FileSystem>, root: PathBuf, limit: usize) -> Self {
+        let limit = NonZeroUsize::new(limit.max(2)).expect("at least 2");
+        Self { fs, root, open: Mutex::new(LruCache::sparse(limit)) }
+    }
 
-/// Returns the file, opening it if necessary. With `create`, a missing file is created.
-pub fn get(&self, id: FileId, create: bool) -> Result<Arc<dyn File>, StoreError> {
-let mode = if create { OpenMode::Create } else { OpenMode::ReadWrite };
-// Opening is fast, and holding the lock keeps two readers from opening the same file.
-self.open.lock().try_get_or_insert(id, || self.fs.open(&file_path(&self.root, id), mode)).cloned()
-}
+    /// Returns the file, opening it if necessary. With `create`, a missing file is created.
+    pub fn get(&self, id: FileId, create: bool) -> Result<Arc<dyn File>, StoreError> {
+        let mode = if create { OpenMode::Create } else { OpenMode::ReadWrite };
+        // Opening is fast, and holding the lock keeps two readers from opening the same file.
+        self.open.lock().try_get_or_insert(id, || self.fs.open(&file_path(&self.root, id), mode)).cloned()
+    }
 
-pub fn close(&self, file: FileId) {
-self.open.lock().pop(&file);
-}
+    pub fn close(&self, file: FileId) {
+        self.open.lock().pop(&file);
+    }
 
-/// Closes all files of a queue.
-pub fn forget(&self, queue: QueueId) {
-self.open.lock().retain(|id, _| id.queue != queue);
-}
+    /// Closes all files of a queue.
+    pub fn forget(&self, queue: QueueId) {
+        self.open.lock().retain(|id, _| id.queue != queue);
+    }
 }
 
 #[cfg(test)]

@@ -11,22 +11,22 @@
 //! - `min <= published <= appended`. Only the apply thread appends and publishes. Readers see only published
 //!   units, which do not change while the process runs.
 //! - Bytes after the published units are never read. A restart truncates each queue to the checkpoint
-//!   ([`QueueTable::cut`]) and replays the log.
+//!   ([`QueueTable::truncate`]) and replays the log.
 //! - Units before a checkpoint's next offsets were synced before it was committed, so a shorter queue has
 //!   lost data. Missing or corrupt units are rebuilt from the log before they are read (`verify.rs`).
 //! - Files of a deleted topic, or below a raised minimum, remain while a retained checkpoint needs them.
 
-mod truncate;
 mod files;
-mod verify;
 mod queue;
 mod table;
+mod truncate;
 mod unit;
+mod verify;
 mod writer;
 
-pub use verify::{Missing, QueueRun, QueueSource, running_digest};
 pub use table::{QueueConfig, QueueTable};
 pub use unit::{UNIT_LEN, Unit};
+pub use verify::{Missing, QueueRun, QueueSource, running_digest};
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,8 @@ use files::{FileId, byte_of, file_path};
 /// Returns the path, relative to the group directory, and valid length of each file covering `ranges`.
 pub(crate) fn pinned_files(ranges: &[QueueRange]) -> impl Iterator<Item = (PathBuf, u64)> + '_ {
     ranges.iter().filter(|range| range.min < range.next).flat_map(|range| {
-        let (first, last) = (FileId::containing(range.id, range.min.0), FileId::containing(range.id, range.next.0 - 1));
+        let (first, last) =
+            (FileId::containing(range.id, range.min.0), FileId::containing(range.id, range.next.0 - 1));
         let next = range.next.0;
         (first.number..=last.number).map(move |number| {
             let file = FileId { queue: range.id, number };

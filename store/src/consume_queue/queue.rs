@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use parking_lot::{Mutex, RwLock};
 
 use super::QueueId;
-use super::verify::QueueRun;
 use super::unit::Unit;
+use super::verify::QueueRun;
 
 #[derive(Default)]
 struct Published {
@@ -33,37 +33,37 @@ pub(super) struct Queue {
     pub tail: Option<QueueRun>,
     published: RwLock<Published>,
     /// Sorted ranges not verified since the restart.
-    unproven: Mutex<Vec<(u64, u64)>>,
+    unverified: Mutex<Vec<(u64, u64)>>,
 }
 
 impl Queue {
     /// Creates a queue whose units `min..max` are on disk.
     pub fn new(id: QueueId, min: u64, max: u64) -> Self {
         let published = RwLock::new(Published { min, max, tail: VecDeque::new() });
-        Self { id, tail: None, published, unproven: Mutex::default() }
+        Self { id, tail: None, published, unverified: Mutex::default() }
     }
 
     /// Creates a queue whose units from `min` to the end of `tail` are on disk and unverified.
-    pub fn unproven(tail: QueueRun, min: u64) -> Self {
+    pub fn unverified(tail: QueueRun, min: u64) -> Self {
         let mut queue = Self::new(tail.id, min, tail.next.0);
         queue.tail = Some(tail);
         if min < tail.next.0 {
-            queue.unproven.get_mut().push((min, tail.next.0));
+            queue.unverified.get_mut().push((min, tail.next.0));
         }
         queue
     }
 
     /// Returns the first unverified offset in `from..to`.
-    pub fn first_unproven(&self, from: u64, to: u64) -> Option<u64> {
-        let unproven = self.unproven.lock();
-        let behind = unproven.partition_point(|(_, end)| *end <= from);
-        unproven.get(behind).map(|(start, _)| from.max(*start)).filter(|at| *at < to)
+    pub fn first_unverified(&self, from: u64, to: u64) -> Option<u64> {
+        let unverified = self.unverified.lock();
+        let behind = unverified.partition_point(|(_, end)| *end <= from);
+        unverified.get(behind).map(|(start, _)| from.max(*start)).filter(|at| *at < to)
     }
 
     /// Marks `from..to` as verified.
-    pub fn proved(&self, from: u64, to: u64) {
-        let mut unproven = self.unproven.lock();
-        *unproven = unproven
+    pub fn mark_verified(&self, from: u64, to: u64) {
+        let mut unverified = self.unverified.lock();
+        *unverified = unverified
             .iter()
             .flat_map(|(start, end)| [(*start, (*end).min(from)), ((*start).max(to), *end)])
             .filter(|(start, end)| start < end)
@@ -110,7 +110,7 @@ impl Queue {
     }
 
     /// Evicts the `count` oldest cached units.
-    pub fn cool(&self, count: usize) {
+    pub fn evict(&self, count: usize) {
         let mut published = self.published.write();
         let count = count.min(published.tail.len());
         published.tail.drain(..count);
@@ -136,15 +136,15 @@ mod tests {
             digest_before: 0,
             digest: 0,
         };
-        let queue = Queue::unproven(tail, 10);
-        assert_eq!(queue.first_unproven(0, 100), Some(10));
-        queue.proved(30, 50);
-        assert_eq!(queue.first_unproven(30, 50), None);
-        assert_eq!((queue.first_unproven(30, 51), queue.first_unproven(12, 13)), (Some(50), Some(12)));
-        queue.proved(0, 40);
-        queue.proved(70, 100);
-        assert_eq!((queue.first_unproven(0, 200), queue.first_unproven(69, 200)), (Some(50), Some(69)));
-        queue.proved(50, 70);
-        assert_eq!(queue.first_unproven(0, 200), None);
+        let queue = Queue::unverified(tail, 10);
+        assert_eq!(queue.first_unverified(0, 100), Some(10));
+        queue.mark_verified(30, 50);
+        assert_eq!(queue.first_unverified(30, 50), None);
+        assert_eq!((queue.first_unverified(30, 51), queue.first_unverified(12, 13)), (Some(50), Some(12)));
+        queue.mark_verified(0, 40);
+        queue.mark_verified(70, 100);
+        assert_eq!((queue.first_unverified(0, 200), queue.first_unverified(69, 200)), (Some(50), Some(69)));
+        queue.mark_verified(50, 70);
+        assert_eq!(queue.first_unverified(0, 200), None);
     }
 }

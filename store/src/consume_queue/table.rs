@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::files::OpenFiles;
-use super::verify::{Missing, QueueRun, QueueSource};
 use super::queue::{Hot, Queue};
 use super::unit::Unit;
+use super::verify::{Missing, QueueRun, QueueSource};
 use super::writer::{Pending, Writer};
 use super::{QueueId, truncate};
 use crate::checkpoint::QueueRange;
@@ -53,10 +53,10 @@ pub(super) struct Table {
     pub found: Mutex<HashMap<QueueId, Vec<truncate::FoundFile>>>,
     pub writer: Mutex<Writer>,
     config: QueueConfig,
-    /// Source for verification, set by [`QueueTable::cut_proven`].
+    /// Source for verification, set by [`QueueTable::truncate_and_verify`].
     pub source: RwLock<Option<Arc<dyn QueueSource>>>,
     /// Serializes verification and rebuilding.
-    pub proving: Mutex<()>,
+    pub verify_lock: Mutex<()>,
     closed: AtomicBool,
 }
 
@@ -67,7 +67,7 @@ impl fmt::Debug for QueueTable {
 }
 
 impl QueueTable {
-    /// Opens the queues in `dir`, creating it if needed. Call [`QueueTable::cut`] before the first append.
+    /// Opens the queues in `dir`, creating it if needed. Call [`QueueTable::truncate`] before the first append.
     pub fn open(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Self, StoreError> {
         Self::open_with(fs, dir, QueueConfig::default())
     }
@@ -92,19 +92,19 @@ impl QueueTable {
             writer: Mutex::default(),
             config,
             source: RwLock::default(),
-            proving: Mutex::default(),
+            verify_lock: Mutex::default(),
             closed: AtomicBool::new(false),
         })))
     }
 
     /// Truncates each queue to its `next` offset from the newest checkpoint, and hides unlisted queues. Fails
     /// if a queue is shorter, which means that synced data was lost.
-    pub fn cut(&self, next: &BTreeMap<QueueId, QueueOffset>) -> Result<(), StoreError> {
+    pub fn truncate(&self, next: &BTreeMap<QueueId, QueueOffset>) -> Result<(), StoreError> {
         truncate::truncate(&self.0, next, &BTreeMap::new())
     }
 
-    /// Like [`QueueTable::cut`], but also restores each minimum offset from the checkpoint's `ranges`.
-    pub fn cut_to(
+    /// Like [`QueueTable::truncate`], but also restores each minimum offset from the checkpoint's `ranges`.
+    pub fn truncate_to_ranges(
         &self,
         next: &BTreeMap<QueueId, QueueOffset>,
         ranges: &[QueueRange],
@@ -119,7 +119,7 @@ impl QueueTable {
     ///
     /// `tails` holds the newest, possibly empty, run of each live queue. It and `ranges` come from the newest
     /// checkpoint.
-    pub fn cut_proven(
+    pub fn truncate_and_verify(
         &self,
         tails: &[QueueRun],
         ranges: &[QueueRange],
@@ -127,13 +127,13 @@ impl QueueTable {
     ) -> Result<Missing, StoreError> {
         *self.0.source.write() = Some(source);
         let minimums = ranges.iter().map(|range| (range.id, range.min)).collect();
-        truncate::cut_proven(&self.0, tails, &minimums)
+        truncate::truncate_and_verify(&self.0, tails, &minimums)
     }
 
     /// Stops verification and rebuilding. Call it before reopening the directory.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
-        drop(self.0.proving.lock());
+        drop(self.0.verify_lock.lock());
     }
 
     /// Returns the queue offset of the unit with the given physical offset.
@@ -247,7 +247,7 @@ impl QueueTable {
         match queue.read_hot(from.0, max.min(self.0.config.read_units)) {
             Hot::Units(units) => Ok(units),
             Hot::Cold { from, to } => {
-                self.0.prove(&queue, from, to)?;
+                self.0.verify(&queue, from, to)?;
                 self.0.read_files(id, from, to)
             }
             Hot::Below { min } => {
@@ -333,7 +333,10 @@ impl QueueTable {
     }
 
     /// Deletes the files that no retained checkpoint needs. `kept` yields each checkpoint's ranges.
-    pub(crate) fn settle<'a>(&self, kept: impl Iterator<Item = &'a [QueueRange]>) -> Result<(), StoreError> {
+    pub(crate) fn delete_unneeded_files<'a>(
+        &self,
+        kept: impl Iterator<Item = &'a [QueueRange]>,
+    ) -> Result<(), StoreError> {
         let kept: Vec<&[QueueRange]> = kept.collect();
         let min_needed = |ranges: &&[QueueRange], id: &QueueId| {
             let at = ranges.binary_search_by_key(id, |range| range.id).ok()?;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::files::{FileId, byte_of, file_path, parse_file, parse_topic_dir, queue_dir};
-use super::verify::{Missing, QueueRun, remade};
 use super::queue::Queue;
 use super::table::Table;
 use super::unit::UNIT_LEN;
-use super::writer::{Dirty, in_parts};
+use super::verify::{Missing, QueueRun, open_replacing_dir};
+use super::writer::{Dirty, for_each_chunk_parallel};
 use super::{FILE_LEN, QueueId, UNITS_PER_FILE};
 use crate::fs::FileSystem;
 use crate::{QueueOffset, StoreError};
@@ -50,7 +50,7 @@ pub(super) fn find_queues(fs: &dyn FileSystem, root: &Path) -> Result<Vec<FoundQ
             found.push(FoundQueue { id: QueueId { topic_id, incarnation, queue }, files: Vec::new() });
         }
     }
-    in_parts(&mut found, |part| {
+    for_each_chunk_parallel(&mut found, |part| {
         part.iter_mut().try_for_each(|queue| {
             let id = queue.id;
             let file = |number| (number, fs.len(&file_path(root, FileId { queue: id, number })).ok());
@@ -68,7 +68,7 @@ fn file_numbers(fs: &dyn FileSystem, root: &Path, id: QueueId) -> Result<Vec<u64
     Ok(numbers)
 }
 
-/// See [`QueueTable::cut`](super::QueueTable::cut).
+/// See [`QueueTable::truncate`](super::QueueTable::truncate).
 pub(super) fn truncate(
     table: &Table,
     next: &BTreeMap<QueueId, QueueOffset>,
@@ -105,7 +105,7 @@ pub(super) fn truncate(
         let (first, _) = queues[&id].range();
         let min = minimums.get(&id).map_or(first, |min| min.0);
         if truncate_files(table, id, next.0)?.removed {
-            writer.dirty.folders.insert(queue_dir(&table.root, id));
+            writer.dirty.directories.insert(queue_dir(&table.root, id));
         }
         let kept = FileId::containing(id, next.0.max(1) - 1);
         if next.0 > min {
@@ -117,9 +117,9 @@ pub(super) fn truncate(
     Ok(())
 }
 
-/// See [`QueueTable::cut_proven`](super::QueueTable::cut_proven). Uses the lengths from [`find_queues`], so a
+/// See [`QueueTable::truncate_and_verify`](super::QueueTable::truncate_and_verify). Uses the lengths from [`find_queues`], so a
 /// queue that already matches the checkpoint needs no I/O.
-pub(super) fn cut_proven(
+pub(super) fn truncate_and_verify(
     table: &Table,
     tails: &[QueueRun],
     minimums: &BTreeMap<QueueId, QueueOffset>,
@@ -144,7 +144,7 @@ pub(super) fn cut_proven(
         find_missing_ranges(table, id, (min, next), &mut files, &mut missing)?;
         let Truncated { removed, shortened } = truncate_found(table, id, next, files)?;
         if removed {
-            writer.dirty.folders.insert(queue_dir(&table.root, id));
+            writer.dirty.directories.insert(queue_dir(&table.root, id));
         }
         if min == next {
             create_tail_file(table, &mut writer.dirty, id, next)?;
@@ -152,7 +152,7 @@ pub(super) fn cut_proven(
             // Sync the truncation before a checkpoint relies on newer units.
             writer.dirty.files.insert(FileId::containing(id, next - 1));
         }
-        queues.insert(id, std::sync::Arc::new(Queue::unproven(*tail, min)));
+        queues.insert(id, std::sync::Arc::new(Queue::unverified(*tail, min)));
     }
     // Deleted before the checkpoint, or created after it, in which case replay recreates them.
     writer.removed.extend(found.into_keys());
@@ -174,7 +174,7 @@ fn find_missing_ranges(
         let len = files.entry(file.number).or_default();
         if len.is_none() {
             tracing::warn!(queue = %id, file = file.number, "ConsumeQueue file is missing");
-            *len = Some(remade(table.fs.as_ref(), &file_path(&table.root, file))?.len()?);
+            *len = Some(open_replacing_dir(table.fs.as_ref(), &file_path(&table.root, file))?.len()?);
         }
         let available = file.first() + len.unwrap_or(0) / UNIT_LEN as u64;
         if available < end {
@@ -191,7 +191,7 @@ fn create_tail_file(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) ->
     if byte_of(next) > 0 {
         dirty.new_file(table.fs.as_ref(), &table.root, file)?;
         let path = file_path(&table.root, file);
-        remade(table.fs.as_ref(), &path)?.set_len(byte_of(next))?;
+        open_replacing_dir(table.fs.as_ref(), &path)?.set_len(byte_of(next))?;
         dirty.files.insert(file);
     }
     Ok(())
@@ -243,7 +243,7 @@ fn truncate_found(
             byte_of(next)
         };
         if len != Some(keep) {
-            remade(fs, &path)?.set_len(keep)?;
+            open_replacing_dir(fs, &path)?.set_len(keep)?;
             truncated.shortened = true;
         }
     }

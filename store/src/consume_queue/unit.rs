@@ -14,8 +14,8 @@
 //!
 //! Invariant: a unit depends only on the log up to its entry, so queue files are identical on all replicas.
 
-use bytes::Buf;
 use crate::LogOffset;
+use bytes::Buf;
 
 /// Bytes of one unit.
 pub const UNIT_LEN: usize = 20;

@@ -88,7 +88,7 @@ impl QueueTable {
     /// Rebuilds the missing ranges segment by segment, blocking their readers. Returns `Ok` early after
     /// [`QueueTable::close`].
     pub fn rebuild(&self, missing: &Missing) -> Result<(), StoreError> {
-        let began = Instant::chunk();
+        let started = Instant::chunk();
         let mut segments: BTreeMap<LogOffset, Vec<QueueRun>> = BTreeMap::new();
         for (id, from, to) in &missing.0 {
             let mut at = *from;
@@ -101,8 +101,8 @@ impl QueueTable {
         let (count, mut units) = (segments.len(), 0);
         for (done, (segment, runs)) in segments.into_iter().enumerate() {
             tracing::info!(%segment, done, total = count, "rebuilding ConsumeQueues from the log");
-            let _one = self.0.proving.lock();
-            let mut runs: Vec<QueueRun> = runs.into_iter().filter(|run| self.0.is_unproven(run)).collect();
+            let _guard = self.0.verify_lock.lock();
+            let mut runs: Vec<QueueRun> = runs.into_iter().filter(|run| self.0.is_unverified(run)).collect();
             runs.dedup();
             units += runs.iter().map(|run| run.next.0 - run.first.0).sum::<u64>();
             match self.0.rebuild_runs(&runs) {
@@ -110,16 +110,16 @@ impl QueueTable {
                 result => result?,
             }
         }
-        tracing::info!(units, elapsed = ?began.elapsed(), "ConsumeQueues are rebuilt");
+        tracing::info!(units, elapsed = ?started.elapsed(), "ConsumeQueues are rebuilt");
         Ok(())
     }
 
     /// Verifies all unverified units and rebuilds corrupt runs. Returns early after [`QueueTable::close`].
-    pub fn prove_all(&self) -> Result<(), StoreError> {
+    pub fn verify_all(&self) -> Result<(), StoreError> {
         for id in self.queues() {
             let (min, max) = self.range(id);
             if let Some(queue) = self.0.queue(id) {
-                self.0.prove(&queue, min.0, max.0)?;
+                self.0.verify(&queue, min.0, max.0)?;
             }
             if self.0.is_closed() {
                 break;
@@ -131,16 +131,16 @@ impl QueueTable {
 
 impl Table {
     /// Verifies or rebuilds the units in `from..to`, so that they can be read from the files.
-    pub fn prove(&self, queue: &Queue, from: u64, to: u64) -> Result<(), StoreError> {
-        while let Some(at) = queue.first_unproven(from, to) {
+    pub fn verify(&self, queue: &Queue, from: u64, to: u64) -> Result<(), StoreError> {
+        while let Some(at) = queue.first_unverified(from, to) {
             let run = self.run(queue.id, at)?;
-            let _one = self.proving.lock();
-            if queue.first_unproven(at, at + 1).is_none() || self.is_closed() {
+            let _guard = self.verify_lock.lock();
+            if queue.first_unverified(at, at + 1).is_none() || self.is_closed() {
                 ensure_open(self)?;
                 continue;
             }
             if self.matches_digest(&run) {
-                queue.proved(run.first.0, run.next.0);
+                queue.mark_verified(run.first.0, run.next.0);
             } else {
                 tracing::warn!(queue = %run.id, first = %run.first, next = %run.next,
                     "ConsumeQueue range is missing or corrupt; rebuilding it from the log");
@@ -170,10 +170,10 @@ impl Table {
         })
     }
 
-    fn is_unproven(&self, run: &QueueRun) -> bool {
+    fn is_unverified(&self, run: &QueueRun) -> bool {
         let Some(queue) = self.queue(run.id) else { return false };
         let (min, _) = queue.range();
-        queue.first_unproven(run.first.0.max(min), run.next.0).is_some()
+        queue.first_unverified(run.first.0.max(min), run.next.0).is_some()
     }
 
     /// Reads a run and compares it with its digest.
@@ -212,7 +212,7 @@ impl Table {
                 return Err(StoreError::corrupt(&path, byte_of(run.first.0), expected, found));
             }
             if let Some(queue) = self.queue(run.id) {
-                queue.proved(run.first.0, run.next.0);
+                queue.mark_verified(run.first.0, run.next.0);
             }
         }
         Ok(())
@@ -232,7 +232,7 @@ impl Table {
                 writer.dirty.new_file(self.fs.as_ref(), &self.root, file)?;
                 let open = match self.files.get(file, true) {
                     Ok(open) => open,
-                    Err(_) => remade(self.fs.as_ref(), &file_path(&self.root, file))?,
+                    Err(_) => open_replacing_dir(self.fs.as_ref(), &file_path(&self.root, file))?,
                 };
                 open.write_at(&[IoSlice::new(chunk)], byte_of(at))
             })();
@@ -270,7 +270,7 @@ fn ensure_open(table: &Table) -> Result<(), StoreError> {
 }
 
 /// Opens or creates a file, first deleting any directory at its path.
-pub(super) fn remade(
+pub(super) fn open_replacing_dir(
     fs: &dyn FileSystem,
     path: &std::path::Path,
 ) -> Result<std::sync::Arc<dyn File>, StoreError> {

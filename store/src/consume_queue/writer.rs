@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::files::{FileId, OpenFiles, byte_of, file_path, queue_dir, topic_dir};
-use super::verify::remade;
 use super::queue::Queue;
 use super::unit::{UNIT_LEN, decode_run};
+use super::verify::open_replacing_dir;
 use super::{QueueId, UNITS_PER_FILE};
 use crate::StoreError;
 use crate::fs::{FileSystem, OpenMode};
@@ -30,7 +30,7 @@ impl Pending {
 #[derive(Default)]
 pub(super) struct Dirty {
     pub files: BTreeSet<FileId>,
-    pub folders: BTreeSet<PathBuf>,
+    pub directories: BTreeSet<PathBuf>,
 }
 
 /// State of the one writer.
@@ -80,7 +80,7 @@ impl Writer {
             }
             let file = match files.get(id, create) {
                 // A directory may occupy the path.
-                Err(_) if create => remade(fs, &file_path(root, id))?,
+                Err(_) if create => open_replacing_dir(fs, &file_path(root, id))?,
                 opened => opened?,
             };
             file.write_at(&[IoSlice::new(chunk)], byte_of(at))?;
@@ -99,7 +99,7 @@ impl Writer {
         self.hot_units += count;
         while self.hot_units > limit {
             let Some((queue, count)) = self.hot.pop_front() else { break };
-            queue.cool(count);
+            queue.evict(count);
             self.hot_units -= count;
         }
     }
@@ -108,30 +108,32 @@ impl Writer {
 impl Dirty {
     /// Creates a file's parent directories and marks them all dirty.
     pub fn new_file(&mut self, fs: &dyn FileSystem, root: &Path, id: FileId) -> Result<(), StoreError> {
-        let folder = queue_dir(root, id.queue);
-        fs.create_dir_all(&folder)?;
-        self.folders.insert(folder);
-        self.folders.insert(topic_dir(root, id.queue));
-        self.folders.insert(root.to_path_buf());
+        let directory = queue_dir(root, id.queue);
+        fs.create_dir_all(&directory)?;
+        self.directories.insert(directory);
+        self.directories.insert(topic_dir(root, id.queue));
+        self.directories.insert(root.to_path_buf());
         Ok(())
     }
 
     /// Syncs the files, then their directories.
     pub fn sync(&self, fs: &dyn FileSystem, root: &Path) -> Result<(), StoreError> {
         let mut files: Vec<FileId> = self.files.iter().copied().collect();
-        in_parts(&mut files, |part| {
+        for_each_chunk_parallel(&mut files, |part| {
             // Bypass the cache, so that hundreds of dirty files do not evict those being read.
             part.iter().try_for_each(|id| fs.open(&file_path(root, *id), OpenMode::ReadWrite)?.sync_all())
         })?;
-        let mut folders: Vec<&PathBuf> = self.folders.iter().collect();
-        in_parts(&mut folders, |part| part.iter().try_for_each(|folder| fs.sync_dir(folder)))
+        let mut directories: Vec<&PathBuf> = self.directories.iter().collect();
+        for_each_chunk_parallel(&mut directories, |part| {
+            part.iter().try_for_each(|directory| fs.sync_dir(directory))
+        })
     }
 
     /// Forgets a queue whose files are deleted.
     pub fn forget(&mut self, root: &Path, id: QueueId) {
         let (first, last) = (FileId { queue: id, number: 0 }, FileId { queue: id, number: u64::MAX });
         self.files.extract_if(first..=last, |_| true).for_each(drop);
-        self.folders.remove(&queue_dir(root, id));
+        self.directories.remove(&queue_dir(root, id));
     }
 }
 
@@ -141,7 +143,7 @@ const MAX_THREADS: usize = 8;
 const MIN_CHUNK: usize = 32;
 
 /// Runs `run` on chunks of `all` in parallel and returns the first error.
-pub(super) fn in_parts<T: Send>(
+pub(super) fn for_each_chunk_parallel<T: Send>(
     all: &mut [T],
     run: impl Fn(&mut [T]) -> Result<(), StoreError> + Sync,
 ) -> Result<(), StoreError> {

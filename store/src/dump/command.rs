@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::data_dir::{DumpError, Folder};
+use super::data_dir::{DataDirDump, DumpError};
 use super::{Describe, Line, Value, Wanted};
 use crate::{FileSystem, LogOffset, OsFileSystem, StoreError};
 
@@ -47,11 +47,11 @@ impl Arguments {
             eprintln!("warning: --from and --max select frames and have no effect with --no-frames");
         }
         let wanted = Wanted { frames: !no_frames, state: !no_state, from: LogOffset(from), max };
-        let folder = Folder { data, groups: group, wanted };
+        let directory = DataDirDump { data, groups: group, wanted };
         let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
         let mut out = std::io::BufWriter::new(std::io::stdout().lock());
         let write_error = |error| StoreError::io("write", "the output".as_ref(), error);
-        let result = folder.run(&fs, describe, &mut |line| {
+        let result = directory.run(&fs, describe, &mut |line| {
             let text = if json { json_of(&line) } else { text_of(&line) };
             writeln!(out, "{text}").map_err(write_error)
         });

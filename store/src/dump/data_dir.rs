@@ -8,7 +8,7 @@ use crate::{FileSystem, StoreError};
 
 /// A request to dump a data directory.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct DataDirDump {
     /// The data folder.
     pub data: PathBuf,
     /// Groups; all when empty.
@@ -36,7 +36,7 @@ pub enum DumpError {
     },
 }
 
-impl Folder {
+impl DataDirDump {
     /// Dumps the directory line by line without modifying it.
     ///
     /// # Errors
@@ -84,3 +84,7 @@ pub(crate) fn find_groups(
     }
     Ok(found)
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `DataDirDump`")]
+pub type Folder = DataDirDump;

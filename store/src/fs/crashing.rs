@@ -136,7 +136,12 @@ impl CrashingFs {
         }
     }
 
-    fn read<T>(&self, op: &'static str, path: &Path, operation: impl FnOnce(&Disk) -> io::Result<T>) -> Result<T> {
+    fn read<T>(
+        &self,
+        op: &'static str,
+        path: &Path,
+        operation: impl FnOnce(&Disk) -> io::Result<T>,
+    ) -> Result<T> {
         let mut state = self.state.lock();
         state
             .alive(self.generation)
@@ -146,7 +151,7 @@ impl CrashingFs {
     }
 
     /// Makes all blocks readable again.
-    pub fn mend_blocks(&self) {
+    pub fn repair_blocks(&self) {
         self.state.lock().bad.clear();
     }
 
@@ -187,7 +192,8 @@ impl CrashingFs {
             .alive(self.generation)
             .and_then(|()| state.fails(op == "pwritev"))
             .and_then(|fails| {
-                let done = if fails == Some(Effect::Nothing) { None } else { Some(operation(&mut state.disk)) };
+                let done =
+                    if fails == Some(Effect::Nothing) { None } else { Some(operation(&mut state.disk)) };
                 match (fails, done) {
                     (None, Some(result)) => result,
                     _ => Err(io::Error::other("injected failure")),
@@ -222,8 +228,8 @@ impl FileSystem for CrashingFs {
         let missing: Vec<&Path> = self.read("mkdir", path, |disk| {
             Ok(path.ancestors().take_while(|p| disk.find(p).is_none()).collect())
         })?;
-        for folder in missing.into_iter().rev() {
-            self.change("mkdir", folder, |disk| disk.create_folder(folder))?;
+        for directory in missing.into_iter().rev() {
+            self.change("mkdir", directory, |disk| disk.create_dir(directory))?;
         }
         Ok(())
     }
@@ -253,7 +259,7 @@ impl FileSystem for CrashingFs {
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
-        self.change("fsync", path, |disk| disk.sync_folder(path))
+        self.change("fsync", path, |disk| disk.sync_dir(path))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {

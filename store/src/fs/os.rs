@@ -175,8 +175,8 @@ impl FileSystem for OsFileSystem {
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
-        let folder = fs::File::open(path).map_err(|e| StoreError::io("open", path, e))?;
-        folder.sync_all().map_err(|e| StoreError::io("fsync", path, e))
+        let directory = fs::File::open(path).map_err(|e| StoreError::io("open", path, e))?;
+        directory.sync_all().map_err(|e| StoreError::io("fsync", path, e))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {

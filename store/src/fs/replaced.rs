@@ -32,7 +32,7 @@ impl Bad {
 
 /// A populated data directory and the sources of replacement files.
 #[derive(Clone, Debug)]
-pub struct UsedFolder {
+pub struct UsedDir {
     /// A copy of the folder of a node that was stopped.
     pub used: PathBuf,
     /// A copy of it as it was before its newest checkpoint.
@@ -41,7 +41,7 @@ pub struct UsedFolder {
     pub foreign: PathBuf,
 }
 
-impl UsedFolder {
+impl UsedDir {
     /// Lists all files under `used`, as sorted relative paths.
     pub fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
@@ -57,7 +57,7 @@ impl UsedFolder {
         if data.exists() {
             fs::remove_dir_all(data)?;
         }
-        copy_folder(&self.used, data)?;
+        copy_dir(&self.used, data)?;
         let path = data.join(file);
         let before = fs::read(&path)?;
         fs::remove_file(&path)?;
@@ -84,13 +84,13 @@ pub fn names(message: &str, file: &Path) -> bool {
 }
 
 /// Copies a directory recursively.
-pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_folder(&entry.path(), &target)?;
+            copy_dir(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }
@@ -116,4 +116,13 @@ fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     ChaCha8Rng::seed_from_u64(0).fill_bytes(&mut bytes);
     bytes
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `UsedDir`")]
+pub type UsedFolder = UsedDir;
+#[doc(hidden)]
+#[deprecated(note = "use `copy_dir`")]
+pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+    copy_dir(from, to)
 }

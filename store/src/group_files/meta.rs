@@ -16,10 +16,10 @@
 //!
 //! A release that does not know the lost tail rejects a record that has one, so it cannot vote with the truncated log.
 
-use bytes::{Buf, TryGetError};
 use crate::error::Result;
 use crate::snapshot::Install;
 use crate::{EntryId, LogOffset, StoreError};
+use bytes::{Buf, TryGetError};
 
 const VERSION: u16 = 2;
 
@@ -43,7 +43,7 @@ pub enum Intent {
 
 /// Frames of the log that a read found damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DamagedRange {
+pub struct CorruptRange {
     /// First byte.
     pub offset: LogOffset,
     /// Number of bytes.
@@ -54,7 +54,7 @@ pub struct DamagedRange {
     pub chain_after: u32,
 }
 
-impl DamagedRange {
+impl CorruptRange {
     /// Offset behind the range.
     #[must_use]
     pub const fn end(&self) -> LogOffset {
@@ -103,7 +103,7 @@ pub struct GroupMeta {
     /// A change that has begun.
     pub intent: Option<Intent>,
     /// Damage that reads have found.
-    pub damage: Vec<DamagedRange>,
+    pub damage: Vec<CorruptRange>,
     /// Set by recovery; the log's owner clears it once the entries are restored or known to be uncommitted.
     pub lost_tail: Option<LostTail>,
 }
@@ -159,16 +159,20 @@ impl GroupMeta {
     }
 
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
-    let buf = &mut bytes;
-    let version = buf.try_get_u16_le()?;
+        let buf = &mut bytes;
+        let version = buf.try_get_u16_le()?;
         if version != VERSION {
             return Err(DecodeError::Invalid(format!("meta version {version}")));
         }
         let [cluster, group, group_uuid, store_id, node] =
             [get_text(buf)?, get_text(buf)?, get_text(buf)?, get_text(buf)?, get_text(buf)?];
-            // Fields are listed in wire order.
-            let meta = Self {
-            cluster, group, group_uuid, store_id, node,
+        // Fields are listed in wire order.
+        let meta = Self {
+            cluster,
+            group,
+            group_uuid,
+            store_id,
+            node,
             members: (0..buf.try_get_u16_le()?).map(|_| get_text(buf)).collect::<Result<_, _>>()?,
             segment_size: buf.try_get_u64_le()?,
             frame_limit: buf.try_get_u32_le()?,
@@ -180,14 +184,14 @@ impl GroupMeta {
             intent: get_intent(buf)?,
             damage: (0..buf.try_get_u16_le()?).map(|_| get_range(buf)).collect::<Result<_, _>>()?,
             lost_tail: match buf.is_empty() {
-            true => None,
-            false => Some(LostTail { upto: get_id(buf)?, synced: get_optional_id(buf)? }),
+                true => None,
+                false => Some(LostTail { upto: get_id(buf)?, synced: get_optional_id(buf)? }),
             },
-            };
-            if !buf.is_empty() {
+        };
+        if !buf.is_empty() {
             return Err(DecodeError::Invalid(format!("{} trailing bytes", buf.len())));
-            }
-            Ok(meta)
+        }
+        Ok(meta)
     }
 }
 
@@ -240,54 +244,54 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<()> {
 /// Why a meta or vote record could not be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DecodeError {
-#[error("a truncated record")]
-Truncated(#[from] TryGetError),
-#[error("{0}")]
-Invalid(String),
+    #[error("a truncated record")]
+    Truncated(#[from] TryGetError),
+    #[error("{0}")]
+    Invalid(String),
 }
 
 pub(super) fn get_flag(buf: &mut &[u8]) -> Result<bool, DecodeError> {
-match buf.try_get_u8()? {
-flag @ (0 | 1) => Ok(flag == 1),
-other => Err(DecodeError::Invalid(format!("flag {other}, not 0 or 1"))),
-}
+    match buf.try_get_u8()? {
+        flag @ (0 | 1) => Ok(flag == 1),
+        other => Err(DecodeError::Invalid(format!("flag {other}, not 0 or 1"))),
+    }
 }
 
 fn get_id(buf: &mut &[u8]) -> Result<EntryId, DecodeError> {
-Ok(EntryId::new(buf.try_get_u64_le()?, buf.try_get_u64_le()?))
+    Ok(EntryId::new(buf.try_get_u64_le()?, buf.try_get_u64_le()?))
 }
 
 fn get_optional_id(buf: &mut &[u8]) -> Result<Option<EntryId>, DecodeError> {
-get_flag(buf)?.then(|| get_id(buf)).transpose()
+    get_flag(buf)?.then(|| get_id(buf)).transpose()
 }
 
-fn get_range(buf: &mut &[u8]) -> Result<DamagedRange, DecodeError> {
-let (offset, len) = (LogOffset(buf.try_get_u64_le()?), buf.try_get_u64_le()?);
-Ok(DamagedRange { offset, len, chain_before: buf.try_get_u32_le()?, chain_after: buf.try_get_u32_le()? })
+fn get_range(buf: &mut &[u8]) -> Result<CorruptRange, DecodeError> {
+    let (offset, len) = (LogOffset(buf.try_get_u64_le()?), buf.try_get_u64_le()?);
+    Ok(CorruptRange { offset, len, chain_before: buf.try_get_u32_le()?, chain_after: buf.try_get_u32_le()? })
 }
 
 fn get_intent(buf: &mut &[u8]) -> Result<Option<Intent>, DecodeError> {
-match buf.try_get_u8()? {
-0 => Ok(None),
-1 => Ok(Some(Intent::Truncate {
-cut: LogOffset(buf.try_get_u64_le()?),
-first: LogOffset(buf.try_get_u64_le()?),
-old_end: LogOffset(buf.try_get_u64_le()?),
-head_crc: buf.try_get_u32_le()?,
-})),
-2 => Ok(Some(Intent::Install(Install {
-snapshot: get_id(buf)?,
-physical_start: LogOffset(buf.try_get_u64_le()?),
-chain_start: buf.try_get_u32_le()?,
-}))),
-other => Err(DecodeError::Invalid(format!("intent {other}"))),
-}
+    match buf.try_get_u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(Intent::Truncate {
+            cut: LogOffset(buf.try_get_u64_le()?),
+            first: LogOffset(buf.try_get_u64_le()?),
+            old_end: LogOffset(buf.try_get_u64_le()?),
+            head_crc: buf.try_get_u32_le()?,
+        })),
+        2 => Ok(Some(Intent::Install(Install {
+            snapshot: get_id(buf)?,
+            physical_start: LogOffset(buf.try_get_u64_le()?),
+            chain_start: buf.try_get_u32_le()?,
+        }))),
+        other => Err(DecodeError::Invalid(format!("intent {other}"))),
+    }
 }
 
 fn get_text(buf: &mut &[u8]) -> Result<String, DecodeError> {
-let mut text = vec![0; usize::from(buf.try_get_u16_le()?)];
-buf.try_copy_to_slice(&mut text)?;
-String::from_utf8(text).map_err(|error| DecodeError::Invalid(error.to_string()))
+    let mut text = vec![0; usize::from(buf.try_get_u16_le()?)];
+    buf.try_copy_to_slice(&mut text)?;
+    String::from_utf8(text).map_err(|error| DecodeError::Invalid(error.to_string()))
 }
 
 #[cfg(test)]
@@ -316,7 +320,7 @@ mod tests {
                 old_end: LogOffset(96),
                 head_crc: 5,
             }),
-            damage: vec![DamagedRange { offset: LogOffset(24), len: 8, chain_before: 1, chain_after: 2 }],
+            damage: vec![CorruptRange { offset: LogOffset(24), len: 8, chain_before: 1, chain_after: 2 }],
             lost_tail: None,
         };
         let install = Install {

@@ -16,7 +16,7 @@ use crate::fs::{FileSystem, create_dir_durably};
 use meta::{DecodeError, get_flag};
 use slot::TwoSlots;
 
-pub use meta::{DamagedRange, GroupMeta, Intent, LostTail};
+pub use meta::{CorruptRange, GroupMeta, Intent, LostTail};
 
 /// A Raft vote: whom this member voted for in which term.
 ///
@@ -45,8 +45,9 @@ impl VoteRecord {
 
     /// Decodes the vote and its store checksum.
     fn decode(mut buf: &[u8]) -> Result<(Self, u32), DecodeError> {
-    let vote = Self { term: buf.try_get_u64_le()?, node: buf.try_get_u64_le()?, committed: get_flag(&mut buf)? };
-    Ok((vote, buf.try_get_u32_le()?))
+        let vote =
+            Self { term: buf.try_get_u64_le()?, node: buf.try_get_u64_le()?, committed: get_flag(&mut buf)? };
+        Ok((vote, buf.try_get_u32_le()?))
     }
 }
 
@@ -71,7 +72,7 @@ pub struct GroupFiles {
     vote: Persisted<VoteRecord>,
     meta: Persisted<GroupMeta>,
     /// Held during a repair or snapshot install, which modify log files directly.
-    exchange: Mutex<()>,
+    lock_files: Mutex<()>,
 }
 
 /// Reads the meta and vote of the group in `dir` without modifying it.
@@ -113,7 +114,7 @@ impl GroupFiles {
             dir: dir.to_path_buf(),
             vote: Persisted::new(vote_slots, vote),
             meta: Persisted::new(meta_slots, meta),
-            exchange: Mutex::default(),
+            lock_files: Mutex::default(),
         })
     }
 
@@ -124,8 +125,8 @@ impl GroupFiles {
     }
 
     /// Takes the lock that serializes repairs and snapshot installs.
-    pub(crate) fn exchange(&self) -> MutexGuard<'_, ()> {
-        self.exchange.lock()
+    pub(crate) fn lock_files(&self) -> MutexGuard<'_, ()> {
+        self.lock_files.lock()
     }
 
     /// The group's folder.
@@ -165,7 +166,7 @@ impl GroupFiles {
 
     /// Ranges of the log that are noted as damaged. Never waits for the disk.
     #[must_use]
-    pub fn damage(&self) -> Vec<DamagedRange> {
+    pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
         self.meta.value.read().as_ref().map(|meta| meta.damage.clone()).unwrap_or_default()
     }
 
@@ -217,7 +218,8 @@ fn decoded<T>(
 ) -> Result<Option<T>> {
     payload
         .map(|bytes| {
-            decode(&bytes).map_err(|error| StoreError::corrupt(path, 0, "a record of version 1", error.to_string()))
+            decode(&bytes)
+                .map_err(|error| StoreError::corrupt(path, 0, "a record of version 1", error.to_string()))
         })
         .transpose()
 }

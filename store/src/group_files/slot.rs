@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::fs::OsFileSystem;
 
-    fn damaged(dir: &Path, at: &[usize]) -> Result<Option<Vec<u8>>> {
+    fn corrupted(dir: &Path, at: &[usize]) -> Result<Option<Vec<u8>>> {
         let path = dir.join("record");
         let file = OsFileSystem.open(&path, OpenMode::Create)?;
         for at in at {
@@ -182,11 +182,11 @@ mod tests {
         drop(slots);
         for slot in [0, SLOT_LEN] {
             for at in [0, 5, 9, 17, HEADER_LEN + 1] {
-                let read = damaged(dir.path(), &[slot + at]).expect("the other slot is whole");
+                let read = corrupted(dir.path(), &[slot + at]).expect("the other slot is whole");
                 assert_eq!(read.as_deref(), Some(&b"two"[..]), "byte {at} of the slot at {slot}");
             }
         }
-        let both = damaged(dir.path(), &[HEADER_LEN, SLOT_LEN + HEADER_LEN]);
+        let both = corrupted(dir.path(), &[HEADER_LEN, SLOT_LEN + HEADER_LEN]);
         assert!(matches!(both, Err(StoreError::Corrupt { .. })), "{both:?}");
     }
 

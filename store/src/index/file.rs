@@ -104,13 +104,13 @@ impl IndexFile {
         let file = fs.open(path, OpenMode::Read)?;
         let mut block = [0; BLOCK];
         let read = file.read_at(&mut block, 0)?;
-        let damaged = |found: String| StoreError::corrupt(path, 0, "an index file", found);
+        let corrupted = |found: String| StoreError::corrupt(path, 0, "an index file", found);
         let header = Header::decode(&block).filter(|_| read == BLOCK);
-        let header = header.ok_or_else(|| damaged("another header".to_owned()))?;
+        let header = header.ok_or_else(|| corrupted("another header".to_owned()))?;
         check(path, header.segment, 0, &block)?;
         let len = file.len()?;
         if len != header.len() {
-            return Err(damaged(format!("{len} bytes for {} entries", header.entries)));
+            return Err(corrupted(format!("{len} bytes for {} entries", header.entries)));
         }
         Ok(Self { path: path.to_path_buf(), header })
     }
@@ -121,7 +121,7 @@ impl IndexFile {
     }
 
     /// Returns the ascending offsets of entries with `hash` stored within the time range.
-    pub fn places(
+    pub fn offsets(
         &self,
         fs: &dyn FileSystem,
         hash: u64,
@@ -140,18 +140,18 @@ impl IndexFile {
                 high = middle;
             }
         }
-        let mut places = Vec::new();
+        let mut offsets = Vec::new();
         while low < self.header.entries {
             let entry = reader.entry(low)?;
             if entry.hash != hash {
                 break;
             }
             if (first..=last).contains(&entry.seconds) {
-                places.push(entry.offset);
+                offsets.push(entry.offset);
             }
             low += 1;
         }
-        Ok(places)
+        Ok(offsets)
     }
 }
 
@@ -292,12 +292,12 @@ mod tests {
             assert_eq!(file.header.entries, count);
             for n in (0..count).step_by(1 + count as usize / 50) {
                 let same: Vec<_> = entries.iter().filter(|e| e.hash == n / 3 * 7).map(|e| e.offset).collect();
-                assert_eq!(file.places(&OsFileSystem, n / 3 * 7, (0, u32::MAX)).expect("read"), same);
+                assert_eq!(file.offsets(&OsFileSystem, n / 3 * 7, (0, u32::MAX)).expect("read"), same);
                 let one =
-                    file.places(&OsFileSystem, n / 3 * 7, (100 + n as u32, 100 + n as u32)).expect("read");
+                    file.offsets(&OsFileSystem, n / 3 * 7, (100 + n as u32, 100 + n as u32)).expect("read");
                 assert_eq!(one, [LogOffset((1 << 20) + n * 8)]);
             }
-            assert!(file.places(&OsFileSystem, 5, (0, u32::MAX)).expect("read").is_empty());
+            assert!(file.offsets(&OsFileSystem, 5, (0, u32::MAX)).expect("read").is_empty());
         }
     }
 

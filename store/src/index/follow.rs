@@ -177,7 +177,7 @@ fn unfinished(segments: &Segments, size: u64, start: LogOffset, applied: LogOffs
     let mut base = start;
     while base < applied {
         let end = LogOffset(base.0 + size);
-        let Some(segment) = segments.all.get(&base).filter(|segment| !segment.condemned) else {
+        let Some(segment) = segments.all.get(&base).filter(|segment| !segment.needs_rebuild) else {
             return Some(base);
         };
         let complete = match segment.sealed {
@@ -247,18 +247,18 @@ fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), Stor
 
 /// Returns where to resume indexing a segment, restarting it if its index is corrupt.
 fn begin(shared: &Shared, base: LogOffset) -> Result<LogOffset, StoreError> {
-    let condemned = {
+    let needs_rebuild = {
         let mut progress = shared.progress.lock();
         let mut segments = shared.segments.lock();
         let empty = || Segment { to: base, ..Segment::default() };
         let segment = segments.all.entry(base).or_insert_with(empty);
-        if !segment.condemned {
+        if !segment.needs_rebuild {
             return Ok(segment.to);
         }
         progress.covered = progress.covered.min(base);
         std::mem::replace(segment, empty())
     };
-    for file in condemned.sealed.iter().chain(&condemned.runs) {
+    for file in needs_rebuild.sealed.iter().chain(&needs_rebuild.runs) {
         remove(shared, &file.path)?;
     }
     Ok(base)
@@ -307,7 +307,7 @@ fn seal(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
     let file = match merged {
         Ok(file) => file,
         Err(error @ StoreError::Corrupt { .. }) => {
-            shared.segments.lock().condemn(base);
+            shared.segments.lock().mark_for_rebuild(base);
             return Err(error);
         }
         Err(error) => return Err(error),

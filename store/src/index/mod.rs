@@ -199,7 +199,7 @@ impl Index {
                     let mut progress = self.shared.progress.lock();
                     if self.shared.segments.lock().still_has(segment, &sources) {
                         progress.covered = progress.covered.min(segment);
-                        self.shared.segments.lock().condemn(segment);
+                        self.shared.segments.lock().mark_for_rebuild(segment);
                     }
                     self.shared.moved.notify_all();
                 }
@@ -216,9 +216,9 @@ impl Index {
         visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
     ) -> Result<(), LookupError> {
         for source in sources.iter().rev() {
-            let places = source.places(self.shared.fs.as_ref(), hash, (first, last));
-            let places = places.map_err(|error| LookupError::Corrupt(source.segment(), error))?;
-            for place in places.into_iter().rev().filter(|place| place < below).collect::<Vec<_>>() {
+            let offsets = source.offsets(self.shared.fs.as_ref(), hash, (first, last));
+            let offsets = offsets.map_err(|error| LookupError::Corrupt(source.segment(), error))?;
+            for place in offsets.into_iter().rev().filter(|place| place < below).collect::<Vec<_>>() {
                 *below = place;
                 if !visit(place).map_err(LookupError::Failed)? {
                     return Ok(());
@@ -237,8 +237,8 @@ impl Index {
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if progress.closed || left.is_zero() || progress.failed.is_some() {
-                let why = progress.failed.as_ref().map_or_else(String::new, |error| format!(": {error}"));
-                return Err(StoreError::NotIndexed { from: progress.covered, to: applied, why });
+                let error = progress.failed.as_ref().map_or_else(String::new, |error| format!(": {error}"));
+                return Err(StoreError::NotIndexed { from: progress.covered, to: applied, why: error });
             }
             self.shared.moved.wait_for(&mut progress, left);
         }

@@ -22,7 +22,7 @@ pub(super) struct Segment {
     /// The last of these frames, and its chain value.
     pub tail: (LogOffset, u32),
     /// A reader found corruption, so the index must be rebuilt.
-    pub condemned: bool,
+    pub needs_rebuild: bool,
 }
 
 /// All segments, by where they begin.
@@ -47,14 +47,14 @@ impl Source {
     }
 
     /// Places of a hash, rising, stored within `seconds`.
-    pub fn places(
+    pub fn offsets(
         &self,
         fs: &dyn FileSystem,
         hash: u64,
         seconds: (u32, u32),
     ) -> Result<Vec<LogOffset>, StoreError> {
         match self {
-            Self::File(file) => file.places(fs, hash, seconds),
+            Self::File(file) => file.offsets(fs, hash, seconds),
             Self::Memory(_, entries) => {
                 let fits = |entry: &&IndexEntry| {
                     entry.hash == hash && (seconds.0..=seconds.1).contains(&entry.seconds)
@@ -89,9 +89,9 @@ impl Segments {
         now.eq(then)
     }
 
-    pub(super) fn condemn(&mut self, base: LogOffset) {
+    pub(super) fn mark_for_rebuild(&mut self, base: LogOffset) {
         if let Some(segment) = self.all.get_mut(&base) {
-            segment.condemned = true;
+            segment.needs_rebuild = true;
         }
     }
 }

@@ -16,13 +16,13 @@ use crate::fs::{File, FileSystem, OpenMode};
 /// A log's open segment files, in second-chance eviction order.
 #[derive(Debug)]
 pub(crate) struct OpenSegments {
-    most: usize,
-    open: Mutex<VecDeque<Weak<HeldFile>>>,
+    max_count: usize,
+    open: Mutex<VecDeque<Weak<LazyFile>>>,
 }
 
 /// A file of a segment that is opened when it is needed.
 #[derive(Debug)]
-pub(crate) struct HeldFile {
+pub(crate) struct LazyFile {
     fs: Arc<dyn FileSystem>,
     path: PathBuf,
     open: Arc<OpenSegments>,
@@ -40,17 +40,17 @@ struct Held {
 }
 
 impl OpenSegments {
-    /// Creates a cache of `most` files. Files in use or with unsynced writes may exceed the limit.
-    pub(crate) fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most: most.max(1), open: Mutex::default() })
+    /// Creates a cache of `max_count` files. Files in use or with unsynced writes may exceed the limit.
+    pub(crate) fn new(max_count: usize) -> Arc<Self> {
+        Arc::new(Self { max_count: max_count.max(1), open: Mutex::default() })
     }
 
     /// A file was opened: closes another one if there are too many.
-    fn opened(&self, file: Weak<HeldFile>) {
+    fn opened(&self, file: Weak<LazyFile>) {
         let mut open = self.open.lock();
         open.push_back(file);
         for _ in 0..2 * open.len() {
-            if open.len() <= self.most {
+            if open.len() <= self.max_count {
                 return;
             }
             let Some(oldest) = open.pop_front() else { return };
@@ -68,7 +68,7 @@ impl OpenSegments {
     }
 }
 
-impl HeldFile {
+impl LazyFile {
     /// Wraps `file`, an open handle of `path`.
     pub(crate) fn new(
         fs: &Arc<dyn FileSystem>,
@@ -131,7 +131,7 @@ impl HeldFile {
     }
 }
 
-impl File for HeldFile {
+impl File for LazyFile {
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()> {
         self.file_to_write()?.write_at(parts, offset)
     }
@@ -177,23 +177,23 @@ mod tests {
     use super::*;
     use crate::fs::CrashingFs;
 
-    fn files(most: usize, count: usize) -> (Arc<OpenSegments>, Vec<Arc<HeldFile>>) {
+    fn files(max_count: usize, count: usize) -> (Arc<OpenSegments>, Vec<Arc<LazyFile>>) {
         let fs: Arc<dyn FileSystem> = Arc::new(CrashingFs::new());
-        let open = OpenSegments::new(most);
+        let open = OpenSegments::new(max_count);
         let make = |number: usize| {
             let path = PathBuf::from(format!("{number}"));
             let file = fs.open(&path, OpenMode::Create).expect("creates");
-            HeldFile::new(&fs, path, file, &open)
+            LazyFile::new(&fs, path, file, &open)
         };
         let files = (0..count).map(make).collect();
         (open, files)
     }
 
-    fn write(file: &HeldFile, byte: u8) {
+    fn write(file: &LazyFile, byte: u8) {
         file.write_at(&[IoSlice::new(&[byte])], 0).expect("writes");
     }
 
-    fn byte(file: &HeldFile) -> u8 {
+    fn byte(file: &LazyFile) -> u8 {
         let mut byte = [0];
         assert_eq!(file.read_at(&mut byte, 0).expect("reads"), 1);
         byte[0]

@@ -58,7 +58,7 @@ fn paths(files: &GroupFiles, name: &str) -> Paths {
 /// Changes nothing if the snapshot precedes the purged entry, a directory is not staged or another intent is
 /// open. After an I/O error, [`finish_install`] completes the install if the intent was written.
 pub fn install(files: &GroupFiles, install: Install) -> Result<()> {
-    let _guard = files.exchange();
+    let _guard = files.lock_files();
     check(files, &files.meta().unwrap_or_default(), install)?;
     remove_replaced(files)?;
     files.update_meta(|meta| meta.intent = Some(Intent::Install(install)))?;
@@ -71,7 +71,7 @@ pub fn install(files: &GroupFiles, install: Install) -> Result<()> {
 /// # Errors
 /// Fails on an I/O error, or if a directory exists neither staged nor installed.
 pub fn finish_install(files: &GroupFiles) -> Result<()> {
-    let _guard = files.exchange();
+    let _guard = files.lock_files();
     finish(files)
 }
 

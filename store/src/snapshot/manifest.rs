@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-use crate::checkpoint::{CheckpointPin, PinnedFile, checkpoint_folder, is_record};
+use crate::checkpoint::{CheckpointPin, PinnedFile, checkpoint_dir_name, is_record};
 use crate::commit_log::{CommitLog, SegmentOutline};
 use crate::error::Result;
 use crate::fs::{FileSystem, OpenMode};
@@ -99,7 +99,7 @@ impl Manifest {
     }
 
     fn check_files(&self) -> Result<()> {
-        let state = Path::new("state").join(checkpoint_folder(self.snapshot));
+        let state = Path::new("state").join(checkpoint_dir_name(self.snapshot));
         let mut seen = BTreeSet::new();
         for file in &self.files {
             let plain = file.path.components().all(|part| matches!(part, Component::Normal(_)));
@@ -123,18 +123,20 @@ pub fn shipped_files<'a>(
 ) -> impl Iterator<Item = Result<ShippedFile>> + 'a {
     pin.shipped().iter().map(move |PinnedFile { path, len, crc }| {
         let file = dir.join(path);
-        let damaged = |listed: u32, found: String| StoreError::StateDamaged {
-            checkpoint: dir.join("state").join(checkpoint_folder(pin.applied)),
+        let corrupted = |listed: u32, found: String| StoreError::StateDamaged {
+            checkpoint: dir.join("state").join(checkpoint_dir_name(pin.applied)),
             file: file.clone(),
             expected: format!("crc32c {listed:08x}"),
             found,
         };
         let crc = match (checksum(fs, &file, *len), *crc) {
             (Ok(found), Some(listed)) if found != listed => {
-                return Err(damaged(listed, format!("{found:08x}")));
+                return Err(corrupted(listed, format!("{found:08x}")));
             }
-            (Err(why), Some(listed)) if why.is_unreadable() || matches!(why, StoreError::Corrupt { .. }) => {
-                return Err(damaged(listed, why.to_string()));
+            (Err(error), Some(listed))
+                if error.is_unreadable() || matches!(error, StoreError::Corrupt { .. }) =>
+            {
+                return Err(corrupted(listed, error.to_string()));
             }
             (found, _) => found?,
         };

@@ -187,8 +187,8 @@ impl Staging {
     pub fn install(&self, own: &CommitLog, vote: Option<VoteRecord>) -> Result<()> {
         let fs = Arc::clone(self.fs());
         let staged = |name: &str| self.files.dir().join(STAGING_DIR).join(name);
-        for folder in [COMMITLOG, "state"] {
-            create_dir_durably(&*fs, &staged(folder))?;
+        for directory in [COMMITLOG, "state"] {
+            create_dir_durably(&*fs, &staged(directory))?;
         }
         if fs.exists(&self.files.dir().join(QUEUES))? || fs.exists(&staged(QUEUES))? {
             create_dir_durably(&*fs, &staged(QUEUES))?;
@@ -203,14 +203,14 @@ impl Staging {
         let record = CheckpointRecord { vote, log_end: self.manifest.log_end, chain: self.manifest.chain };
         let (path, bytes) = record_file(self.manifest.snapshot, &record);
         put(&*fs, &self.path(&path), &bytes)?;
-        for folder in [COMMITLOG, "state", QUEUES] {
-            if fs.exists(&staged(folder))? {
-                sync_folders(&*fs, &staged(folder))?;
+        for directory in [COMMITLOG, "state", QUEUES] {
+            if fs.exists(&staged(directory))? {
+                sync_dirs(&*fs, &staged(directory))?;
             }
         }
-        for folder in [COMMITLOG, "state", QUEUES] {
-            if fs.exists(&staged(folder))? {
-                fs.rename(&staged(folder), &self.files.dir().join(format!("{folder}{STAGED}")))?;
+        for directory in [COMMITLOG, "state", QUEUES] {
+            if fs.exists(&staged(directory))? {
+                fs.rename(&staged(directory), &self.files.dir().join(format!("{directory}{STAGED}")))?;
             }
         }
         fs.sync_dir(&self.files.dir().join(STAGING_DIR))?;
@@ -333,12 +333,12 @@ impl Staging {
         let wanted: BTreeSet<PathBuf> = (self.manifest.segments.iter().map(|one| self.segment_path(one)))
             .chain(self.manifest.files.iter().map(|file| self.path(&file.path)))
             .collect();
-        prune_folder(&**self.fs(), &root, &wanted)
+        prune_dir(&**self.fs(), &root, &wanted)
     }
 }
 
 /// Deletes unwanted paths under `dir`, relying on descendants sorting directly after their directory.
-fn prune_folder(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
+fn prune_dir(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
     for name in fs.read_dir(dir)? {
         let path = dir.join(name);
         if wanted.contains(&path) {
@@ -346,7 +346,7 @@ fn prune_folder(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> 
         }
         let holds_wanted = wanted.range(path.clone()..).next().is_some_and(|next| next.starts_with(&path));
         match fs.read_dir(&path) {
-            Ok(_) if holds_wanted => prune_folder(fs, &path, wanted)?,
+            Ok(_) if holds_wanted => prune_dir(fs, &path, wanted)?,
             Ok(_) => fs.remove_dir_all(&path)?,
             Err(_) => fs.remove_file(&path)?,
         }
@@ -374,11 +374,11 @@ fn put(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> Result<()> {
 }
 
 /// Makes all names below a folder durable.
-fn sync_folders(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
+fn sync_dirs(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
     for name in fs.read_dir(dir)? {
         let path = dir.join(name);
         if fs.read_dir(&path).is_ok() {
-            sync_folders(fs, &path)?;
+            sync_dirs(fs, &path)?;
         }
     }
     fs.sync_dir(dir)

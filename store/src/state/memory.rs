@@ -163,34 +163,35 @@ pub(crate) fn read_all(fs: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, Stor
 }
 
 fn decode(path: &Path, file: &[u8], names: &[&str]) -> Result<Vec<Family>, StoreError> {
-let corrupt = |at: usize, found: &str| StoreError::corrupt(path, at as u64, "a state checkpoint", found);
-let (body, crc) = file.split_last_chunk::<4>().ok_or_else(|| corrupt(file.len(), "no checksum"))?;
-if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-return Err(corrupt(file.len(), "wrong checksum"));
-}
-let mut buf = body.strip_prefix(MAGIC).unwrap_or_default();
-if buf.try_get_u16_le() != Ok(VERSION) {
-return Err(corrupt(file.len(), "unknown magic or version"));
-}
-if buf.try_get_u16_le().map(usize::from) != Ok(names.len()) {
-return Err(corrupt(body.len() - buf.len(), "a different number of families"));
-}
-let mut families = Vec::new();
-for name in names {
-let family = decode_family(&mut buf, name);
-families.push(family.ok_or_else(|| corrupt(body.len() - buf.len(), &format!("no valid family {name}")))?);
-}
-Ok(families)
+    let corrupt = |at: usize, found: &str| StoreError::corrupt(path, at as u64, "a state checkpoint", found);
+    let (body, crc) = file.split_last_chunk::<4>().ok_or_else(|| corrupt(file.len(), "no checksum"))?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+        return Err(corrupt(file.len(), "wrong checksum"));
+    }
+    let mut buf = body.strip_prefix(MAGIC).unwrap_or_default();
+    if buf.try_get_u16_le() != Ok(VERSION) {
+        return Err(corrupt(file.len(), "unknown magic or version"));
+    }
+    if buf.try_get_u16_le().map(usize::from) != Ok(names.len()) {
+        return Err(corrupt(body.len() - buf.len(), "a different number of families"));
+    }
+    let mut families = Vec::new();
+    for name in names {
+        let family = decode_family(&mut buf, name);
+        families
+            .push(family.ok_or_else(|| corrupt(body.len() - buf.len(), &format!("no valid family {name}")))?);
+    }
+    Ok(families)
 }
 
 /// Returns `None` if the next family is truncated or has a different name.
 fn decode_family(buf: &mut &[u8], name: &str) -> Option<Family> {
-let len = usize::from(buf.try_get_u16_le().ok()?);
-buf.split_off(..len).filter(|found| *found == name.as_bytes())?;
-let mut family = Family::new();
-for _ in 0..buf.try_get_u64_le().ok()? {
-let (key, value) = (buf.try_get_u32_le().ok()? as usize, buf.try_get_u32_le().ok()? as usize);
-family.insert(buf.split_off(..key)?.to_vec(), buf.split_off(..value)?.to_vec());
-}
-Some(family)
+    let len = usize::from(buf.try_get_u16_le().ok()?);
+    buf.split_off(..len).filter(|found| *found == name.as_bytes())?;
+    let mut family = Family::new();
+    for _ in 0..buf.try_get_u64_le().ok()? {
+        let (key, value) = (buf.try_get_u32_le().ok()? as usize, buf.try_get_u32_le().ok()? as usize);
+        family.insert(buf.split_off(..key)?.to_vec(), buf.split_off(..value)?.to_vec());
+    }
+    Some(family)
 }

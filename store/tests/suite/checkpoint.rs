@@ -130,7 +130,7 @@ fn open(fs: &Arc<dyn FileSystem>, dir: &Path, backend: Backend) -> Result<Node> 
         next.insert(QUEUE, QueueOffset(u64::from_be_bytes(value.try_into().expect("8 bytes"))));
         true
     })?;
-    queues.cut(&next)?;
+    queues.truncate(&next)?;
     Ok(Node { store, queues })
 }
 
@@ -281,7 +281,7 @@ fn an_unfinished_checkpoint_is_not_used() {
 fn files_of_a_removed_topic_stay_for_the_older_checkpoint() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
-    let folder = dir.path().join("consumequeue/1-1");
+    let directory = dir.path().join("consumequeue/1-1");
     let checkpoint = |index| {
         let mut batch = WriteBatch::new();
         batch.set_applied(EntryId::new(1, index));
@@ -293,15 +293,15 @@ fn files_of_a_removed_topic_stay_for_the_older_checkpoint() {
     node.store.checkpoint(&node.queues, record(0)).expect("the older one");
     node.queues.remove(1, 1).expect("remove");
     checkpoint(1);
-    assert!(folder.exists(), "cp-0 still names the queue");
+    assert!(directory.exists(), "cp-0 still names the queue");
     checkpoint(2);
-    assert!(!folder.exists(), "both kept checkpoints know of the removal");
+    assert!(!directory.exists(), "both kept checkpoints know of the removal");
 }
 
 #[test]
 fn a_queue_that_the_newest_checkpoint_does_not_name_goes_with_the_next_one() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let folder = dir.path().join("consumequeue/1-1");
+    let directory = dir.path().join("consumequeue/1-1");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
     apply(&node, 0).expect("apply");
     node.store.checkpoint(&node.queues, record(0)).expect("a checkpoint that names it");
@@ -313,12 +313,12 @@ fn a_queue_that_the_newest_checkpoint_does_not_name_goes_with_the_next_one() {
     node.store.checkpoint(&node.queues, record(1)).expect("checkpoint");
     drop(node);
     let node = open(&os(), dir.path(), Backend::Memory).expect("reopen");
-    assert!(folder.exists(), "the older checkpoint needs it");
+    assert!(directory.exists(), "the older checkpoint needs it");
     let mut batch = WriteBatch::new();
     batch.set_applied(EntryId::new(1, 2));
     node.store.state().write(&batch).expect("write");
     node.store.checkpoint(&node.queues, record(2)).expect("checkpoint");
-    assert!(!folder.exists());
+    assert!(!directory.exists());
 }
 
 fn newest_file(dir: &Path, part: &str) -> PathBuf {
@@ -441,7 +441,9 @@ fn a_raised_minimum_is_that_of_the_checkpoint_after_a_restart() {
     drop(node);
     let store = StateStore::open(os(), &dir.path().join("state"), FAMILIES, Backend::Memory).expect("state");
     let queues = QueueTable::open(os(), &dir.path().join("consumequeue")).expect("queues");
-    queues.cut_to(&BTreeMap::from([(QUEUE, QueueOffset(10))]), &store.queue_ranges()).expect("cut");
+    queues
+        .truncate_to_ranges(&BTreeMap::from([(QUEUE, QueueOffset(10))]), &store.queue_ranges())
+        .expect("cut");
     assert_eq!(queues.range(QUEUE), (QueueOffset(4), QueueOffset(10)));
     let below = queues.read(QUEUE, QueueOffset(3), 1).expect_err("gone for readers");
     assert!(matches!(below, StoreError::BelowMinimum { minimum: QueueOffset(4), .. }), "{below}");

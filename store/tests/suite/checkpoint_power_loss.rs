@@ -46,7 +46,7 @@ fn open(fs: &CrashingFs) -> Result<Node> {
     let fs: Arc<dyn FileSystem> = Arc::new(fs.clone());
     let store = StateStore::open(fs.clone(), &group("state"), FAMILIES, Backend::Memory)?;
     let queues = QueueTable::open(fs, &group("consumequeue"))?;
-    queues.cut(&next_of(&store)?)?;
+    queues.truncate(&next_of(&store)?)?;
     Ok(Node { store, queues })
 }
 

@@ -92,7 +92,7 @@ fn a_queue_goes_on_in_the_next_file() {
 
     drop(table);
     let table = open(dir.path());
-    table.cut(&next(&[(QUEUE, UNITS_PER_FILE)])).expect("cut at the edge of a file");
+    table.truncate(&next(&[(QUEUE, UNITS_PER_FILE)])).expect("cut at the edge of a file");
     assert_eq!(table.range(QUEUE).1, QueueOffset(UNITS_PER_FILE));
     append(&table, QUEUE, UNITS_PER_FILE, UNITS_PER_FILE + 1);
     table.publish().expect("publish");
@@ -138,7 +138,7 @@ fn restart_cuts_what_the_checkpoint_does_not_know() {
     drop(table);
 
     let table = open(dir.path());
-    table.cut(&next(&[(kept, 5), (QueueId::new(9, 1, 0), 0)])).expect("cut");
+    table.truncate(&next(&[(kept, 5), (QueueId::new(9, 1, 0), 0)])).expect("cut");
     assert_eq!(table.queues(), vec![kept]);
     assert_eq!(read(&table, kept, 0, 99), (0..5).map(unit).collect::<Vec<_>>());
     // The replay goes on from there, and makes the other queue again from its first unit.
@@ -150,7 +150,7 @@ fn restart_cuts_what_the_checkpoint_does_not_know() {
     drop(table);
 
     let table = open(dir.path());
-    table.cut(&next(&[(kept, 6), (newer, 2)])).expect("cut");
+    table.truncate(&next(&[(kept, 6), (newer, 2)])).expect("cut");
     assert_eq!(read(&table, newer, 0, 99), vec![unit(0), unit(1)], "what lay behind them is cut");
     assert_eq!(std::fs::metadata(dir.path().join("2-1/3/00000000000000000000")).expect("file").len(), 40);
     append(&table, newer, 2, 3);
@@ -169,7 +169,7 @@ fn a_torn_unit_at_the_end_is_cut() {
     let file = std::fs::OpenOptions::new().write(true).open(&path).expect("open");
     file.set_len(2 * 20 + 7).expect("tear the last unit");
     let table = open(dir.path());
-    table.cut(&next(&[(QUEUE, 2)])).expect("cut");
+    table.truncate(&next(&[(QUEUE, 2)])).expect("cut");
     assert_eq!(std::fs::metadata(&path).expect("file").len(), 40);
     append(&table, QUEUE, 2, 3);
     table.publish().expect("publish");
@@ -189,7 +189,7 @@ fn a_queue_shorter_than_the_checkpoint_is_refused_and_untouched() {
     for wanted in
         [next(&[(QUEUE, 4), (other, 1)]), next(&[(QUEUE, 3), (other, 1), (QueueId::new(8, 1, 0), 1)])]
     {
-        let refused = table.cut(&wanted).expect_err("a lost unit is not started without");
+        let refused = table.truncate(&wanted).expect_err("a lost unit is not started without");
         assert!(matches!(refused, StoreError::Corrupt { .. }), "{refused}");
         assert_eq!(table.range(other).1, QueueOffset(9), "nothing is cut before all is known to be there");
     }

@@ -72,8 +72,8 @@ fn checkpoint(used: &Used, dice: &mut StdRng) -> Option<EntryId> {
 }
 
 /// A refusal has to name a file or folder of the group.
-fn names_a_file(why: &StoreError) {
-    assert!(why.to_string().contains(GROUP), "no file is named: {why}");
+fn names_a_file(error: &StoreError) {
+    assert!(error.to_string().contains(GROUP), "no file is named: {error}");
 }
 
 /// What is read is right or an error; how many entries the log holds.
@@ -85,7 +85,7 @@ fn compare(open: &Open, used: &Used, what: &str) -> usize {
                 let (id, body) = &used.held.entries[usize::try_from(index).expect("few")];
                 assert_eq!((&read[0].entry.id(), &read[0].entry.body), (id, body), "{what}: entry {index}");
             }
-            Err(why) => names_a_file(&why),
+            Err(error) => names_a_file(&error),
         }
     }
     assert_eq!(open.files.vote(), used.held.vote, "{what}: the vote");
@@ -118,8 +118,8 @@ fn a_flipped_bit_anywhere_is_a_refusal_or_costs_at_most_the_last_batch() {
                     );
                     whole += 1;
                 }
-                Err(why) => {
-                    names_a_file(&why);
+                Err(error) => {
+                    names_a_file(&error);
                     refused += 1;
                 }
             }
@@ -154,8 +154,8 @@ fn a_cut_file_is_a_refusal_or_a_younger_prefix() {
                     let covered = checkpointed.map_or(0, |c| c.index.0 + 1);
                     assert!(held >= covered, "{what}: {held} entries left of {covered} in a checkpoint");
                 }
-                Err(why) => {
-                    names_a_file(&why);
+                Err(error) => {
+                    names_a_file(&error);
                     refused += 1;
                 }
             }

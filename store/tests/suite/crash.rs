@@ -8,8 +8,8 @@ use crate::support::{Seed, seeds};
 fn nothing_confirmed_is_lost_and_nothing_truncated_comes_back() {
     for seed in seeds(1_000) {
         let _seed = Seed(seed, "--test suite crash::");
-        if let Err(why) = History::new(seed, false).run() {
-            panic!("{why}");
+        if let Err(error) = History::new(seed, false).run() {
+            panic!("{error}");
         }
     }
 }

@@ -120,7 +120,7 @@ fn digest_queue(next: u64, change: impl FnOnce(&QueueTable)) -> Arc<Digests> {
     let log = open(fs.clone()).expect("opens").log;
     append(&log, vec![entry(1, 0, 10)]).expect("appends");
     let queues = QueueTable::open(fs.clone(), "/queues".as_ref()).expect("opens");
-    queues.cut(&BTreeMap::new()).expect("is empty");
+    queues.truncate(&BTreeMap::new()).expect("is empty");
     let queue = QueueId::new(1, 1, 0);
     for at in 0..4 {
         let unit = Unit { offset: LogOffset(100 * at), size: 50, tag_hash: 0 };

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mq_store::commit_log::{Covered, SegmentWriter, check_frames, repair, repair_noted};
+use mq_store::commit_log::{Covered, SegmentWriter, check_frames, repair, repair_recorded};
 use mq_store::fs::{CrashingFs, FileSystem};
 use mq_store::snapshot::Install;
 use mq_store::{
-    CommitLog, DamagedRange, DigestSource, Digests, EntryId, FrameRun, Intent, LogIndex, LogOffset,
+    CommitLog, CorruptRange, DigestSource, Digests, EntryId, FrameRun, Intent, LogIndex, LogOffset,
     MemoryState, PlacedEntry, StoreError,
 };
 
@@ -161,7 +161,7 @@ impl Rotten {
     }
 }
 
-fn donor_bytes(log: &CommitLog, range: &DamagedRange) -> Bytes {
+fn donor_bytes(log: &CommitLog, range: &CorruptRange) -> Bytes {
     let mut bytes = Vec::new();
     let mut from = range.offset;
     while from < range.end() {
@@ -180,7 +180,7 @@ fn a_read_notes_damage_durably_and_tells_and_frames_of_a_peer_repair_it_while_op
     let Rotten { donor, all, fs, open: Open { log, files, .. } } = Rotten::new();
     let told = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let tell = Arc::clone(&told);
-    log.on_damage(Box::new(move |range| tell.lock().push(*range)));
+    log.on_corruption(Box::new(move |range| tell.lock().push(*range)));
     for _ in 0..2 {
         let refused = log.read(LogIndex(2), LogIndex(3), 1).map(|_| ());
         assert!(
@@ -189,7 +189,7 @@ fn a_read_notes_damage_durably_and_tells_and_frames_of_a_peer_repair_it_while_op
         );
     }
     assert!(log.read_frames(all[2].offset, 1).is_err() && log.segment_summaries(LogIndex(5)).is_err());
-    let noted = log.damage();
+    let noted = log.corrupt_ranges();
     assert_eq!((noted.len(), told.lock().clone()), (1, noted.clone()));
     assert_eq!(files.meta().expect("has one").damage, noted);
     let good = donor_bytes(&donor, &noted[0]);
@@ -198,13 +198,13 @@ fn a_read_notes_damage_durably_and_tells_and_frames_of_a_peer_repair_it_while_op
     let wrong = [
         Bytes::from(bad),
         Bytes::new(),
-        donor_bytes(&donor, &DamagedRange { offset: LogOffset(0), ..noted[0] }),
+        donor_bytes(&donor, &CorruptRange { offset: LogOffset(0), ..noted[0] }),
     ];
     for bytes in wrong {
         repair(&files, &noted[0], &bytes).expect_err("does not fit");
     }
     repair(&files, &noted[0], &good).expect("fits");
-    assert!(log.damage().is_empty());
+    assert!(log.corrupt_ranges().is_empty());
     assert_eq!(read_all(&log).expect("reads"), all);
     drop((log, files));
     let again = open(Arc::new(fs.kill().power_cut(7))).expect("opens");
@@ -226,10 +226,10 @@ fn digests_that_meet_damage_are_there_when_it_is_repaired() {
     };
     digests.take(&[7], source);
     let end = Instant::now() + Duration::from_secs(10);
-    while log.damage().is_empty() && Instant::now() < end {
+    while log.corrupt_ranges().is_empty() && Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
     }
-    let noted = log.damage();
+    let noted = log.corrupt_ranges();
     assert_eq!((noted.len(), digests.report(7)), (1, None));
     repair(&files, &noted[0], &donor_bytes(&donor, &noted[0])).expect("fits");
     while digests.report(7).is_none() && Instant::now() < end {
@@ -268,7 +268,7 @@ fn damage_that_recovery_finds_is_repaired_before_the_log_opens() {
         else {
             panic!("{what}: not noticed");
         };
-        let range = DamagedRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
+        let range = CorruptRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
         let files = mq_store::GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
         repair(&files, &range, &donor_bytes(&donor, &range)).unwrap_or_else(|e| panic!("{what}: {e}"));
         drop(files);
@@ -373,7 +373,7 @@ fn the_newest_record_without_its_last_bytes_is_cut_or_fetched_again_and_never_se
     let index = newest.entry.index;
     let refused = log.read(index, LogIndex(index.0 + 1), 1).map(|_| ());
     assert!(matches!(refused, Err(StoreError::Damaged { .. })), "{refused:?}");
-    for range in log.damage() {
+    for range in log.corrupt_ranges() {
         repair(&files, &range, &donor_bytes(&donor, &range)).expect("fits");
     }
     assert_eq!(read_all(&log).expect("reads"), all);
@@ -401,7 +401,7 @@ fn a_log_cut_below_its_checkpoint_is_filled_up_to_where_the_checkpoint_says_it_e
                 panic!("{back} {byte}: {refused:?}");
             };
             assert_eq!((to, chain_after), end);
-            let range = DamagedRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
+            let range = CorruptRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
             repair(&files, &range, &donor_bytes(&donor, &range)).expect("fits");
             let (_, opened) = open();
             assert_eq!(read_all(&opened.expect("opens").0).expect("reads"), all, "{back} {byte}");
@@ -428,7 +428,7 @@ fn a_noted_range_is_repaired_only_while_it_is_noted_and_no_install_is_open() {
     let Open { log, files, .. } = filled(&fs, 1);
     let whole = read_all(&log).expect("reads");
     let (from, to) = (&whole[3], &whole[5]);
-    let range = DamagedRange {
+    let range = CorruptRange {
         offset: from.offset,
         len: to.offset.0 - from.offset.0,
         chain_before: from.prev_crc,
@@ -436,21 +436,21 @@ fn a_noted_range_is_repaired_only_while_it_is_noted_and_no_install_is_open() {
     };
     let bytes = log.read_frames(from.offset, range.len as usize).expect("reads").bytes;
     fs.flip_bit(&segment(0), from.offset.0 + 80, 1);
-    let damaged = || log.read_frames(from.offset, 1).is_err();
-    repair_noted(&files, &range, &bytes).expect("nothing to do");
+    let corrupted = || log.read_frames(from.offset, 1).is_err();
+    repair_recorded(&files, &range, &bytes).expect("nothing to do");
     assert!(fs_bytes(&fs, from.offset.0 + 80) != whole[3].entry.body[8], "not noted");
-    assert!(damaged(), "noted by this read");
-    assert_eq!(files.damage().len(), 1);
+    assert!(corrupted(), "noted by this read");
+    assert_eq!(files.corrupt_ranges().len(), 1);
     let install =
         Install { snapshot: EntryId::new(1, 1), physical_start: LogOffset(0), chain_start: CHAIN_START };
     files.update_meta(|meta| meta.intent = Some(Intent::Install(install))).expect("saved");
-    let noted = files.damage()[0];
+    let noted = files.corrupt_ranges()[0];
     let bytes = bytes.slice(..noted.len as usize);
-    repair_noted(&files, &noted, &bytes).expect("nothing to do");
-    assert!(damaged() && files.damage().len() == 1, "the files are being exchanged");
+    repair_recorded(&files, &noted, &bytes).expect("nothing to do");
+    assert!(corrupted() && files.corrupt_ranges().len() == 1, "the files are being exchanged");
     files.update_meta(|meta| meta.intent = None).expect("saved");
-    repair_noted(&files, &noted, &bytes).expect("repairs");
-    assert!(!damaged() && files.damage().is_empty());
+    repair_recorded(&files, &noted, &bytes).expect("repairs");
+    assert!(!corrupted() && files.corrupt_ranges().is_empty());
     log.stop();
 }
 
@@ -472,9 +472,9 @@ fn a_truncation_takes_the_notes_of_what_it_cuts_off_along() {
         fs.flip_bit(&segment(base), frame.offset.0 - base + 80, 1);
         log.read_frames(frame.offset, 1).expect_err("damaged");
     }
-    assert_eq!(files.damage().len(), 2);
+    assert_eq!(files.corrupt_ranges().len(), 2);
     support::truncate(&log, Some(20)).expect("truncates");
-    let left: Vec<_> = files.damage().iter().map(|range| range.offset).collect();
+    let left: Vec<_> = files.corrupt_ranges().iter().map(|range| range.offset).collect();
     assert_eq!(left, [kept.offset]);
     log.stop();
 }

@@ -40,7 +40,8 @@ fn each_failing_call_is_told_and_costs_nothing_that_was_confirmed() {
     for failure in (0..calls).flat_map(|call| [Failure::Once(call), Failure::LostSync(call)]) {
         let fs = CrashingFs::new();
         fs.fail(failure);
-        let (certain, pending) = run(&fs, Some(failure)).unwrap_or_else(|why| panic!("{failure:?}: {why}"));
+        let (certain, pending) =
+            run(&fs, Some(failure)).unwrap_or_else(|error| panic!("{failure:?}: {error}"));
         for seed in 0..6 {
             let what = format!("{failure:?}, seed {seed}");
             let after = fs.fork().kill();
@@ -81,10 +82,10 @@ fn a_read_that_fails_at_a_start_refuses_it_and_costs_nothing() {
         disk.fail(failure);
         let opened = open(Arc::new(disk.clone()));
         refused += u32::from(opened.is_err());
-        if let Err(why) = &opened {
+        if let Err(error) = &opened {
             assert!(
-                !matches!(why, mq_store::StoreError::Corrupt { .. }),
-                "{failure:?}: taken for damage: {why}"
+                !matches!(error, mq_store::StoreError::Corrupt { .. }),
+                "{failure:?}: taken for damage: {error}"
             );
         }
         drop(opened);
@@ -118,7 +119,7 @@ fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
         opened.log.stop();
         let over = fs.reads() <= call;
         drop(opened);
-        let (confirmed, pending) = issued.outcome().unwrap_or_else(|why| panic!("read {call}: {why}"));
+        let (confirmed, pending) = issued.outcome().unwrap_or_else(|error| panic!("read {call}: {error}"));
         let mut certain = Model::default();
         confirmed.iter().for_each(|op| certain.apply(op));
         let found = content(&fs.power_cut(call), &format!("read {call}"));
@@ -200,10 +201,10 @@ fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), Stri
     let journal = recording.journal();
     let opened = match open(Arc::new(recording)) {
         Ok(opened) => opened,
-        Err(why) if fails.is_some() && why.to_string().contains("made to fail") => {
+        Err(error) if fails.is_some() && error.to_string().contains("made to fail") => {
             return Ok((Model::default(), Vec::new()));
         }
-        Err(why) => return Err(why.to_string()),
+        Err(error) => return Err(error.to_string()),
     };
     let log = opened.log;
     let mut issued = Issued::default();

@@ -82,8 +82,9 @@ fn reopened(dir: &Path, min: u64, log: Arc<Log>) -> (QueueTable, mq_store::consu
     let table = QueueTable::open_with(Arc::new(OsFileSystem), dir, config).expect("open");
     let ranges = [QUEUE, OTHER].map(|id| QueueRange { id, min: QueueOffset(min), next: QueueOffset(UNITS) });
     let tails = [QUEUE, OTHER].map(|id| run_of(id, UNITS / PER_SEGMENT));
-    let missing =
-        table.cut_proven(&tails, &ranges, log).expect("a restart never fails for what can be made again");
+    let missing = table
+        .truncate_and_verify(&tails, &ranges, log)
+        .expect("a restart never fails for what can be made again");
     (table, missing)
 }
 

@@ -111,7 +111,7 @@ fn the_bug_of_telling_before_the_sync_is_found() {
     let (Open { log, .. }, journal) = recorded();
     log.inject_report_before_sync();
     let found = appends(&log, &journal);
-    assert!(found.as_ref().is_err_and(|why| why.contains("told without a sync")), "{found:?}");
+    assert!(found.as_ref().is_err_and(|error| error.contains("told without a sync")), "{found:?}");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_segment_exists_durably_before_its_first_frame_and_the_one_before_is_synced(
     append(&log, (0..40).map(|i| entry(1, i, 300)).collect()).expect("appends");
     log.stop();
     let calls = Calls::of(&journal);
-    let folder: PathBuf = Path::new(GROUP).join("commitlog");
+    let directory: PathBuf = Path::new(GROUP).join("commitlog");
     let mut checked = 0;
     for (base, before) in [(0, None), (4096, Some(0)), (8192, Some(4096))] {
         let path = segment(base);
@@ -129,7 +129,7 @@ fn a_segment_exists_durably_before_its_first_frame_and_the_one_before_is_synced(
         let created =
             calls.calls.iter().find(|c| c.op == Op::Create(path.clone())).expect("it was created").end;
         assert!(calls.between(&Op::Sync(path.clone()), created, first), "file of {base}");
-        assert!(calls.between(&Op::SyncDir(folder.clone()), created, first), "folder of {base}");
+        assert!(calls.between(&Op::SyncDir(directory.clone()), created, first), "folder of {base}");
         if let Some(before) = before {
             let path = segment(before);
             let last = calls.calls.iter().rev().find(|c| is_write(c, &path)).expect("it was written").end;
@@ -249,7 +249,7 @@ fn a_truncation_is_told_after_intent_unlink_zeros_and_clearing_are_durable() {
     let (from, to) = (calls.mark("before"), calls.mark("truncated"));
     let inside: Vec<&Call> = calls.calls.iter().filter(|c| c.begin > from && c.end < to).collect();
     let meta = Path::new(GROUP).join("raft").join("meta");
-    let folder = Path::new(GROUP).join("commitlog");
+    let directory = Path::new(GROUP).join("commitlog");
     let of = |op: fn(&Op) -> bool| inside.iter().filter(move |c| op(&c.op)).copied().collect::<Vec<_>>();
     let removed = of(|op| matches!(op, Op::Remove(_)));
     assert!(removed.len() >= 3);
@@ -271,7 +271,7 @@ fn a_truncation_is_told_after_intent_unlink_zeros_and_clearing_are_durable() {
         "the intent is durable in both slots first"
     );
     let last_removed = removed[removed.len() - 1].end;
-    assert!(calls.between(&Op::SyncDir(folder), last_removed, zeroed[0].begin));
+    assert!(calls.between(&Op::SyncDir(directory), last_removed, zeroed[0].begin));
     assert!(
         calls.between(&Op::Sync(segment(0)), zeroed[0].end, notes[2].begin),
         "zeros are synced before it is cleared"
@@ -292,13 +292,14 @@ fn what_recovery_accepted_is_synced_before_the_log_is_used() {
     let calls = Calls::of(&journal);
     let open = calls.mark("open");
     let raft = Path::new(GROUP).join("raft");
-    let folder = Path::new(GROUP).join("commitlog");
-    let segments = fs.read_dir(&folder).expect("lists");
+    let directory = Path::new(GROUP).join("commitlog");
+    let segments = fs.read_dir(&directory).expect("lists");
     assert!(segments.len() > 3);
-    for path in segments.iter().map(|name| folder.join(name)).chain([raft.join("vote"), raft.join("meta")]) {
+    for path in segments.iter().map(|name| directory.join(name)).chain([raft.join("vote"), raft.join("meta")])
+    {
         assert!(calls.between(&Op::Sync(path.clone()), 0, open), "{}", path.display());
     }
-    for dir in [folder, raft, Path::new(GROUP).to_path_buf(), Path::new("/data").to_path_buf()] {
+    for dir in [directory, raft, Path::new(GROUP).to_path_buf(), Path::new("/data").to_path_buf()] {
         assert!(
             calls.calls.iter().any(|c| c.op == Op::SyncDir(dir.clone()) && c.end < open),
             "{}",

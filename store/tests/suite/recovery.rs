@@ -177,9 +177,9 @@ fn segments_without_a_whole_first_frame_are_removed() {
     assert_eq!(log.last(), Some(all[rolled - 1].entry.id()));
     assert!(!torn.exists(&path).expect("looks"));
     // With a later batch behind it, it was confirmed.
-    let damaged = fs.fork();
-    zero(&damaged, &path, 0, 8);
-    is_damage(&damaged, "first frame of a segment with later batches");
+    let corrupted = fs.fork();
+    zero(&corrupted, &path, 0, 8);
+    is_damage(&corrupted, "first frame of a segment with later batches");
 }
 
 #[test]

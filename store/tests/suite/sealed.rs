@@ -58,8 +58,8 @@ fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_goes_on() {
         // Nothing below the checkpoint may be cut, and only what it covers is left unread.
         let covered = all[2_990].entry.id();
         let Open { log, .. } = open(dir.path(), Some(covered));
-        let refused = truncate(&log, Some(keep)).map_err(|why| why.to_string());
-        assert!(refused.is_err_and(|why| why.contains("checkpoint")));
+        let refused = truncate(&log, Some(keep)).map_err(|error| error.to_string());
+        assert!(refused.is_err_and(|error| error.contains("checkpoint")));
         drop(log);
         let Open { log, .. } = open(dir.path(), None);
         wait_until_thin(&log);
@@ -76,8 +76,8 @@ fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_goes_on() {
 /// The sealed segments were written down again, as they were read.
 fn wait_until_thin(log: &mq_store::CommitLog) {
     let began = std::time::Instant::now();
-    while log.places_in_memory() > 1_500 {
-        assert!(began.elapsed() < std::time::Duration::from_secs(10), "{}", log.places_in_memory());
+    while log.offsets_in_memory() > 1_500 {
+        assert!(began.elapsed() < std::time::Duration::from_secs(10), "{}", log.offsets_in_memory());
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

@@ -79,7 +79,7 @@ fn source(fs: &CrashingFs) -> Source {
 }
 
 fn manifest(fs: &CrashingFs, source: &Source) -> Manifest {
-    let mut manifest = Manifest::of(&source.log, &source.pin).expect("outlined");
+    let mut manifest = Manifest::for_checkpoint(&source.log, &source.pin).expect("outlined");
     manifest.files =
         shipped_files(fs, Path::new(SOURCE), &source.pin).map(|file| file.expect("read")).collect();
     manifest.check(config().segment_size).expect("a good one");
@@ -157,7 +157,7 @@ fn opened(disk: &CrashingFs, what: &str) -> (bool, CommitLog) {
     store.check(&log, files.vote()).unwrap_or_else(|e| panic!("{what}: {e}"));
     let applied = store.applied().expect("reads").expect("has one").index.0;
     let ends = [(QUEUE, QueueOffset(applied))].into();
-    queues.cut_to(&ends, &store.queue_ranges()).unwrap_or_else(|e| panic!("{what}: {e}"));
+    queues.truncate_to_ranges(&ends, &store.queue_ranges()).unwrap_or_else(|e| panic!("{what}: {e}"));
     let units = queues.read(QUEUE, QueueOffset(0), 1 << 20).expect("reads");
     assert_eq!(units, (0..applied).map(unit).collect::<Vec<_>>(), "{what}");
     let name = if applied == SNAPSHOT { SOURCE } else { GROUP };

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use mq_store::commit_log::repair;
 use mq_store::fs::{CrashingFs, Failure, OpenMode};
 use mq_store::{
-    CommitLog, CommitLogConfig, DamagedRange, FileSystem, LogIndex, LogOffset, PlacedEntry, StoreError,
+    CommitLog, CommitLogConfig, CorruptRange, FileSystem, LogIndex, LogOffset, PlacedEntry, StoreError,
 };
 
 use crate::support::{self, GROUP, Open, append, config, entry, open_with};
@@ -56,7 +56,7 @@ fn blocks(fs: &CrashingFs) -> Vec<(PathBuf, u64, LogOffset)> {
     found
 }
 
-fn frames(log: &CommitLog, range: &DamagedRange) -> Bytes {
+fn frames(log: &CommitLog, range: &CorruptRange) -> Bytes {
     let (mut next, end) = (range.offset, range.end());
     let mut bytes = BytesMut::new();
     while next < end {
@@ -70,10 +70,10 @@ fn frames(log: &CommitLog, range: &DamagedRange) -> Bytes {
     bytes.freeze()
 }
 
-fn range_of(damage: &StoreError) -> Option<DamagedRange> {
+fn range_of(damage: &StoreError) -> Option<CorruptRange> {
     let StoreError::Damaged { from, to, chain_before, chain_after, .. } = damage else { return None };
     let (chain_before, chain_after) = (*chain_before, *chain_after);
-    Some(DamagedRange { offset: *from, len: to.0 - from.0, chain_before, chain_after })
+    Some(CorruptRange { offset: *from, len: to.0 - from.0, chain_before, chain_after })
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_start_on_an_unreadable_block_is_repaired_or_refused_and_cuts_nothing() {
                 }
             },
         }
-        fs.mend_blocks();
+        fs.repair_blocks();
         let opened = open(&fs).unwrap_or_else(|e| panic!("{what}, readable again: {e}"));
         assert_eq!(read_all(&opened.log).expect("readable"), held, "{what}, readable again");
     }
@@ -144,7 +144,7 @@ fn an_unreadable_block_under_a_running_log_is_noted_once_and_repaired() {
                 }
             }
         }
-        for range in files.damage() {
+        for range in files.corrupt_ranges() {
             noted += 1;
             repair(&files, &range, &frames(&whole, &range)).unwrap_or_else(|e| panic!("{what}: {e}"));
         }

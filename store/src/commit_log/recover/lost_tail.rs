@@ -27,7 +27,7 @@ impl Recovery<'_> {
     pub(super) fn corrupt_entry(&self, segment: &Segment, stop: &Stop) -> Result<Option<EntryId>> {
         // The part that failed its check: the body if the header is readable, else the header.
         let (at, len) = match stop.header {
-            Some(header) => (stop.behind, u64::from(header.body_len)),
+            Some(header) => (stop.after, u64::from(header.body_len)),
             None => (stop.at, FRAME_HEADER_LEN as u64),
         };
         let bytes = read(segment, at, len)?;

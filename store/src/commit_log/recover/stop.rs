@@ -14,7 +14,7 @@ pub(super) struct Stop {
     /// Header of the frame there, if it is readable.
     pub(super) header: Option<FrameHeader>,
     /// Where to start searching for later frames.
-    pub(super) behind: LogOffset,
+    pub(super) after: LogOffset,
     /// head_crc of the last frame that was accepted.
     pub(super) chain: u32,
     /// The frame is corrupt, as opposed to an intact frame from a different log.
@@ -37,12 +37,12 @@ pub(super) struct Remains {
 }
 
 impl Stop {
-    pub(super) fn unreadable(at: LogOffset, why: NotAFrame, chain: u32) -> Self {
-        let (expected, found) = match why {
+    pub(super) fn unreadable(at: LogOffset, error: NotAFrame, chain: u32) -> Self {
+        let (expected, found) = match error {
             NotAFrame::Nothing => ("a frame".into(), "nothing".into()),
             NotAFrame::Unreadable { expected, found } => (expected, found),
         };
-        Self { at, header: None, behind: at, chain, broken: true, lost: None, expected, found }
+        Self { at, header: None, after: at, chain, broken: true, lost: None, expected, found }
     }
 
     /// Checks that each segment without accepted frames starts with a valid header or zeros. That header fits
@@ -51,7 +51,8 @@ impl Stop {
         for segment in segments.iter().filter(|segment| segment.base >= self.at) {
             let mut scanner = Scanner::new(segment)?;
             let has_header = scanner.file_end.0 >= segment.base.0 + FRAME_HEADER_LEN as u64;
-            if let Err(NotAFrame::Unreadable { expected, found }) = scanner.certain_header(segment.base)?
+            if let Err(NotAFrame::Unreadable { expected, found }) =
+                scanner.header_or_io_error(segment.base)?
                 && has_header
             {
                 return Err(StoreError::corrupt(segment.file.path(), 0, expected, found));
@@ -64,7 +65,7 @@ impl Stop {
     /// `broken`.
     fn corrupt_before(&self, segment: &Segment, next: &FrameHeader, evidence: &str) -> StoreError {
         if !self.broken {
-            return self.damage(segment, evidence);
+            return self.corruption(segment, evidence);
         }
         StoreError::Damaged {
             path: segment.file.path().to_path_buf(),
@@ -73,52 +74,52 @@ impl Stop {
             chain_before: self.chain,
             chain_after: next.prev_crc,
             expected: self.expected.clone(),
-            found: format!("{}, followed by {behind}", self.found),
+            found: format!("{}, followed by {after}", self.found),
         }
     }
 
-    fn damage(&self, segment: &Segment, evidence: &str) -> StoreError {
+    fn corruption(&self, segment: &Segment, evidence: &str) -> StoreError {
         StoreError::corrupt(
             segment.file.path(),
             self.at.0 - segment.base.0,
             self.expected.clone(),
-            format!("{}, followed by {behind}", self.found),
+            format!("{}, followed by {after}", self.found),
         )
     }
 }
 
 impl Recovery<'_> {
     /// Returns the remains of a torn tail, or an error if the log is corrupt.
-    pub(super) fn judge(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Remains> {
-        let behind = Scanner::new(segment)?.behind(stop.behind)?;
+    pub(super) fn classify_tail(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Remains> {
+        let after = Scanner::new(segment)?.after(stop.after)?;
         let later_frame =
-            behind.later_batch(stop.header.and_then(|header| header.batch).map(|mark| mark.number));
-        if let Some(frame) = later_frame.or(behind.frames.first().filter(|_| stop.lost.is_some())) {
+            after.later_batch(stop.header.and_then(|header| header.batch).map(|mark| mark.number));
+        if let Some(frame) = later_frame.or(after.frames.first().filter(|_| stop.lost.is_some())) {
             let evidence = format!("a later batch at {}", frame.offset);
-            return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(frame), &evidence));
+            return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(frame), &evidence));
         }
-        let torn = stop.behind > stop.at || behind.leftover.is_some();
+        let torn = stop.after > stop.at || after.leftover.is_some();
         let mut remains = Remains {
             in_last_segment: torn,
-            frames: stop.header.iter().chain(&behind.frames).map(EntryEnd::from).collect(),
-            end: behind.leftover.unwrap_or_default(),
+            frames: stop.header.iter().chain(&after.frames).map(EntryEnd::from).collect(),
+            end: after.leftover.unwrap_or_default(),
         };
         for (at, next) in later.iter().enumerate() {
             let mut scanner = Scanner::new(next)?;
             if let Ok(header) = scanner.header(next.base)? {
                 let evidence = format!("the first frame of segment {}", next.base);
-                return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(&header), &evidence));
+                return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(&header), &evidence));
             }
             // The unfinished batch may start the next segment, but then this one was synced and cannot be
             // torn.
-            let inside = scanner.behind(next.base)?;
+            let inside = scanner.after(next.base)?;
             let impossible = inside.later_batch(None).or_else(|| {
                 let alone = at == 0 && !torn;
                 inside.frames.first().filter(|_| !alone)
             });
             if let Some(frame) = impossible {
                 let evidence = format!("a frame at {}", frame.offset);
-                return Err(stop.corrupt_before(segment, behind.frames.first().unwrap_or(frame), &evidence));
+                return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(frame), &evidence));
             }
             remains.frames.extend(inside.frames.iter().map(EntryEnd::from));
             remains.end = inside.leftover.unwrap_or(remains.end);
@@ -146,7 +147,7 @@ impl Recovery<'_> {
                 expected: stop.expected.clone(),
                 found: format!("{}, followed by {what}", stop.found),
             }),
-            None => Err(stop.damage(segment, &evidence)),
+            None => Err(stop.corruption(segment, &evidence)),
         }
     }
 

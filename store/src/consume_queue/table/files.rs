@@ -41,7 +41,7 @@ impl Table {
         }
         if self.fs.exists(&topic)? && self.fs.read_dir(&topic)?.is_empty() {
             self.fs.remove_dir_all(&topic)?;
-            writer.dirty.folders.remove(&topic);
+            writer.dirty.directories.remove(&topic);
         }
         Ok(())
     }

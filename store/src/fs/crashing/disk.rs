@@ -48,18 +48,18 @@ struct Dir {
 pub(super) struct Disk {
     inodes: Vec<Inode>,
     /// The root is first. Unlinked directories are never reused.
-    folders: Vec<Dir>,
+    directories: Vec<Dir>,
 }
 
 impl Default for Disk {
     fn default() -> Self {
-        Self { inodes: Vec::new(), folders: vec![Dir::default()] }
+        Self { inodes: Vec::new(), directories: vec![Dir::default()] }
     }
 }
 
 /// Returns a number in `0..n`. ChaCha makes a seed reproducible across platforms and releases.
 fn below(rng: &mut ChaCha8Rng, n: usize) -> usize {
-(rng.next_u64() % n as u64) as usize
+    (rng.next_u64() % n as u64) as usize
 }
 
 impl Inode {
@@ -134,19 +134,19 @@ impl Disk {
             let mode = below(&mut rng, 6);
             inode.power_cut(&mut rng, mode);
         }
-        for folder in &mut self.folders {
-            for change in std::mem::take(&mut folder.changes) {
+        for directory in &mut self.directories {
+            for change in std::mem::take(&mut directory.changes) {
                 if below(&mut rng, 2) == 0 {
-                    apply(&mut folder.durable, &change);
+                    apply(&mut directory.durable, &change);
                 }
             }
-            folder.live.clone_from(&folder.durable);
+            directory.live.clone_from(&directory.durable);
         }
     }
 
     pub(super) fn find(&self, path: &Path) -> Option<Node> {
-        let Some((folder, name)) = split(path) else { return Some(Node::Dir(0)) };
-        self.folder(folder).ok()?.live.get(name).copied()
+        let Some((directory, name)) = split(path) else { return Some(Node::Dir(0)) };
+        self.directory(directory).ok()?.live.get(name).copied()
     }
 
     fn number(&self, path: &Path) -> io::Result<usize> {
@@ -156,12 +156,12 @@ impl Disk {
         }
     }
 
-    fn folder(&self, path: &Path) -> io::Result<&Dir> {
-        self.number(path).map(|number| &self.folders[number])
+    fn directory(&self, path: &Path) -> io::Result<&Dir> {
+        self.number(path).map(|number| &self.directories[number])
     }
 
     pub(super) fn names(&self, path: &Path) -> io::Result<Vec<String>> {
-        Ok(self.folder(path)?.live.keys().cloned().collect())
+        Ok(self.directory(path)?.live.keys().cloned().collect())
     }
 
     pub(super) fn create_file(&mut self, path: &Path) -> io::Result<usize> {
@@ -171,35 +171,35 @@ impl Disk {
         Ok(inode)
     }
 
-    pub(super) fn create_folder(&mut self, path: &Path) -> io::Result<()> {
-        self.folders.push(Dir::default());
-        self.set(path, Node::Dir(self.folders.len() - 1))
+    pub(super) fn create_dir(&mut self, path: &Path) -> io::Result<()> {
+        self.directories.push(Dir::default());
+        self.set(path, Node::Dir(self.directories.len() - 1))
     }
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = self.find(from).ok_or(io::ErrorKind::NotFound)?;
-        let (Some((folder, old)), Some((target, new))) = (split(from), split(to)) else {
+        let (Some((directory, old)), Some((target, new))) = (split(from), split(to)) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        if folder == target {
+        if directory == target {
             let change = NameChange::Move(old.to_owned(), new.to_owned(), node);
-            return self.record_change(folder, change);
+            return self.record_change(directory, change);
         }
         let change = NameChange::Set(new.to_owned(), node);
         self.record_change(target, change)?;
-        self.record_change(folder, NameChange::Remove(old.to_owned()))
+        self.record_change(directory, NameChange::Remove(old.to_owned()))
     }
 
-    pub(super) fn remove(&mut self, path: &Path, folder: bool) -> io::Result<()> {
+    pub(super) fn remove(&mut self, path: &Path, directory: bool) -> io::Result<()> {
         let node = self.find(path).ok_or(io::ErrorKind::NotFound)?;
-        if folder != matches!(node, Node::Dir(_)) {
+        if directory != matches!(node, Node::Dir(_)) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let Some((parent, name)) = split(path) else { return Err(io::ErrorKind::InvalidInput.into()) };
         self.record_change(parent, NameChange::Remove(name.to_owned()))?;
         // The contents are lost immediately, even if the removal is later undone.
         if let Node::Dir(number) = node {
-            self.folders[number] = Dir::default();
+            self.directories[number] = Dir::default();
         }
         Ok(())
     }
@@ -224,11 +224,11 @@ impl Disk {
         Ok(())
     }
 
-    pub(super) fn sync_folder(&mut self, path: &Path) -> io::Result<()> {
+    pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
         let number = self.number(path)?;
-        let folder = &mut self.folders[number];
-        folder.durable.clone_from(&folder.live);
-        folder.changes.clear();
+        let directory = &mut self.directories[number];
+        directory.durable.clone_from(&directory.live);
+        directory.changes.clear();
         Ok(())
     }
 
@@ -286,15 +286,15 @@ impl Disk {
     }
 
     fn set(&mut self, path: &Path, node: Node) -> io::Result<()> {
-        let Some((folder, name)) = split(path) else { return Err(io::ErrorKind::InvalidInput.into()) };
-        self.record_change(folder, NameChange::Set(name.to_owned(), node))
+        let Some((directory, name)) = split(path) else { return Err(io::ErrorKind::InvalidInput.into()) };
+        self.record_change(directory, NameChange::Set(name.to_owned(), node))
     }
 
-    fn record_change(&mut self, folder: &Path, change: NameChange) -> io::Result<()> {
-        let number = self.number(folder)?;
-        let folder = &mut self.folders[number];
-        apply(&mut folder.live, &change);
-        folder.changes.push(change);
+    fn record_change(&mut self, directory: &Path, change: NameChange) -> io::Result<()> {
+        let number = self.number(directory)?;
+        let directory = &mut self.directories[number];
+        apply(&mut directory.live, &change);
+        directory.changes.push(change);
         Ok(())
     }
 }

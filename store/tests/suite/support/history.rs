@@ -58,10 +58,10 @@ impl History {
         while self.dice.random_range(0..4) == 0 {
             self.fs.fail(Failure::ForEver(self.dice.random_range(0..25)));
             let opened = open(Arc::new(self.fs.clone()));
-            if let Err(why) = opened
-                && !why.to_string().contains("made to fail")
+            if let Err(error) = opened
+                && !error.to_string().contains("made to fail")
             {
-                return Err(format!("recovery before a crash: {why}"));
+                return Err(format!("recovery before a crash: {error}"));
             }
             if self.dice.random() {
                 self.cut();
