@@ -2,7 +2,7 @@
 //!
 //! 1. Appends of 4, 64 and 256 KiB, one after the other, each waited for, A B A B: without and with zeros ahead. Prints the
 //!    median and the 99th percentile of a call in microseconds, and MiB/s.
-//! 2. Reads of items of 1 KiB behind the tail ring, in order, A B A B: from the system's cache without waiting, and by a read
+//! 2. Reads of items of 1 KiB after the tail ring, in order, A B A B: from the system's cache without waiting, and by a read
 //!    that may wait (without the change of the thread that it needs in a server). Prints nanoseconds an item.
 
 #![expect(clippy::print_stdout, reason = "a command that prints figures")]
@@ -46,7 +46,7 @@ fn append_all(
     Ok(times)
 }
 
-/// Items of 1 KiB, 64 in a frame; returns the places of their bodies.
+/// Items of 1 KiB, 64 in a frame; returns the offsets of their bodies.
 fn items(log: &CommitLog, frames: u64) -> Result<Vec<LogOffset>, Box<dyn Error>> {
     let (done, told) = mpsc::channel();
     let mut places = Vec::new();
@@ -79,7 +79,7 @@ fn read_all(dir: &str) -> Result<(), Box<dyn Error>> {
     let (log, _) = CommitLog::open(files, config, None)?;
     let mut places = items(&log, 600)?;
     places.truncate(places.len() - 64 * 20);
-    println!("reads of 1 KiB behind the ring | ns an item");
+    println!("reads of 1 KiB after the ring | ns an item");
     for _ in 0..2 {
         let began = Instant::now();
         let hot = places.iter().filter(|place| log.read_item_hot(**place).is_some()).count();

@@ -1,6 +1,6 @@
 //! How many synced entries a second one log takes on this disk.
 //!
-//! `cargo run --release -p mq-store --example log_append -- FOLDER BODY_BYTES IN_FLIGHT SECONDS`
+//! `cargo run --release -p mq-store --example log_append -- Directory BODY_BYTES IN_FLIGHT SECONDS`
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use mq_store::{
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [directory, body, in_flight, seconds] = args.as_slice() else {
-        return Err("usage: log_append FOLDER BODY_BYTES IN_FLIGHT SECONDS".into());
+        return Err("usage: log_append Directory BODY_BYTES IN_FLIGHT SECONDS".into());
     };
     let (body, in_flight) = (Bytes::from(vec![7; body.parse()?]), in_flight.parse()?);
     let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), &PathBuf::from(directory))?);

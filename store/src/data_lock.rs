@@ -14,7 +14,7 @@ pub struct DataLock {
 }
 
 impl DataLock {
-    /// Creates the folder if needed and locks it; [`crate::StoreError::Locked`] if another process has it.
+    /// Creates the directory if needed and locks it; [`crate::StoreError::Locked`] if another process has it.
     pub fn acquire(fs: &dyn FileSystem, data_dir: &Path) -> Result<Self> {
         create_dir_durably(fs, data_dir)?;
         let path = data_dir.join("LOCK");
@@ -22,7 +22,7 @@ impl DataLock {
         Ok(Self { path, held })
     }
 
-    /// The lock file.
+    /// Returns the lock file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

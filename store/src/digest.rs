@@ -111,7 +111,7 @@ impl Digests {
         self.reports.lock().iter().find(|(found, _)| *found == mark)?.1.clone()
     }
 
-    /// Whether the digests of a mark are being computed.
+    /// Returns whether the digests of a mark are being computed.
     #[must_use]
     pub fn is_computing(&self, mark: u64) -> bool {
         self.reports.lock().iter().any(|(found, outcome)| *found == mark && outcome.is_none())

@@ -97,7 +97,7 @@ pub struct Wanted {
     pub frames: bool,
     /// Rows of the state.
     pub state: bool,
-    /// First frame: at or behind this log offset.
+    /// First frame: at or after this log offset.
     pub from: LogOffset,
     /// Frames at most.
     pub max: u64,
@@ -165,7 +165,7 @@ fn identity(
                 )?;
             }
             for range in meta.damage {
-                show(Line::new("damage").with("problem", format!("recorded in raft/meta: {range:?}")))?;
+                emit(Line::new("damage").with("problem", format!("recorded in raft/meta: {range:?}")))?;
             }
         }
     }

@@ -18,7 +18,7 @@ pub enum StoreError {
     Io {
         /// The call, e.g. `fdatasync`.
         op: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The OS error.
         source: Arc<io::Error>,
@@ -30,7 +30,7 @@ pub enum StoreError {
         path.display()
     )]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
         /// Byte offset in the file.
         offset: u64,
@@ -59,13 +59,13 @@ pub enum StoreError {
     Damaged {
         /// The segment that the range begins in.
         path: PathBuf,
-        /// First byte of the damaged frames.
+        /// First byte of the corrupt frames.
         from: LogOffset,
         /// Where the log is readable again.
         to: LogOffset,
         /// head_crc of the frame before the range.
         chain_before: u32,
-        /// prev_crc of the frame behind the range.
+        /// prev_crc of the frame after the range.
         chain_after: u32,
         /// The expected content at `from`.
         expected: String,
@@ -81,7 +81,7 @@ pub enum StoreError {
     StateDamaged {
         /// The checkpoint.
         checkpoint: PathBuf,
-        /// The damaged file.
+        /// The corrupt file.
         file: PathBuf,
         /// The expected content.
         expected: String,
@@ -128,7 +128,7 @@ pub enum StoreError {
         /// The maximum allowed.
         limit: u64,
     },
-    /// Another process uses this data folder.
+    /// Another process uses this data directory.
     #[error("{} is locked by another process", path.display())]
     Locked {
         /// The lock file.
@@ -177,7 +177,7 @@ impl StoreError {
         Self::Corrupt { path: path.to_path_buf(), offset, expected: expected.into(), found: found.into() }
     }
 
-    /// True if the file system is full, or the quota is used up.
+    /// Returns whether the file system is full, or the quota is used up.
     #[must_use]
     pub fn is_no_space(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
@@ -191,7 +191,7 @@ impl StoreError {
             if source.raw_os_error().is_some_and(|error| UNREADABLE.contains(&error)))
     }
 
-    /// True if the file or folder does not exist.
+    /// Returns whether the file or directory does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)

@@ -153,7 +153,7 @@ impl Writer {
         result
     }
 
-    /// A slow disk gets short batches.
+    /// Returns a slow disk gets short batches.
     fn batch_limit(&self) -> u64 {
         self.batch_budget.max(MIN_BATCH_LIMIT).min(self.shared.config.write_batch_bytes as u64)
     }

@@ -66,19 +66,19 @@ pub trait File: Send + Sync + Debug {
     /// Length in bytes.
     fn len(&self) -> Result<u64>;
 
-    /// True if the file has no bytes.
+    /// Returns whether the file has no bytes.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// The path it was opened with.
+    /// Returns the path it was opened with.
     fn path(&self) -> &Path;
 }
 
 /// A file lock, released on drop or process exit.
 pub trait HeldLock: Send + Sync + Debug {}
 
-/// Files and folders by path.
+/// Files and directories by path.
 pub trait FileSystem: Send + Sync + Debug {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
@@ -86,7 +86,7 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Creates a directory and its missing ancestors. They are durable after `sync_dir` on each parent.
     fn create_dir_all(&self, path: &Path) -> Result<()>;
 
-    /// Names in the folder, sorted.
+    /// Names in the directory, sorted.
     fn read_dir(&self, path: &Path) -> Result<Vec<String>>;
 
     /// Renames, replacing a file of the new name.
@@ -95,7 +95,7 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> Result<()>;
 
-    /// Removes a folder with everything in it.
+    /// Removes a directory with everything in it.
     fn remove_dir_all(&self, path: &Path) -> Result<()>;
 
     /// Creates a hard link.
@@ -104,13 +104,13 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Copies a file's bytes to a new file, replacing one of that name. Not synced.
     fn copy(&self, from: &Path, to: &Path) -> Result<()>;
 
-    /// fsync of a folder: creations, renames and removals in it so far survive a power cut.
+    /// fsync of a directory: creations, renames and removals in it so far survive a power cut.
     fn sync_dir(&self, path: &Path) -> Result<()>;
 
-    /// True if a file or folder of that name exists.
+    /// Returns whether a file or directory of that name exists.
     fn exists(&self, path: &Path) -> Result<bool>;
 
-    /// Length of a file; a folder has none, which is an error.
+    /// Length of a file; a directory has none, which is an error.
     fn len(&self, path: &Path) -> Result<u64>;
 
     /// Creates the file if needed and takes the system's exclusive lock on it, without waiting;

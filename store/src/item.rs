@@ -66,7 +66,7 @@ impl EncodedItem {
         Self { bytes: out.freeze(), body_len }
     }
 
-    /// Bytes in a frame: header, body and padding.
+    /// Returns the bytes in a frame: header, body and padding.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
@@ -96,7 +96,7 @@ impl EncodedItem {
         u16::from_le_bytes([self.bytes[14], self.bytes[15]])
     }
 
-    /// The body without padding.
+    /// Returns the body without padding.
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.bytes.slice(ITEM_HEADER_LEN..ITEM_HEADER_LEN + self.body_len)
@@ -236,7 +236,7 @@ impl BodyBuilder {
         Self::default()
     }
 
-    /// Adds an item behind the others.
+    /// Adds an item after the others.
     pub fn push(&mut self, item: &EncodedItem) {
         let start = self.bytes.len();
         let position = u32::try_from(FRAME_HEADER_LEN + start)
@@ -247,13 +247,13 @@ impl BodyBuilder {
         self.count += 1;
     }
 
-    /// Bytes gathered so far.
+    /// Returns the bytes gathered so far.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// True if no item was added.
+    /// Returns whether no item was added.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0

@@ -13,7 +13,7 @@ use self::run::Run;
 pub(crate) use self::run::{MARK_BYTES, Mark};
 use crate::{EntryId, LogIndex, LogOffset, Term};
 
-/// Greatest segment whose offsets fit into 32 bits.
+/// Maximum segment whose offsets fit into 32 bits.
 pub(crate) const SEGMENT_SIZE_MAX: u64 = 8 << 32;
 
 /// The index of one log.
@@ -67,7 +67,7 @@ impl EntryIndex {
         self.id(LogIndex(self.runs.last()?.next() - 1))
     }
 
-    /// The entry at `index`, if it is there.
+    /// Returns the entry at `index`, if it is there.
     pub(crate) fn id(&self, index: LogIndex) -> Option<EntryId> {
         self.run_of(index)?;
         let after = self.terms.partition_point(|(first, _)| *first <= index.0);
@@ -87,25 +87,25 @@ impl EntryIndex {
         run.end_of((index.0 - run.first) as usize).map(LogOffset)
     }
 
-    /// A place in the same segment at or below the end of the entry; that end itself for the last one of its segment.
+    /// Returns a place in the same segment at or below the end of the entry; that end itself for the last one of its segment.
     pub(crate) fn end_or_below(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         Some(LogOffset(if index.0 + 1 == run.next() { run.end } else { run.base }))
     }
 
-    /// First and last entry of the segment that begins at `base`, and the offset behind its last frame.
+    /// Returns the first and last entry of the segment that begins at `base`, and the offset after its last frame.
     pub(crate) fn segment(&self, base: LogOffset) -> Option<(EntryId, EntryId, LogOffset)> {
         let at = self.runs.binary_search_by_key(&base.0, |run| run.base).ok()?;
         let run = &self.runs[at];
         Some((self.id(LogIndex(run.first))?, self.id(LogIndex(run.next() - 1))?, LogOffset(run.end)))
     }
 
-    /// Where the segments begin whose frames are known, oldest first.
+    /// Returns where the segments begin whose frames are known, oldest first.
     pub(crate) fn bases(&self) -> Vec<LogOffset> {
         self.runs.iter().map(|run| LogOffset(run.base)).collect()
     }
 
-    /// The frames of the segment that begins at `base`, if its first one is known.
+    /// Returns the frames of the segment that begins at `base`, if its first one is known.
     pub(crate) fn frames(&self, base: LogOffset) -> Option<Frames> {
         let at = self.runs.binary_search_by_key(&base.0, |run| run.base).ok()?;
         let run = &self.runs[at];
@@ -188,7 +188,7 @@ impl EntryIndex {
         }
     }
 
-    /// The frames `[from, to)` as far as they lie in one segment and, where places are known, within `max_bytes`, at least
+    /// Returns the frames `[from, to)` as far as they lie in one segment and, where offsets are known, within `max_bytes`, at least
     /// one.
     pub(crate) fn span(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Option<Span> {
         let run = &self.runs[self.run_of(from)?];
@@ -225,7 +225,7 @@ impl EntryIndex {
         })
     }
 
-    /// Drops every entry above `last`, all of them for None. The places from `last` on must be known.
+    /// Drops every entry above `last`, all of them for None. The offsets from `last` on must be known.
     pub(crate) fn truncate(&mut self, last: Option<LogIndex>) {
         let keep = last.map_or(0, |l| l.0 + 1);
         while let Some(run) = self.runs.last_mut() {
@@ -238,7 +238,7 @@ impl EntryIndex {
             }
             let kept = (keep - run.first) as usize;
             let end = run.offset(kept).filter(|_| kept > run.dense_from as usize);
-            debug_assert!(end.is_some(), "the places from the last entry on are known");
+            debug_assert!(end.is_some(), "the offsets from the last entry on are known");
             run.end = end.unwrap_or(run.end);
             run.offsets.truncate(kept.saturating_sub(run.dense_from as usize));
             break;
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_places_and_terms() {
+    fn finds_offsets_and_terms() {
         let index = index();
         assert_eq!(index.first(), Some(EntryId::new(1, 2)));
         assert_eq!(index.last(), Some(EntryId::new(4, 6)));
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_into_a_sealed_segment_knows_all_places_again() {
+    fn a_truncation_into_a_sealed_segment_knows_all_offsets_again() {
         for keep in [0, 63, 64, 65, 700, 1021, 1022] {
             let (mut dense, mut sparse) = (long(), long());
             sparse.thin(LogOffset(0));

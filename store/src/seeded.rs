@@ -110,7 +110,7 @@ mod selection {
         CHOSEN.store(bug as u8, Ordering::Relaxed);
     }
 
-    /// True if this bug is built in.
+    /// Returns whether this bug is built in.
     #[must_use]
     pub fn has(bug: Bug) -> bool {
         CHOSEN.load(Ordering::Relaxed) == bug as u8
@@ -132,7 +132,7 @@ mod selection {
 mod selection {
     use super::Bug;
 
-    /// True if this bug is built in: never in this build.
+    /// Returns whether this bug is built in: never in this build.
     #[must_use]
     #[inline(always)]
     pub const fn has(_: Bug) -> bool {

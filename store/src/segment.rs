@@ -5,7 +5,7 @@
 //!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; files grow as they are written
 //! ```
 //!
-//! What always holds: a segment's file and its name survive a power cut before its first frame is written.
+//! Invariants: a segment's file and its name survive a power cut before its first frame is written.
 
 mod lazy_file;
 
@@ -68,7 +68,7 @@ impl Segment {
         self.file.sync_data()
     }
 
-    /// Offset behind the file's last byte.
+    /// Returns the offset after the file's last byte.
     pub(crate) fn end(&self) -> Result<LogOffset> {
         Ok(LogOffset(self.base.0 + self.file.len()?))
     }
@@ -110,22 +110,22 @@ impl Segments {
         Ok(Self { fs, dir, size, held, all: RwLock::new(all) })
     }
 
-    /// The folder.
+    /// Returns the directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The segment that begins at `base`.
+    /// Returns the segment that begins at `base`.
     pub(crate) fn starting_at(&self, base: LogOffset) -> Option<Segment> {
         self.all.read().get(&base.0).cloned()
     }
 
-    /// The segment that `offset` lies in.
+    /// Returns the segment that `offset` lies in.
     pub(crate) fn containing(&self, offset: LogOffset) -> Option<Segment> {
         self.starting_at(LogOffset(offset.0 - offset.0 % self.size))
     }
 
-    /// All segments, oldest first.
+    /// Returns all segments, oldest first.
     pub(crate) fn all(&self) -> Vec<Segment> {
         self.all.read().values().cloned().collect()
     }

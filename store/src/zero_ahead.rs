@@ -62,7 +62,7 @@ struct Shared {
 pub(crate) struct ZeroAhead {
     shared: Arc<Shared>,
     fs: Arc<dyn FileSystem>,
-    /// Greatest range in front of the writer, bytes; 0 = nothing is zeroed.
+    /// Maximum range in front of the writer, bytes; 0 = nothing is zeroed.
     max_count: u64,
     segment_size: u64,
     thread: Option<JoinHandle<()>>,
@@ -115,7 +115,7 @@ impl ZeroAhead {
         }
     }
 
-    /// The failure that the zeroing thread met.
+    /// Returns the failure that the zeroing thread met.
     pub(crate) fn check(&self) -> Result<()> {
         if self.thread.is_none() {
             return Ok(());
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn zeroing_never_overwrites_data() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         for seed in 0..40 {
             let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 64 << 10, SIZE);
             for base in [0, SIZE, 2 * SIZE] {
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn zeroes_ahead_of_a_busy_writer_only() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let (busy, idle) = (segment(dir.path(), 0), segment(dir.path(), SIZE));
         let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 256 << 10, SIZE);
         ahead.wrote(&idle, 100, LogOffset(SIZE + 100));

@@ -1,5 +1,5 @@
-//! The tests of the log find the bugs that can be built in (feature `seeded-bugs`). One test after the other: a bug is in
-//! the whole process.
+//! Checks that the log's tests catch the seeded bugs. They run serially because a bug affects the whole
+//! process.
 
 #[expect(dead_code, reason = "these tests use only some of the helpers")]
 #[path = "suite/support/mod.rs"]
@@ -18,7 +18,7 @@ use support::{append, entry, open, segment, truncate};
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// The first of the seeds whose history breaks a promise with the bug, and how.
+/// Returns the first seed whose history violates an invariant under the bug, and the violation.
 fn found_with(bug: Bug, seeds: u64) -> Option<String> {
     let _alone = ONE_AT_A_TIME.lock();
     seeded::choose(bug);
@@ -36,7 +36,7 @@ fn frames_that_a_follower_reports_before_the_sync_are_lost() {
 }
 
 #[test]
-fn a_log_that_nobody_syncs_is_lost() {
+fn unsynced_log_is_lost() {
     is_found(Bug::NobodySyncs);
 }
 
@@ -45,8 +45,8 @@ fn a_vote_that_is_not_synced_is_forgotten() {
     is_found(Bug::VoteNotSynced);
 }
 
-/// Ten frames of 100 bytes, each a batch of its own; all but the first cut off again; `new` frames of another term behind
-/// it, a power cut. How the log ends then, or why it does not open.
+/// Appends ten single-frame batches, truncates all but the first, appends `new` frames of another term and
+/// cuts the power. Returns the recovered end of the log, or the open error.
 fn cut_then_lose_power(bug: Bug, new: u64) -> Result<Option<EntryId>, String> {
     let _alone = ONE_AT_A_TIME.lock();
     seeded::choose(bug);
@@ -64,8 +64,8 @@ fn cut_then_lose_power(bug: Bug, new: u64) -> Result<Option<EntryId>, String> {
     Ok(after.log.last())
 }
 
-/// The finding of B8 is a phantom: what was cut off for good is there again. Frames of the next leader, however few, end
-/// that: they do not lead into the tail behind them, so it is never served; the log says that it is damaged.
+/// The bug makes truncated entries reappear. If the next leader has appended frames, the chain does not
+/// continue into the stale tail, so the log reports corruption instead of serving it.
 #[test]
 fn a_truncation_in_memory_only_brings_the_tail_back() {
     is_found(Bug::TruncationInMemory);
@@ -75,8 +75,8 @@ fn a_truncation_in_memory_only_brings_the_tail_back() {
     assert_eq!(phantom(0), Ok(Some(EntryId::new(1, 9))), "phantoms");
     for new in 1..8 {
         assert_eq!(sound(new), Ok(Some(EntryId::new(2, new))));
-        let refused = phantom(new).expect_err("a tail that nothing leads to");
-        assert!(refused.contains("a later batch"), "{refused}");
+        let rejected = phantom(new).expect_err("a tail that nothing leads to");
+        assert!(rejected.contains("a later batch"), "{rejected}");
     }
     assert_eq!(phantom(9), Ok(Some(EntryId::new(2, 9))), "nothing is left of the tail");
 }
@@ -87,7 +87,7 @@ fn bugs_of_other_layers_break_no_promise_of_the_log() {
     assert_eq!(found_with(Bug::WipedNodeReturns, 200), None);
 }
 
-/// Appends one entry whose only sync fails, as Linux lets it fail: the next sync says yes without the bytes.
+/// Appends one entry whose sync fails as on Linux: the next sync succeeds without writing the data.
 fn append_with_a_lost_sync(bug: Bug) -> (bool, Option<EntryId>) {
     let _alone = ONE_AT_A_TIME.lock();
     seeded::choose(bug);
@@ -96,17 +96,17 @@ fn append_with_a_lost_sync(bug: Bug) -> (bool, Option<EntryId>) {
     append(&first.log, vec![entry(1, 0, 100)]).expect("the segment exists now");
     // The write, then the sync.
     fs.fail(Failure::LostSync(1));
-    let confirmed = append(&first.log, vec![entry(1, 1, 100)]).is_ok();
+    let acknowledged = append(&first.log, vec![entry(1, 1, 100)]).is_ok();
     first.log.stop();
     let after = open(Arc::new(fs.power_cut(1))).expect("opens");
-    (confirmed, after.log.last())
+    (acknowledged, after.log.last())
 }
 
 #[test]
-fn a_failed_sync_that_is_tried_again_confirms_what_is_lost() {
+fn retried_sync_acknowledges_lost_entries() {
     let kept = Some(EntryId::new(1, 0));
     assert_eq!(append_with_a_lost_sync(Bug::ConfirmBeforeCommit), (false, kept), "without the bug: told");
-    assert_eq!(append_with_a_lost_sync(Bug::FailedSyncRetried), (true, kept), "confirmed, and not there");
+    assert_eq!(append_with_a_lost_sync(Bug::FailedSyncRetried), (true, kept), "acknowledged, and not there");
 }
 
 /// Flips a bit of an item's body on the disk and reads the item.
@@ -133,8 +133,8 @@ fn read_of_a_flipped_bit(bug: Bug) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn an_item_whose_checksum_is_not_verified_is_handed_out_broken() {
-    assert_eq!(read_of_a_flipped_bit(Bug::ConfirmBeforeCommit), None, "without the bug: refused");
+fn unverified_item_is_returned_corrupt() {
+    assert_eq!(read_of_a_flipped_bit(Bug::ConfirmBeforeCommit), None, "without the bug: rejected");
     let broken = read_of_a_flipped_bit(Bug::ChecksumNotVerified).expect("handed out");
     assert_ne!(broken, [7; 100]);
 }

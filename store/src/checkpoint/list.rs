@@ -210,7 +210,7 @@ mod tests {
     fn large_state_is_verified_quickly_and_completely() {
         use std::os::unix::fs::FileExt;
         const BYTES: usize = 64 << 20;
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let block: Vec<u8> = (0..BYTES).map(|at| u8::try_from(at % 251).expect("small")).collect();
         let crc = crc32c::crc32c(&block);
         let file = |number: usize| {

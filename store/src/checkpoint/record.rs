@@ -36,7 +36,7 @@ pub(super) const RECORD_LEN: usize = 56;
 pub struct CheckpointRecord {
     /// The durable vote.
     pub vote: Option<VoteRecord>,
-    /// CommitLog offset behind the frame of the newest applied entry.
+    /// CommitLog offset after the frame of the newest applied entry.
     pub log_end: LogOffset,
     /// The head_crc of that frame.
     pub chain: u32,
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn older_vote_is_refused() {
+    fn older_vote_is_rejected() {
         let path = Path::new("record");
         let vote = |term, committed| Some(VoteRecord { term, node: 1, committed });
         record().check_vote(path, vote(7, true)).expect("the same");

@@ -79,7 +79,7 @@ impl LogEntry {
         EntryId { term: self.term, index: self.index }
     }
 
-    /// Bytes of its frame: header, body and padding.
+    /// Returns the bytes of its frame: header, body and padding.
     #[must_use]
     pub fn frame_len(&self) -> u64 {
         padded(FRAME_HEADER_LEN + self.body.len()) as u64
@@ -141,11 +141,11 @@ pub type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub struct CommitLogConfig {
     /// Bytes of a segment; a constant of the group, multiple of 8, at least the frame limit.
     pub segment_size: u64,
-    /// Greatest frame with header and padding, bytes; a constant of the group. Default 8 MiB.
+    /// Maximum frame with header and padding, bytes; a constant of the group. Default 8 MiB.
     pub frame_limit: u32,
     /// Bytes of recent entries cached in memory; unflushed entries may exceed it. Default 16 MiB.
     pub ring_bytes: usize,
-    /// Greatest write batch, bytes; at most (and by default) 16 MiB, at least the frame limit.
+    /// Maximum write batch, bytes; at most (and by default) 16 MiB, at least the frame limit.
     pub write_batch_bytes: usize,
     /// Maximum bytes zeroed ahead of a busy writer; 0 disables it. Default 64 MiB.
     pub zero_ahead_bytes: u64,
@@ -211,7 +211,7 @@ pub struct RecoveryReport {
     pub end: LogOffset,
     /// Last entry accepted.
     pub last: Option<EntryId>,
-    /// Bytes of an unfinished write batch that were zeroed behind the end.
+    /// Bytes of an unfinished write batch that were zeroed after the end.
     pub torn_bytes: u64,
     /// An open truncation was finished.
     pub finished_truncation: bool,

@@ -123,12 +123,12 @@ pub(crate) enum NotAFrame {
 }
 
 impl FrameHeader {
-    /// Bytes of the whole frame.
+    /// Returns the bytes of the whole frame.
     pub(crate) const fn total_len(&self) -> u64 {
         frame_len(self.body_len as usize)
     }
 
-    /// Offset behind the frame.
+    /// Returns the offset after the frame.
     pub(crate) const fn end(&self) -> LogOffset {
         LogOffset(self.offset.0 + self.total_len())
     }

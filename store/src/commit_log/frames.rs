@@ -23,7 +23,7 @@ pub struct FrameRun {
     pub start: LogOffset,
     /// The frames.
     pub bytes: Bytes,
-    /// Offset behind the last frame: where the next run is read from.
+    /// Offset after the last frame: where the next run is read from.
     pub next: LogOffset,
 }
 

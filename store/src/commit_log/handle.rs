@@ -139,7 +139,7 @@ impl CommitLog {
     /// they are durable. On error nothing is appended and `done` is not called. An empty append acts as a
     /// flush barrier.
     ///
-    /// The write queue is unbounded: callers apply backpressure using [`Self::unflushed_bytes`].
+    /// Returns the write queue is unbounded: callers apply backpressure using [`Self::unflushed_bytes`].
     pub fn append(&self, entries: Vec<AppendEntry>, done: FlushCallback) -> Result<()> {
         let shared = self.shared();
         let mut tail = shared.tail.lock();

@@ -31,7 +31,7 @@ pub struct SegmentOutline {
     pub first: EntryId,
     /// Its last entry.
     pub last: EntryId,
-    /// Offset behind the last entry's frame.
+    /// Offset after the last entry's frame.
     pub end: LogOffset,
     /// head_crc of the frame before the segment.
     pub prev_crc: u32,

@@ -22,7 +22,7 @@ const HOLE: u8 = 0xFF;
 /// Reads a segment from front to back through a window.
 pub(super) struct Scanner<'a> {
     pub(super) segment: &'a Segment,
-    /// Offset behind the file's last byte.
+    /// Offset after the file's last byte.
     pub(super) file_end: LogOffset,
     window: Vec<u8>,
     window_at: u64,

@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn a_start_does_not_depend_on_the_size_of_the_log() {
         use super::super::{CommitLog, CommitLogConfig};
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let config = CommitLogConfig { chain_start: 5, ..CommitLogConfig::default() };
         let last = sparse_log(dir.path(), &config, 20);
         let open = || {

@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(parse_file("00000000000006000020"), None, "no file begins there");
         assert_eq!(parse_file("6000000"), None);
         assert_eq!(parse_topic_dir("7-2"), Some((7, 2)));
-        assert_eq!(parse_topic_dir("07-2"), None, "one folder has one name");
+        assert_eq!(parse_topic_dir("07-2"), None, "one directory has one name");
         assert_eq!(parse_topic_dir("7"), None);
     }
 }

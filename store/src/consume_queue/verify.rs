@@ -41,7 +41,7 @@ pub struct QueueRun {
 }
 
 impl QueueRun {
-    /// True if no message of the segment is in the queue.
+    /// Returns whether no message of the segment is in the queue.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.first >= self.next

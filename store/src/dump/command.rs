@@ -14,7 +14,7 @@ use crate::{FileSystem, LogOffset, OsFileSystem, StoreError};
 /// Options of the command.
 #[derive(Clone, Debug, Args)]
 pub struct Arguments {
-    /// The data folder
+    /// The data directory
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// Groups to dump; all by default

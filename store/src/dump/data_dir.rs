@@ -1,4 +1,4 @@
-//! All groups of a stopped node's data folder.
+//! All groups of a stopped node's data directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::{FileSystem, StoreError};
 /// A request to dump a data directory.
 #[derive(Clone, Debug)]
 pub struct DataDirDump {
-    /// The data folder.
+    /// The data directory.
     pub data: PathBuf,
     /// Groups; all when empty.
     pub groups: Vec<String>,
@@ -29,7 +29,7 @@ pub enum DumpError {
     /// There is no group in it.
     #[error("{} holds no group{}", data.display(), if named.is_empty() { String::new() } else { format!(" of {named:?}") })]
     Nothing {
-        /// The folder.
+        /// The directory.
         data: PathBuf,
         /// The requested groups that were not found.
         named: Vec<String>,
@@ -53,7 +53,7 @@ impl DataDirDump {
             false => None,
         };
         let groups = find_groups(fs.as_ref(), &self.data, &self.groups)?;
-        let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a folder".as_ref(), e))?;
+        let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a directory".as_ref(), e))?;
         for (name, path) in groups {
             emit(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
             dump(fs, &path, scratch.path(), &self.wanted, describe, emit)?;

@@ -97,7 +97,7 @@ impl CrashingFs {
         self.state.lock().stalled_syncs
     }
 
-    /// A copy of the disk and its cache, so that one history can end in several ways.
+    /// Returns a copy of the disk and its cache, so that one history can end in several ways.
     #[must_use]
     pub fn fork(&self) -> Self {
         let state = self.state.lock();
@@ -163,7 +163,7 @@ impl CrashingFs {
     /// Simulates a write to bad blocks: a full overwrite repairs one, a partial one fails reading the rest.
     fn write_bad(&self, inode: usize, from: u64, to: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        // Behind the file's end there is nothing to read.
+        // After the file's end there is nothing to read.
         let to_end = to >= state.disk.len(inode);
         let whole = from.div_ceil(BLOCK)..if to_end { to.div_ceil(BLOCK) } else { to / BLOCK };
         state.bad.retain(|(of, block)| *of != inode || !whole.contains(block));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn renames_and_removals_may_be_undone_until_the_folder_is_synced() {
+    fn renames_and_removals_may_be_undone_until_the_directory_is_synced() {
         let (a, b) = (Path::new("/a"), Path::new("/b"));
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..50 {

@@ -26,9 +26,9 @@ pub enum Op {
     },
     /// fdatasync or fsync of a file.
     Sync(PathBuf),
-    /// fsync of a folder.
+    /// fsync of a directory.
     SyncDir(PathBuf),
-    /// A file or folder was removed.
+    /// A file or directory was removed.
     Remove(PathBuf),
     /// Any other change of the path.
     Other(&'static str, PathBuf),
@@ -39,7 +39,7 @@ pub enum Op {
 pub enum Event {
     /// The call of that number began.
     Begin(u64, Op),
-    /// It returned; true if it succeeded.
+    /// It returned; returns whether it succeeded.
     End(u64, bool),
     /// A marker added by the test.
     Mark(String),

@@ -16,7 +16,7 @@ pub enum Bad {
     Empty,
     /// Random bytes of the same length.
     Random,
-    /// A folder of its name.
+    /// A directory of its name.
     Folder,
     /// The file of that name of another node.
     Foreign,
@@ -33,11 +33,11 @@ impl Bad {
 /// A populated data directory and the sources of replacement files.
 #[derive(Clone, Debug)]
 pub struct UsedDir {
-    /// A copy of the folder of a node that was stopped.
+    /// A copy of the directory of a node that was stopped.
     pub used: PathBuf,
     /// A copy of it as it was before its newest checkpoint.
     pub older: PathBuf,
-    /// The folder of another node.
+    /// The directory of another node.
     pub foreign: PathBuf,
 }
 

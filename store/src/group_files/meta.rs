@@ -9,7 +9,7 @@
 //!  physical_start u64 · chain_start u32
 //!  intent                                      0 | 1 (truncation), cut u64, first u64, old_end u64, head_crc u32
 //!                                                | 2 (install), term u64, index u64, physical start u64, chain start u32
-//!  damage                                      count u16, each: offset u64, len u64, chain_before u32, chain_after u32
+//!  corruption                                      count u16, each: offset u64, len u64, chain_before u32, chain_after u32
 //!  lost tail, only while there is one          term u64, index u64 · synced: 0 | 1, term u64, index u64
 //!  little-endian, one after the other
 //! ```
@@ -41,7 +41,7 @@ pub enum Intent {
     Install(Install),
 }
 
-/// Frames of the log that a read found damaged.
+/// Frames of the log that a read found corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CorruptRange {
     /// First byte.
@@ -50,12 +50,12 @@ pub struct CorruptRange {
     pub len: u64,
     /// head_crc of the frame before the range.
     pub chain_before: u32,
-    /// prev_crc of the frame behind the range.
+    /// prev_crc of the frame after the range.
     pub chain_after: u32,
 }
 
 impl CorruptRange {
-    /// Offset behind the range.
+    /// Returns the offset after the range.
     #[must_use]
     pub const fn end(&self) -> LogOffset {
         LogOffset(self.offset.0 + self.len)
@@ -84,7 +84,7 @@ pub struct GroupMeta {
     pub members: Vec<String>,
     /// Bytes of a segment, fixed at bootstrap.
     pub segment_size: u64,
-    /// Greatest frame in bytes, fixed at bootstrap.
+    /// Maximum frame in bytes, fixed at bootstrap.
     pub frame_limit: u32,
     /// Id of this member; 0 while a node waits to be added.
     pub node_id: u64,
@@ -102,7 +102,7 @@ pub struct GroupMeta {
     pub chain_start: u32,
     /// A change that has begun.
     pub intent: Option<Intent>,
-    /// Damage that reads have found.
+    /// Corruption that reads have found.
     pub damage: Vec<CorruptRange>,
     /// Set by recovery; the log's owner clears it once the entries are restored or known to be uncommitted.
     pub lost_tail: Option<LostTail>,
@@ -144,7 +144,7 @@ impl GroupMeta {
         out.extend_from_slice(&physical_start.0.to_le_bytes());
         out.extend_from_slice(&chain_start.to_le_bytes());
         put_intent(&mut out, intent.as_ref());
-        put_count(&mut out, "damaged ranges", damage.len())?;
+        put_count(&mut out, "corrupt ranges", damage.len())?;
         for range in damage {
             out.extend_from_slice(&range.offset.0.to_le_bytes());
             out.extend_from_slice(&range.len.to_le_bytes());
@@ -332,7 +332,7 @@ mod tests {
             let bytes = meta.encode().expect("small");
             assert_eq!(GroupMeta::decode(&bytes).as_ref(), Ok(&meta));
             for len in 0..bytes.len() {
-                assert!(GroupMeta::decode(&bytes[..len]).is_err(), "cut to {len} bytes");
+                assert!(GroupMeta::decode(&bytes[..len]).is_err(), "truncated to {len} bytes");
             }
             let next =
                 matches!(meta.intent, Some(Intent::Truncate { .. })).then_some(Intent::Install(install));

@@ -118,7 +118,7 @@ impl GroupFiles {
         })
     }
 
-    /// The file layer.
+    /// Returns the file layer.
     #[must_use]
     pub fn fs(&self) -> &Arc<dyn FileSystem> {
         &self.fs
@@ -129,13 +129,13 @@ impl GroupFiles {
         self.lock_files.lock()
     }
 
-    /// The group's folder.
+    /// Returns the group's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The file of the meta record.
+    /// Returns the file of the meta record.
     #[must_use]
     pub fn meta_path(&self) -> PathBuf {
         self.dir.join("raft").join("meta")
@@ -152,19 +152,19 @@ impl GroupFiles {
         Ok(path)
     }
 
-    /// Last meta that was saved. Never waits for the disk.
+    /// Returns the last meta that was saved. Never waits for the disk.
     #[must_use]
     pub fn meta(&self) -> Option<GroupMeta> {
         self.meta.value.read().clone()
     }
 
-    /// Last entry that is durably purged. Never waits for the disk.
+    /// Returns the last entry that is durably purged. Never waits for the disk.
     #[must_use]
     pub fn purged(&self) -> Option<crate::EntryId> {
         self.meta.value.read().as_ref().and_then(|meta| meta.purged)
     }
 
-    /// Ranges of the log that are noted as damaged. Never waits for the disk.
+    /// Ranges of the log that are recorded as corrupt. Never waits for the disk.
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
         self.meta.value.read().as_ref().map(|meta| meta.damage.clone()).unwrap_or_default()
@@ -191,7 +191,7 @@ impl GroupFiles {
         Ok(())
     }
 
-    /// Last vote that was saved. Never waits for the disk.
+    /// Returns the last vote that was saved. Never waits for the disk.
     #[must_use]
     pub fn vote(&self) -> Option<VoteRecord> {
         *self.vote.value.read()

@@ -28,7 +28,7 @@ const SLOT_B: u64 = SLOT_LEN as u64;
 const HEADER_LEN: usize = 24;
 const MAGIC: &[u8; 4] = b"MQS1";
 
-/// Greatest payload of a record.
+/// Maximum payload of a record.
 pub(crate) const PAYLOAD_MAX: usize = SLOT_LEN - HEADER_LEN;
 
 /// A record in two slots.
@@ -45,7 +45,7 @@ enum Slot {
 }
 
 impl TwoSlots {
-    /// Opens or creates the file, brings both slots to the newer record, and syncs it. The caller syncs the folder.
+    /// Opens or creates the file, brings both slots to the newer record, and syncs it. The caller syncs the directory.
     pub(crate) fn open(fs: &dyn FileSystem, path: &Path) -> Result<(Self, Option<Vec<u8>>)> {
         let file = fs.open(path, OpenMode::Create)?;
         let mut bytes = vec![0; 2 * SLOT_LEN];
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn one_corrupt_slot_is_tolerated_but_two_are_not() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("record");
         let (mut slots, none) = TwoSlots::open(&OsFileSystem, &path).expect("created");
         assert_eq!(none, None);
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_crash_between_the_slots_keeps_the_newer_record() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("record");
         let (mut slots, _) = TwoSlots::open(&OsFileSystem, &path).expect("created");
         slots.write(b"old").expect("written");

@@ -7,11 +7,11 @@
 //!            44 first u32 · last u32                  seconds since 1970 of the oldest and the newest entry
 //!            52 zero u32 · entries u64
 //! block k     up to 255 times { hash u64, place u32, seconds u32 }       place = (offset of the item's body - segment) / 8
-//! each block: 4,096 bytes, zero behind its content, the last 4 bytes crc32c of segment, block number and the rest
+//! each block: 4,096 bytes, zero after its content, the last 4 bytes crc32c of segment, block number and the rest
 //! little-endian
 //! ```
 //!
-//! What always holds: every block but the last is full; the file has exactly the blocks that `entries` needs.
+//! Invariants: every block but the last is full; the file has exactly the blocks that `entries` needs.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};

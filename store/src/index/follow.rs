@@ -67,7 +67,7 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Waits before a retry. Returns true if the index was closed.
+/// Waits before a retry. Returns returns whether the index was closed.
 fn backoff(shared: &Shared, error: StoreError) -> bool {
     let deadline = Instant::now() + RETRY;
     let mut progress = shared.progress.lock();
@@ -125,7 +125,7 @@ fn validate(shared: &Shared, name: &str, file: IndexFile) -> Result<IndexFile, S
     if valid {
         return Ok(file);
     }
-    let found = format!("{name} for {from} to {to} behind {chain:08x}");
+    let found = format!("{name} for {from} to {to} after {chain:08x}");
     Err(StoreError::corrupt(&file.path, 0, "an index of this log", found))
 }
 

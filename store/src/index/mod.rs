@@ -169,7 +169,7 @@ impl Index {
         self.shared.progress.lock().covered
     }
 
-    /// Bytes of log that are applied and not yet indexed.
+    /// Returns the bytes of log that are applied and not yet indexed.
     #[must_use]
     pub fn lag(&self) -> u64 {
         let progress = self.shared.progress.lock();

@@ -46,7 +46,7 @@ impl Source {
         }
     }
 
-    /// Places of a hash, rising, stored within `seconds`.
+    /// Offsets of a hash, ascending, stored within `seconds`.
     pub fn offsets(
         &self,
         fs: &dyn FileSystem,

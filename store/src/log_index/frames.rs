@@ -3,11 +3,11 @@
 use super::run::Mark;
 use crate::{EntryId, LogIndex, LogOffset, Term};
 
-/// The frames of one segment: index and term of each, places of some.
+/// The frames of one segment: index and term of each, offsets of some.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frames {
     pub(crate) base: u64,
-    /// Offset behind the last frame.
+    /// Offset after the last frame.
     pub(crate) end: u64,
     /// Index of the first frame, which lies at `base`.
     pub(crate) first: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Frames {
     pub(crate) count: u32,
     /// First index of each term, beginning with that of the first frame.
     pub(crate) terms: Vec<(u64, Term)>,
-    /// Places, rising; the first and the last frame's are among them.
+    /// Offsets, ascending; the first and the last frame's are among them.
     pub(crate) marks: Vec<Mark>,
 }
 
@@ -32,17 +32,17 @@ impl Frames {
     }
 }
 
-/// A range of frames, one behind the other in one segment.
+/// A range of frames, one after the other in one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     /// A frame's first byte.
     pub(crate) start: LogOffset,
     /// Frames between `start` and the first one asked for.
     pub(crate) skip: u64,
-    /// Where the last frame ends, if all places are known; else where the segment's frames end.
+    /// Where the last frame ends, if all offsets are known; else where the segment's frames end.
     pub(crate) end: LogOffset,
-    /// Frames from the first one asked for on: as many as there are if all places are known, else at most so many.
+    /// Frames from the first one asked for on: as many as there are if all offsets are known, else at most so many.
     pub(crate) frames: u64,
-    /// All places are known.
+    /// All offsets are known.
     pub(crate) exact: bool,
 }

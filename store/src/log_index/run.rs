@@ -1,4 +1,4 @@
-//! The places of one segment's entries.
+//! The offsets of one segment's entries.
 
 /// One place is kept per so many bytes of a sealed segment.
 pub(crate) const MARK_BYTES: u64 = 64 << 10;
@@ -15,18 +15,18 @@ pub(crate) struct Mark {
 
 /// Entries of one segment, without a hole.
 ///
-/// What always holds: where `dense_from` is not 0, the first mark is entry 0 and the last one is entry `dense_from - 1`.
+/// Invariants: where `dense_from` is not 0, the first mark is entry 0 and the last one is entry `dense_from - 1`.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) first: u64,
     pub(super) base: u64,
-    /// Known places of the entries below `dense_from`, rising.
+    /// Known offsets of the entries below `dense_from`, ascending.
     pub(super) marks: Vec<Mark>,
     /// Entries from this one on are all known.
     pub(super) dense_from: u32,
     /// (offset - base) / 8 of each entry from `dense_from` on.
     pub(super) offsets: Vec<u32>,
-    /// Offset behind the last entry.
+    /// Offset after the last entry.
     pub(super) end: u64,
 }
 
@@ -39,7 +39,7 @@ impl Run {
         self.first + self.count() as u64
     }
 
-    /// Greatest entry at or below `at` whose place is known, and that place.
+    /// Maximum entry at or below `at` whose place is known, and that place.
     pub(super) fn known(&self, at: usize) -> Mark {
         match at.checked_sub(self.dense_from as usize).and_then(|dense| self.offsets.get(dense)) {
             Some(unit) => Mark { at: at as u32, unit: *unit },
@@ -50,13 +50,13 @@ impl Run {
         }
     }
 
-    /// Offset of the entry, if it is known.
+    /// Returns the offset of the entry, if it is known.
     pub(super) fn offset(&self, at: usize) -> Option<u64> {
         let mark = self.known(at);
         (mark.at as usize == at && at < self.count()).then(|| self.base + u64::from(mark.unit) * 8)
     }
 
-    /// Offset behind the entry, if it is known.
+    /// Returns the offset after the entry, if it is known.
     pub(super) fn end_of(&self, at: usize) -> Option<u64> {
         if at + 1 == self.count() { Some(self.end) } else { self.offset(at + 1) }
     }

@@ -5,7 +5,7 @@
 //!  <group>/consumequeue    <group>/consumequeue.new    (neither: a group without queues)
 //!  <group>/state           <group>/state.new
 //!
-//!  X.old removed ──► intent synced ──► per folder: X → X.old, synced, X.new → X, synced ──► meta synced, without intent
+//!  X.old removed ──► intent synced ──► per directory: X → X.old, synced, X.new → X, synced ──► meta synced, without intent
 //!  ──► X.old removed
 //! ```
 //!
@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::group_files::{GroupFiles, GroupMeta, Intent};
 use crate::{EntryId, LogOffset, StoreError};
 
-/// Folders of a group that a snapshot replaces as a whole.
+/// Directories of a group that a snapshot replaces as a whole.
 const DIRS: [&str; 3] = ["commitlog", "consumequeue", "state"];
 /// The one that a group without queues lacks.
 const QUEUES: &str = "consumequeue";
@@ -115,7 +115,7 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
         let Paths { present, new, old: _ } = paths(files, name);
         let needed = name != QUEUES || fs.exists(&present)?;
         if needed && !fs.exists(&new)? {
-            return Err(StoreError::corrupt(&new, 0, "a staged folder", "none"));
+            return Err(StoreError::corrupt(&new, 0, "a staged directory", "none"));
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ const READ_BYTES: usize = 1 << 20;
 /// A file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShippedFile {
-    /// Below the group's folder.
+    /// Below the group's directory.
     pub path: PathBuf,
     /// Valid bytes.
     pub len: u64,
@@ -31,7 +31,7 @@ pub struct ShippedFile {
 pub struct Manifest {
     /// S.
     pub snapshot: EntryId,
-    /// Behind the frame of S.
+    /// After the frame of S.
     pub log_end: LogOffset,
     /// head_crc of the frame of S.
     pub chain: u32,
@@ -49,13 +49,13 @@ impl Manifest {
         Ok(Self { snapshot: pin.applied, log_end, chain, segments, files: Vec::new() })
     }
 
-    /// Where the log begins.
+    /// Returns where the log begins.
     #[must_use]
     pub fn physical_start(&self) -> LogOffset {
         self.segments.first().map_or(self.log_end, |first| first.base)
     }
 
-    /// Bytes of everything.
+    /// Returns the bytes of everything.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let log: u64 = self.segments.iter().map(|segment| segment.end.0 - segment.base.0).sum();
@@ -92,7 +92,7 @@ impl Manifest {
                 && next.prev_crc == before.chain
                 && next.first.index.0 == before.last.index.0 + 1;
             if !follows {
-                return invalid(format!("a segment behind {before:?}"), format!("{next:?}"));
+                return invalid(format!("a segment after {before:?}"), format!("{next:?}"));
             }
         }
         self.check_files()

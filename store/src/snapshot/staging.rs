@@ -107,7 +107,7 @@ impl Staging {
         Ok(staging)
     }
 
-    /// The manifest.
+    /// Returns the manifest.
     #[must_use]
     pub const fn manifest(&self) -> &Manifest {
         &self.manifest
@@ -234,7 +234,7 @@ impl Staging {
         self.path(&Path::new(COMMITLOG).join(segment_name(outline.base)))
     }
 
-    /// True if the segment was fetched already; then it is synced.
+    /// Returns whether the segment was fetched already; then it is synced.
     fn has_segment(&self, outline: &SegmentOutline) -> Result<bool> {
         let path = self.segment_path(outline);
         if !self.fs().exists(&path)? {
@@ -248,7 +248,7 @@ impl Staging {
         Ok(complete)
     }
 
-    /// True if the file was fetched already; then it is synced.
+    /// Returns whether the file was fetched already; then it is synced.
     fn has_file(&self, shipped: &ShippedFile) -> Result<bool> {
         let path = self.path(&shipped.path);
         if !self.fs().exists(&path)? || self.fs().len(&path)? != shipped.len {
@@ -373,7 +373,7 @@ fn put(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> Result<()> {
     file.sync_all()
 }
 
-/// Makes all names below a folder durable.
+/// Makes all names below a directory durable.
 fn sync_dirs(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
     for name in fs.read_dir(dir)? {
         let path = dir.join(name);

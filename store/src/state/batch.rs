@@ -89,31 +89,31 @@ impl WriteBatch {
         self.membership = Some(bytes.to_vec());
     }
 
-    /// The entry set by [`WriteBatch::set_applied`].
+    /// Returns the entry set by [`WriteBatch::set_applied`].
     #[must_use]
     pub fn applied(&self) -> Option<EntryId> {
         self.applied
     }
 
-    /// The bytes set by [`WriteBatch::set_membership`].
+    /// Returns the bytes set by [`WriteBatch::set_membership`].
     #[must_use]
     pub fn membership(&self) -> Option<&[u8]> {
         self.membership.as_deref()
     }
 
-    /// Whether writing it would change nothing.
+    /// Returns whether writing it would change nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.applied.is_none() && self.membership.is_none()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the bytes of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Number of puts and deletes.
+    /// Returns the number of puts and deletes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ops.len()
@@ -127,7 +127,7 @@ impl WriteBatch {
         self.membership = None;
     }
 
-    /// The changes in the order in which they were added; of two changes of a key the later one counts.
+    /// Returns the changes in the order in which they were added; of two changes of a key the later one counts.
     pub fn changes(&self) -> impl Iterator<Item = Change<'_>> {
         self.ops.iter().map(|op| {
             let key_end = op.start as usize + op.key_len as usize;

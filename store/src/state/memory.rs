@@ -1,6 +1,6 @@
 //! State in memory, for tests, the simulation and `mqbroker dev --memory`.
 //!
-//! Its checkpoint is a folder with one file `state`:
+//! Its checkpoint is a directory with one file `state`:
 //!
 //! ```text
 //! "MQKV" | version u16 | families u16 | family*families | crc32c u32 of all before it      little-endian

@@ -40,7 +40,7 @@ pub(crate) const MEMBERSHIP: &[u8] = b"membership";
 /// An implementation must guarantee: keys are ordered as bytes; a write is seen whole or not at all by any single
 /// `get` or `scan`; a checkpoint shows exactly the writes that returned before it began.
 pub trait State: Send + Sync + fmt::Debug {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Visits the keys in `from..to` (to the end without `to`) in order, until `visit` says false. `visit` must not
@@ -59,11 +59,11 @@ pub trait State: Send + Sync + fmt::Debug {
     /// Applies the batch atomically. Not durable until the next checkpoint.
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError>;
 
-    /// Writes the present state into the folder `path`, which must not exist yet, and syncs every file in it and the
-    /// folder itself. Only the writing thread calls it.
+    /// Writes the present state into the directory `path`, which must not exist yet, and syncs every file in it and the
+    /// directory itself. Only the writing thread calls it.
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError>;
 
-    /// Number of families that the owner named; the store's own one has this index.
+    /// Returns the number of families that the owner named; the store's own one has this index.
     fn families(&self) -> usize;
 }
 
@@ -115,6 +115,6 @@ mod tests {
     fn applied_entry_round_trips() {
         let id = EntryId::new(u64::MAX - 1, 1 << 40);
         assert_eq!(decode_applied(&encode_applied(id)).expect("16 bytes"), id);
-        decode_applied(b"short").expect_err("a damaged entry is not index 0");
+        decode_applied(b"short").expect_err("a corrupt entry is not index 0");
     }
 }

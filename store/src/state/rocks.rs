@@ -30,7 +30,7 @@ const BACKGROUND_JOBS: i32 = 2;
 /// A manifest above this is rewritten; it is copied into each checkpoint.
 const MANIFEST_BYTES: usize = 1 << 20;
 
-/// A [`State`] in a RocksDB folder.
+/// A [`State`] in a RocksDB directory.
 pub struct RocksState {
     fs: Arc<dyn FileSystem>,
     path: PathBuf,
@@ -48,7 +48,7 @@ impl fmt::Debug for RocksState {
 impl RocksState {
     /// Opens the RocksDB in `path`; makes an empty one only with `create`.
     ///
-    /// With `create` false a folder that holds no RocksDB is an error, so that a damaged state is never replaced by
+    /// With `create` false a directory that holds no RocksDB is an error, so that a corrupt state is never replaced by
     /// an empty one.
     pub fn open(
         fs: Arc<dyn FileSystem>,

@@ -1,4 +1,4 @@
-//! Checkpoint and restart: whatever step a crash hits, the restart finds the older or the newer checkpoint whole.
+//! After a crash at any step, a restart finds either the older or the newer checkpoint intact.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const BACKENDS: &[Backend] = &[Backend::Memory, Backend::Rocks];
 #[cfg(not(feature = "rocksdb"))]
 const BACKENDS: &[Backend] = &[Backend::Memory];
 
-/// Lets a number of changing calls through, then refuses everything: the process is dead from there on.
+/// Allows a number of mutating operations, then fails all others to simulate a crash.
 #[derive(Clone, Debug)]
 struct StoppingFs {
     left: Arc<AtomicUsize>,
@@ -121,7 +121,7 @@ fn record(index: u64) -> CheckpointRecord {
     CheckpointRecord { vote: Some(vote()), log_end: LogOffset(index * 100), chain: index as u32 }
 }
 
-/// Opens everything as a restart does: state first, then the queues cut to the state's next offsets.
+/// Opens the state and truncates the queues to it, as a restart does.
 fn open(fs: &Arc<dyn FileSystem>, dir: &Path, backend: Backend) -> Result<Node> {
     let store = StateStore::open(fs.clone(), &dir.join("state"), FAMILIES, backend)?;
     let queues = QueueTable::open(fs.clone(), &dir.join("consumequeue"))?;
@@ -146,7 +146,7 @@ fn apply(node: &Node, index: u64) -> Result<()> {
     node.queues.publish()
 }
 
-/// What the state and the queue show must be the log up to one entry, and the queue must go on from there.
+/// Asserts that the state and queue reflect the same log prefix, and that the queue accepts the next unit.
 fn assert_consistent(node: &Node) -> u64 {
     let entries = node.store.applied().expect("applied").map_or(0, |id| id.index.0 + 1);
     assert_eq!(node.queues.range(QUEUE).1, QueueOffset(entries), "queue and state show the same entries");
@@ -173,7 +173,7 @@ fn assert_consistent(node: &Node) -> u64 {
 
 fn checkpoints(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = std::fs::read_dir(dir.join("state"))
-        .expect("state folder")
+        .expect("state directory")
         .map(|entry| entry.expect("entry").file_name().into_string().expect("ascii"))
         .filter(|name| name != "live")
         .collect();
@@ -213,7 +213,7 @@ fn restart_begins_at_the_newest_checkpoint() {
         assert_eq!(assert_consistent(&node), 12, "the thirteenth entry comes from the log again");
         assert_eq!(node.store.newest_record(), Some(record(11)));
         for index in 12..20 {
-            apply(&node, index).expect("replay goes on");
+            apply(&node, index).expect("replay continues");
         }
         assert_eq!(assert_consistent(&node), 20);
     }
@@ -265,7 +265,7 @@ fn an_unfinished_checkpoint_is_not_used() {
         apply(&node, 0).expect("apply");
         let pending =
             node.store.begin_checkpoint(&node.queues, record(0)).expect("begin").expect("something new");
-        // The apply thread goes on meanwhile; none of this may get into the checkpoint.
+        // Entries applied while the checkpoint is pending must not be included.
         apply(&node, 1).expect("apply");
         pending.finish(&node.store, &node.queues).expect("finish");
         apply(&node, 2).expect("apply");
@@ -299,7 +299,7 @@ fn files_of_a_removed_topic_stay_for_the_older_checkpoint() {
 }
 
 #[test]
-fn a_queue_that_the_newest_checkpoint_does_not_name_goes_with_the_next_one() {
+fn unlisted_queue_is_deleted_by_the_next_checkpoint() {
     let dir = tempfile::tempdir().expect("temp dir");
     let directory = dir.path().join("consumequeue/1-1");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
@@ -336,9 +336,9 @@ fn flip(path: &Path) {
         .expect("write back");
 }
 
-/// The newest checkpoint damaged: the older one. Both damaged: an error, never an empty start.
+/// Falls back to the older checkpoint if the newest is corrupt, and fails if both are.
 #[test]
-fn a_damaged_checkpoint_is_passed_over_and_never_started_empty() {
+fn corrupt_checkpoint_is_skipped_and_state_never_starts_empty() {
     for (backend, part) in [
         (Backend::Memory, "record"),
         (Backend::Memory, "files"),
@@ -368,7 +368,7 @@ fn a_damaged_checkpoint_is_passed_over_and_never_started_empty() {
                     let node = opened.expect("the older one is used");
                     assert_eq!(assert_consistent(&node), 8, "the state of the older checkpoint");
                 } else {
-                    let error = opened.expect_err("damage is not started with");
+                    let error = opened.expect_err("corruption is not started with");
                     assert!(matches!(error, StoreError::StateDamaged { .. }), "{error}");
                     assert!(error.to_string().contains(part), "names the file: {error}");
                 }
@@ -378,7 +378,7 @@ fn a_damaged_checkpoint_is_passed_over_and_never_started_empty() {
 }
 
 #[test]
-fn what_was_passed_over_is_made_again() {
+fn skipped_checkpoint_is_recreated() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().expect("temp dir");
         run(&os(), dir.path(), *backend).expect("run");
@@ -387,7 +387,7 @@ fn what_was_passed_over_is_made_again() {
         for index in 8..12 {
             apply(&node, index).expect("apply again");
         }
-        node.store.checkpoint(&node.queues, record(11)).expect("in the place of the damaged one");
+        node.store.checkpoint(&node.queues, record(11)).expect("in the place of the corrupt one");
         drop(node);
         let node = open(&os(), dir.path(), *backend).expect("open");
         assert_eq!(assert_consistent(&node), 12);

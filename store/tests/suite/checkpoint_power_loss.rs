@@ -1,5 +1,5 @@
-//! Checkpoints and queues when the power goes, at any call and with any part of what was unsynced lost; and the log
-//! that does not belong to a checkpoint.
+//! Checkpoints and queues survive power loss at any operation, and a log that contradicts a checkpoint is
+//! rejected.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn group(dir: &str) -> PathBuf {
     Path::new(support::GROUP).join(dir)
 }
 
-/// Topics come and go: entry `index` belongs to this queue.
+/// Returns the queue of entry `index`. Topics are deleted and recreated over time.
 fn queue_of(index: u64) -> QueueId {
     QueueId::new((index % 3) as u32, (index / 40) as u32, 0)
 }
@@ -62,7 +62,7 @@ fn apply(node: &Node, index: u64) -> Result<()> {
     batch.put(0, &key(id), &(next.0 + 1).to_be_bytes());
     batch.put(1, &index.to_be_bytes(), b"");
     if id.incarnation > 0 {
-        // The life before this one ended.
+        // The previous incarnation is deleted.
         let before = QueueId { incarnation: id.incarnation - 1, ..id };
         batch.delete(0, &key(before));
         node.queues.remove(before.topic_id, before.incarnation)?;
@@ -72,7 +72,7 @@ fn apply(node: &Node, index: u64) -> Result<()> {
     node.queues.publish()
 }
 
-/// State and queues show exactly the entries up to one; how many.
+/// Asserts that the state and queues reflect the same log prefix, and returns its length.
 fn check(node: &Node) -> u64 {
     let entries = node.store.applied().expect("applied").map_or(0, |id| id.index.0 + 1);
     let mut expected: BTreeMap<QueueId, Vec<u64>> = BTreeMap::new();
@@ -96,42 +96,42 @@ fn record() -> CheckpointRecord {
     CheckpointRecord { vote: None, log_end: LogOffset(0), chain: 0 }
 }
 
-/// Applies on from what is there; what was confirmed by a checkpoint so far is kept in `confirmed`.
-fn live(fs: &CrashingFs, dice: &mut StdRng, confirmed: &mut u64) -> Result<()> {
+/// Resumes applying entries, tracking the last checkpointed one in `acknowledged`.
+fn live(fs: &CrashingFs, dice: &mut StdRng, acknowledged: &mut u64) -> Result<()> {
     let node = open(fs)?;
     let mut index = check(&node);
-    assert!(index >= *confirmed, "{index} entries are left of {confirmed} that a checkpoint held");
+    assert!(index >= *acknowledged, "{index} entries are left of {acknowledged} that a checkpoint held");
     for _ in 0..dice.random_range(1..8) {
         for _ in 0..dice.random_range(1..20) {
             apply(&node, index)?;
             index += 1;
         }
         node.store.checkpoint(&node.queues, record())?;
-        *confirmed = index;
+        *acknowledged = index;
     }
     Ok(())
 }
 
 #[test]
-fn a_confirmed_checkpoint_survives_power_cuts_at_any_call() {
+fn a_acknowledged_checkpoint_survives_power_cuts_at_any_call() {
     let mut hit = 0;
     for seed in seeds(300) {
         let _seed = Seed(seed, "--test suite checkpoint_power_cut::");
         let mut dice = StdRng::seed_from_u64(seed);
-        let (mut fs, mut confirmed) = (CrashingFs::new(), 0);
+        let (mut fs, mut acknowledged) = (CrashingFs::new(), 0);
         for _ in 0..dice.random_range(1..6) {
             fs.fail(Failure::ForEver(dice.random_range(0..200)));
-            hit += u32::from(live(&fs, &mut dice, &mut confirmed).is_err());
+            hit += u32::from(live(&fs, &mut dice, &mut acknowledged).is_err());
             fs = if dice.random_bool(0.7) { fs.power_cut(dice.random()) } else { fs.kill() };
         }
         let node = open(&fs).expect("opens after any crash");
-        assert!(check(&node) >= confirmed);
+        assert!(check(&node) >= acknowledged);
     }
     assert!(hit > 100 || seeds(300).len() == 1, "only {hit} lives ended in the middle of something");
 }
 
 #[test]
-fn a_log_that_lost_something_is_refused() {
+fn a_log_that_lost_something_is_rejected() {
     let fs: Arc<dyn FileSystem> = Arc::new(CrashingFs::new());
     let opened =
         open_with(fs.clone(), Path::new(support::GROUP), support::config(), None).expect("open the log");
@@ -158,7 +158,7 @@ fn a_log_that_lost_something_is_refused() {
         (&made("term", EntryId::new(2, 3), last.head_crc), vote(5), "an entry of another term"),
         (&made("end", EntryId::new(6, 5), last.head_crc), vote(5), "a log that ends before it"),
     ] {
-        let refused = store.check(&opened.log, vote).expect_err(what);
-        assert!(refused.to_string().contains("record"), "{what}: {refused}");
+        let rejected = store.check(&opened.log, vote).expect_err(what);
+        assert!(rejected.to_string().contains("record"), "{what}: {rejected}");
     }
 }

@@ -15,7 +15,7 @@ fn reopen(dir: &tempfile::TempDir) -> Open {
 }
 
 fn new_log() -> (tempfile::TempDir, Open) {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let open = reopen(&dir);
     (dir, open)
 }
@@ -50,7 +50,7 @@ fn appended_entries_are_readable_at_once_and_after_a_restart_at_the_same_place()
 }
 
 #[test]
-fn places_do_not_depend_on_how_entries_came() {
+fn offsets_do_not_depend_on_batching() {
     let (_a, one) = new_log();
     let (_b, many) = new_log();
     fill(&one.log, 1, 0..30);
@@ -66,10 +66,11 @@ fn a_follower_that_differs_appends_nothing() {
     let (end, chain) = (log.end(), log.chain_at_end());
     let mut wrong = entry(1, 3, 10);
     wrong.expected_head_crc = Some(7);
-    let refused = log.append(vec![entry(1, 2, 10), wrong], Box::new(|_| panic!("told of a refused append")));
+    let rejected =
+        log.append(vec![entry(1, 2, 10), wrong], Box::new(|_| panic!("told of a rejected append")));
     assert!(
-        matches!(refused, Err(StoreError::Divergence { index: LogIndex(3), expected: 7, .. })),
-        "{refused:?}"
+        matches!(rejected, Err(StoreError::Divergence { index: LogIndex(3), expected: 7, .. })),
+        "{rejected:?}"
     );
     assert_eq!((log.end(), log.chain_at_end(), log.last()), (end, chain, Some(EntryId::new(1, 1))));
     let placed = {
@@ -84,7 +85,7 @@ fn a_follower_that_differs_appends_nothing() {
 }
 
 #[test]
-fn what_does_not_follow_or_is_too_large_is_refused() {
+fn nonconsecutive_or_oversized_entries_are_rejected() {
     let (_dir, Open { log, .. }) = new_log();
     fill(&log, 1, 0..3);
     let gap = log.append(vec![entry(1, 4, 1)], Box::new(|_| ()));
@@ -109,7 +110,7 @@ fn truncation_takes_entries_away_for_good() {
         drop(log);
         let again = reopen(&dir);
         assert_eq!(read_all(&again.log).expect("reads"), before[..kept], "after keeping {keep:?}");
-        // Shorter, of a lower term than what was cut.
+        // Shorter, of a lower term than what was truncated.
         append(&again.log, vec![entry(2, kept as u64, 3)]).expect("appends");
         drop(again);
         let last = reopen(&dir);
@@ -119,14 +120,14 @@ fn truncation_takes_entries_away_for_good() {
 }
 
 #[test]
-fn truncation_of_what_is_still_queued_keeps_the_order() {
+fn truncating_queued_entries_preserves_order() {
     let (dir, Open { log, .. }) = new_log();
-    let (told, order) = std::sync::mpsc::channel();
+    let (notified, order) = std::sync::mpsc::channel();
     let note = |what: &'static str| {
-        let told = told.clone();
+        let notified = notified.clone();
         Box::new(move |result: Result<(), StoreError>| {
             result.expect("succeeds");
-            told.send(what).expect("the test listens");
+            notified.send(what).expect("the test listens");
         })
     };
     log.append((0..20).map(|i| entry(5, i, 300)).collect(), note("append")).expect("appends");
@@ -136,7 +137,7 @@ fn truncation_of_what_is_still_queued_keeps_the_order() {
     log.save_vote(VoteRecord { term: 6, node: 1, committed: false }, note("vote"));
     log.watermark().wait(LogIndex(8)).expect("is flushed");
     drop(log);
-    drop(told);
+    drop(notified);
     assert_eq!(order.iter().collect::<Vec<_>>(), ["append", "truncate", "append again", "vote"]);
     let again = reopen(&dir);
     assert_eq!(again.log.last(), Some(EntryId::new(4, 8)));
@@ -145,14 +146,14 @@ fn truncation_of_what_is_still_queued_keeps_the_order() {
 }
 
 #[test]
-fn a_truncation_below_the_checkpoint_is_refused() {
+fn a_truncation_below_the_checkpoint_is_rejected() {
     let (dir, Open { log, .. }) = new_log();
     fill(&log, 1, 0..10);
     drop(log);
     let open =
         open_with(Arc::new(OsFileSystem), dir.path(), config(), Some(EntryId::new(1, 6))).expect("opens");
-    let refused = truncate(&open.log, Some(5));
-    assert!(matches!(refused, Err(StoreError::Limit { .. })), "{refused:?}");
+    let rejected = truncate(&open.log, Some(5));
+    assert!(matches!(rejected, Err(StoreError::Limit { .. })), "{rejected:?}");
     assert_eq!(open.log.last(), Some(EntryId::new(1, 9)));
     truncate(&open.log, Some(6)).expect("keeps what the checkpoint covers");
 }
@@ -183,7 +184,7 @@ fn purged_entries_are_gone_from_the_log_and_their_bytes_stay() {
     assert_eq!(&log.read_item(LogOffset(72 + 16)).expect("reads").body[..], b"kept");
     truncate(&log, None).expect("keeps what is purged");
     assert_eq!((log.first(), log.last()), (None, None));
-    // Above the end: the log goes on behind it, at the present place.
+    // After a purge past the end, the log continues at the current offset.
     let end = log.end();
     purge(&log, EntryId::new(2, 20));
     assert_eq!((log.last(), log.watermark().flushed()), (None, Some(EntryId::new(2, 20))));
@@ -214,7 +215,7 @@ fn items_entry(term: u64, index: u64, body: BodyBuilder) -> mq_store::AppendEntr
 }
 
 #[test]
-fn an_item_is_found_by_its_place_hot_and_cold() {
+fn an_item_is_found_by_its_offset_hot_and_cold() {
     let (dir, Open { log, .. }) = new_log();
     let bodies: Vec<Vec<u8>> = (0..4u8).map(|i| vec![i + 1; 100 * usize::from(i) + 1]).collect();
     let mut body = BodyBuilder::new();
@@ -231,7 +232,7 @@ fn an_item_is_found_by_its_place_hot_and_cold() {
             assert_eq!((&item.body[..], item.kind, item.flags, item.version), (&bytes[..], view.kind, 9, 3));
             assert_eq!((item.frame_offset, item.term.0, item.index.0), (placed.offset, 1, 1));
             assert_eq!((item.store_time, item.lease_time), (77, 88));
-            // Behind the ring it may be in the system's cache.
+            // After eviction from the ring, it may still be in the page cache.
             let from_memory = log.read_item_hot(at);
             assert!(from_memory.is_some() || !hot);
             assert!(from_memory.is_none_or(|found| found == item));
@@ -251,7 +252,7 @@ fn an_item_is_found_by_its_place_hot_and_cold() {
 }
 
 #[test]
-fn a_log_of_another_group_or_shape_is_refused() {
+fn a_log_of_another_group_or_shape_is_rejected() {
     let (dir, Open { log, .. }) = new_log();
     fill(&log, 1, 0..3);
     drop(log);
@@ -261,18 +262,18 @@ fn a_log_of_another_group_or_shape_is_refused() {
         CommitLogConfig { chain_start: 1, ..config() },
     ];
     for shape in shapes {
-        let refused = open_with(Arc::new(OsFileSystem), dir.path(), shape, None).map(|_| ());
-        assert!(matches!(refused, Err(StoreError::Identity { .. })), "{refused:?}");
+        let rejected = open_with(Arc::new(OsFileSystem), dir.path(), shape, None).map(|_| ());
+        assert!(matches!(rejected, Err(StoreError::Identity { .. })), "{rejected:?}");
     }
     let impossible = CommitLogConfig { frame_limit: 8192, ..config() };
-    let refused = open_with(Arc::new(OsFileSystem), dir.path(), impossible, None).map(|_| ());
-    assert!(matches!(refused, Err(StoreError::Limit { .. })), "{refused:?}");
+    let rejected = open_with(Arc::new(OsFileSystem), dir.path(), impossible, None).map(|_| ());
+    assert!(matches!(rejected, Err(StoreError::Limit { .. })), "{rejected:?}");
     assert_eq!(reopen(&dir).log.last(), Some(EntryId::new(1, 2)));
 }
 
 #[test]
-fn meta_survives_and_one_process_has_the_folder() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+fn meta_survives_and_one_process_has_the_directory() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let lock = DataLock::acquire(&OsFileSystem, dir.path()).expect("locks");
     assert!(matches!(DataLock::acquire(&OsFileSystem, dir.path()), Err(StoreError::Locked { .. })));
     drop(lock);
@@ -289,7 +290,7 @@ fn meta_survives_and_one_process_has_the_folder() {
 }
 
 #[test]
-fn a_stopped_log_refuses_and_wakes_who_waits() {
+fn stopped_log_rejects_appends_and_wakes_waiters() {
     let (_dir, Open { log, .. }) = new_log();
     fill(&log, 1, 0..2);
     let mark = log.watermark();
@@ -298,7 +299,7 @@ fn a_stopped_log_refuses_and_wakes_who_waits() {
     assert!(matches!(waiter.join().expect("ends"), Err(StoreError::Stopped)));
     assert!(matches!(append(&log, vec![entry(1, 2, 1)]), Err(StoreError::Stopped)));
     assert!(matches!(truncate(&log, None), Err(StoreError::Stopped)));
-    assert_eq!(read_all(&log).expect("reading goes on").len(), 2);
+    assert_eq!(read_all(&log).expect("reading continues").len(), 2);
     assert_eq!((log.unflushed_bytes(), log.oldest_unflushed(), log.failed().is_none()), (0, None, true));
 }
 

@@ -48,26 +48,26 @@ fn units_are_seen_only_when_published() {
     assert_eq!(read(&table, QUEUE, 0, 10), (0..5).map(unit).collect::<Vec<_>>());
     assert_eq!(read(&table, QUEUE, 3, 1), vec![unit(3)]);
     assert!(read(&table, QUEUE, 5, 10).is_empty(), "at the end");
-    assert!(read(&table, QUEUE, 99, 10).is_empty(), "behind the end");
+    assert!(read(&table, QUEUE, 99, 10).is_empty(), "after the end");
 }
 
 #[test]
-fn a_hole_or_a_repeat_is_refused() {
+fn gap_or_duplicate_is_rejected() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
     append(&table, QUEUE, 0, 3);
     for wrong in [2, 4] {
-        let refused = table.append(QUEUE, QueueOffset(wrong), unit(wrong));
-        assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "{wrong} after 2: {refused:?}");
+        let rejected = table.append(QUEUE, QueueOffset(wrong), unit(wrong));
+        assert!(matches!(rejected, Err(StoreError::Corrupt { .. })), "{wrong} after 2: {rejected:?}");
     }
     table.publish().expect("publish");
-    let refused = table.append(QUEUE, QueueOffset(4), unit(4));
-    assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "4 after a published 2: {refused:?}");
+    let rejected = table.append(QUEUE, QueueOffset(4), unit(4));
+    assert!(matches!(rejected, Err(StoreError::Corrupt { .. })), "4 after a published 2: {rejected:?}");
     append(&table, QUEUE, 3, 4);
 }
 
 #[test]
-fn a_queue_goes_on_in_the_next_file() {
+fn a_queue_continues_in_the_next_file() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
     let total = UNITS_PER_FILE + 500;
@@ -128,7 +128,7 @@ fn hot_units_and_open_files_are_bounded_and_cold_reads_work() {
 }
 
 #[test]
-fn restart_cuts_what_the_checkpoint_does_not_know() {
+fn restart_truncates_to_the_checkpoint() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (kept, newer) = (QUEUE, QueueId::new(2, 1, 3));
     let table = open(dir.path());
@@ -141,7 +141,7 @@ fn restart_cuts_what_the_checkpoint_does_not_know() {
     table.truncate(&next(&[(kept, 5), (QueueId::new(9, 1, 0), 0)])).expect("cut");
     assert_eq!(table.queues(), vec![kept]);
     assert_eq!(read(&table, kept, 0, 99), (0..5).map(unit).collect::<Vec<_>>());
-    // The replay goes on from there, and makes the other queue again from its first unit.
+    // Replay resumes there, and recreates the other queue from offset 0.
     append(&table, kept, 5, 6);
     append(&table, newer, 0, 2);
     table.publish().expect("publish");
@@ -151,7 +151,7 @@ fn restart_cuts_what_the_checkpoint_does_not_know() {
 
     let table = open(dir.path());
     table.truncate(&next(&[(kept, 6), (newer, 2)])).expect("cut");
-    assert_eq!(read(&table, newer, 0, 99), vec![unit(0), unit(1)], "what lay behind them is cut");
+    assert_eq!(read(&table, newer, 0, 99), vec![unit(0), unit(1)], "what lay after them is truncated");
     assert_eq!(std::fs::metadata(dir.path().join("2-1/3/00000000000000000000")).expect("file").len(), 40);
     append(&table, newer, 2, 3);
     table.publish().expect("publish");
@@ -159,7 +159,7 @@ fn restart_cuts_what_the_checkpoint_does_not_know() {
 }
 
 #[test]
-fn a_torn_unit_at_the_end_is_cut() {
+fn a_torn_unit_at_the_end_is_truncated() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
     append(&table, QUEUE, 0, 3);
@@ -177,7 +177,7 @@ fn a_torn_unit_at_the_end_is_cut() {
 }
 
 #[test]
-fn a_queue_shorter_than_the_checkpoint_is_refused_and_untouched() {
+fn a_queue_shorter_than_the_checkpoint_is_rejected_and_untouched() {
     let dir = tempfile::tempdir().expect("temp dir");
     let other = QueueId::new(1, 1, 1);
     let table = open(dir.path());
@@ -189,9 +189,13 @@ fn a_queue_shorter_than_the_checkpoint_is_refused_and_untouched() {
     for wanted in
         [next(&[(QUEUE, 4), (other, 1)]), next(&[(QUEUE, 3), (other, 1), (QueueId::new(8, 1, 0), 1)])]
     {
-        let refused = table.truncate(&wanted).expect_err("a lost unit is not started without");
-        assert!(matches!(refused, StoreError::Corrupt { .. }), "{refused}");
-        assert_eq!(table.range(other).1, QueueOffset(9), "nothing is cut before all is known to be there");
+        let rejected = table.truncate(&wanted).expect_err("a lost unit is not started without");
+        assert!(matches!(rejected, StoreError::Corrupt { .. }), "{rejected}");
+        assert_eq!(
+            table.range(other).1,
+            QueueOffset(9),
+            "nothing is truncated before all is known to be there"
+        );
     }
 }
 
@@ -213,7 +217,7 @@ fn removed_queues_are_gone_for_readers_at_once() {
 }
 
 #[test]
-fn readers_beside_the_writer_see_whole_prefixes() {
+fn concurrent_readers_see_complete_prefixes() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
     let done = Arc::new(AtomicBool::new(false));

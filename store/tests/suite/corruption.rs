@@ -1,5 +1,5 @@
-//! One flipped bit anywhere, and files cut anywhere: the log opens with everything that it held but what a torn tail may
-//! take, or it does not open and names the file. What a read returns is right, or the read fails.
+//! After any bit flip or file truncation, the log either opens having lost at most a torn tail, or fails with
+//! an error that names the file. Reads never return wrong data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use crate::support::model::Model;
 use crate::support::{GROUP, Open, Seed, append, config, entry, open, open_with, seeds, truncate, wait};
 
-/// A log that was used, and what it held.
+/// A populated log and its entries.
 struct Used {
     fs: CrashingFs,
     held: Model,
@@ -51,7 +51,7 @@ fn used(dice: &mut StdRng) -> Used {
 
 /// Every file below `dir` with its length.
 fn files(fs: &dyn FileSystem, dir: &Path, found: &mut Vec<(PathBuf, u64)>) {
-    for name in fs.read_dir(dir).expect("a folder") {
+    for name in fs.read_dir(dir).expect("a directory") {
         let path = dir.join(name);
         match fs.len(&path) {
             Ok(len) => found.push((path, len)),
@@ -71,12 +71,12 @@ fn checkpoint(used: &Used, dice: &mut StdRng) -> Option<EntryId> {
     dice.random_bool(0.5).then(|| used.held.entries[dice.random_range(0..used.safe)].0)
 }
 
-/// A refusal has to name a file or folder of the group.
+/// An error has to name a file or directory of the group.
 fn names_a_file(error: &StoreError) {
     assert!(error.to_string().contains(GROUP), "no file is named: {error}");
 }
 
-/// What is read is right or an error; how many entries the log holds.
+/// Asserts that every read is correct or fails, and returns the number of entries.
 fn compare(open: &Open, used: &Used, what: &str) -> usize {
     let last = open.log.last().map_or(0, |last| last.index.0 + 1);
     for index in 0..last {
@@ -92,12 +92,11 @@ fn compare(open: &Open, used: &Used, what: &str) -> usize {
     usize::try_from(last).expect("few")
 }
 
-/// RB-28, RB-29 (the log's part).
 #[test]
-fn a_flipped_bit_anywhere_is_a_refusal_or_costs_at_most_the_last_batch() {
-    let (mut refused, mut whole) = (0, 0);
+fn bit_flip_is_rejected_or_loses_at_most_the_last_batch() {
+    let (mut rejected, mut whole) = (0, 0);
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test suite damage::");
+        let _seed = Seed(seed, "--test suite corruption::");
         let mut dice = StdRng::seed_from_u64(seed);
         let used = used(&mut dice);
         let all = all_files(&used.fs);
@@ -120,23 +119,23 @@ fn a_flipped_bit_anywhere_is_a_refusal_or_costs_at_most_the_last_batch() {
                 }
                 Err(error) => {
                     names_a_file(&error);
-                    refused += 1;
+                    rejected += 1;
                 }
             }
         }
     }
     assert!(
-        seeds(60).len() == 1 || (refused > 200 && whole > 200),
-        "{refused} refused, {whole} opened: one-sided"
+        seeds(60).len() == 1 || (rejected > 200 && whole > 200),
+        "{rejected} rejected, {whole} opened: one-sided"
     );
 }
 
-/// A file that is cut is an older copy of itself: never below a checkpoint, never with anything else in it.
+/// A truncated file yields a prefix of the log that still reaches the checkpoint, or an error.
 #[test]
-fn a_cut_file_is_a_refusal_or_a_younger_prefix() {
-    let mut refused = 0;
+fn truncated_file_is_rejected_or_yields_a_prefix() {
+    let mut rejected = 0;
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test suite damage::");
+        let _seed = Seed(seed, "--test suite corruption::");
         let mut dice = StdRng::seed_from_u64(seed);
         let used = used(&mut dice);
         let mut all = all_files(&used.fs);
@@ -144,7 +143,7 @@ fn a_cut_file_is_a_refusal_or_a_younger_prefix() {
         for _ in 0..30 {
             let (path, len) = &all[dice.random_range(0..all.len())];
             let cut = dice.random_range(0..*len);
-            let what = format!("{} cut to {cut} bytes", path.display());
+            let what = format!("{} truncated to {cut} bytes", path.display());
             let fs = used.fs.fork();
             fs.open(path, OpenMode::ReadWrite).and_then(|file| file.set_len(cut)).expect("cut");
             let checkpointed = checkpoint(&used, &mut dice);
@@ -156,10 +155,10 @@ fn a_cut_file_is_a_refusal_or_a_younger_prefix() {
                 }
                 Err(error) => {
                     names_a_file(&error);
-                    refused += 1;
+                    rejected += 1;
                 }
             }
         }
     }
-    assert!(seeds(60).len() == 1 || refused > 100, "only {refused} refused");
+    assert!(seeds(60).len() == 1 || rejected > 100, "only {rejected} rejected");
 }

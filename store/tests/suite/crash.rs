@@ -1,11 +1,11 @@
 //! Any mix of append, roll, truncate, purge and vote, then kills, reopens and power cuts, also inside of recovery:
-//! nothing confirmed is lost, votes never go back, what was truncated never comes back.
+//! no acknowledged entry is lost, votes never regress, and truncated entries never reappear.
 
 use crate::support::history::History;
 use crate::support::{Seed, seeds};
 
 #[test]
-fn nothing_confirmed_is_lost_and_nothing_truncated_comes_back() {
+fn nothing_acknowledged_is_lost_and_nothing_truncated_comes_back() {
     for seed in seeds(1_000) {
         let _seed = Seed(seed, "--test suite crash::");
         if let Err(error) = History::new(seed, false).run() {

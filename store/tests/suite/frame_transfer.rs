@@ -1,4 +1,4 @@
-//! What members give each other of their logs, and what they do with it: runs of frames, summaries, staging, repair.
+//! Frame transfer between members (runs, summaries, staging and repair), and segment deletion.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -93,13 +93,13 @@ fn any_flipped_bit_of_a_run_is_noticed() {
     for at in (0..run.bytes.len()).filter(|at| !local(*at)) {
         let mut bytes = run.bytes.to_vec();
         bytes[at] ^= 4;
-        let refused = check_frames(&Bytes::from(bytes), run.start, CHAIN_START);
-        assert!(refused.is_err(), "byte {at}");
+        let rejected = check_frames(&Bytes::from(bytes), run.start, CHAIN_START);
+        assert!(rejected.is_err(), "byte {at}");
     }
 }
 
 #[test]
-fn staged_segments_open_as_the_same_log_and_staging_goes_on_after_a_cut() {
+fn staged_segments_match_the_source_and_resume() {
     let Open { log, .. } = filled(&CrashingFs::new(), 3);
     let target = CrashingFs::new();
     let files = mq_store::GroupFiles::open(Arc::new(target.clone()), Path::new(GROUP)).expect("opens");
@@ -136,12 +136,12 @@ fn staged_segments_open_as_the_same_log_and_staging_goes_on_after_a_cut() {
     assert_eq!(read_all(&again.log).expect("reads"), read_all(&log).expect("reads"));
 }
 
-/// Opens with a checkpoint at the newest entry, so that bodies are looked at only when they are read.
+/// Opens with a checkpoint at the last entry, so that bodies are verified only on read.
 fn open_covered(fs: &CrashingFs) -> Result<Open, StoreError> {
     open_with(Arc::new(fs.clone()), Path::new(GROUP), config(), Some(EntryId::new(1, ENTRIES - 1)))
 }
 
-/// A log with a flipped bit in its third entry that nobody has read yet, and one of the same content.
+/// Returns a log with an undetected bit flip in its third entry, and an intact copy.
 struct Rotten {
     donor: CommitLog,
     all: Vec<PlacedEntry>,
@@ -176,34 +176,34 @@ fn donor_bytes(log: &CommitLog, range: &CorruptRange) -> Bytes {
 }
 
 #[test]
-fn a_read_notes_damage_durably_and_tells_and_frames_of_a_peer_repair_it_while_open() {
+fn read_records_and_reports_corruption_and_peer_frames_repair_it() {
     let Rotten { donor, all, fs, open: Open { log, files, .. } } = Rotten::new();
-    let told = Arc::new(parking_lot::Mutex::new(Vec::new()));
-    let tell = Arc::clone(&told);
+    let notified = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let tell = Arc::clone(&notified);
     log.on_corruption(Box::new(move |range| tell.lock().push(*range)));
     for _ in 0..2 {
-        let refused = log.read(LogIndex(2), LogIndex(3), 1).map(|_| ());
+        let rejected = log.read(LogIndex(2), LogIndex(3), 1).map(|_| ());
         assert!(
-            matches!(refused, Err(StoreError::Damaged { from, to, .. }) if (from, to) == (all[2].offset, all[3].offset)),
-            "{refused:?}"
+            matches!(rejected, Err(StoreError::Damaged { from, to, .. }) if (from, to) == (all[2].offset, all[3].offset)),
+            "{rejected:?}"
         );
     }
     assert!(log.read_frames(all[2].offset, 1).is_err() && log.segment_summaries(LogIndex(5)).is_err());
-    let noted = log.corrupt_ranges();
-    assert_eq!((noted.len(), told.lock().clone()), (1, noted.clone()));
-    assert_eq!(files.meta().expect("has one").damage, noted);
-    let good = donor_bytes(&donor, &noted[0]);
+    let recorded = log.corrupt_ranges();
+    assert_eq!((recorded.len(), notified.lock().clone()), (1, recorded.clone()));
+    assert_eq!(files.meta().expect("has one").damage, recorded);
+    let good = donor_bytes(&donor, &recorded[0]);
     let mut bad = good.to_vec();
     bad[80] ^= 1;
     let wrong = [
         Bytes::from(bad),
         Bytes::new(),
-        donor_bytes(&donor, &CorruptRange { offset: LogOffset(0), ..noted[0] }),
+        donor_bytes(&donor, &CorruptRange { offset: LogOffset(0), ..recorded[0] }),
     ];
     for bytes in wrong {
-        repair(&files, &noted[0], &bytes).expect_err("does not fit");
+        repair(&files, &recorded[0], &bytes).expect_err("does not fit");
     }
-    repair(&files, &noted[0], &good).expect("fits");
+    repair(&files, &recorded[0], &good).expect("fits");
     assert!(log.corrupt_ranges().is_empty());
     assert_eq!(read_all(&log).expect("reads"), all);
     drop((log, files));
@@ -212,7 +212,7 @@ fn a_read_notes_damage_durably_and_tells_and_frames_of_a_peer_repair_it_while_op
 }
 
 #[test]
-fn digests_that_meet_damage_are_there_when_it_is_repaired() {
+fn digests_complete_after_repair() {
     let Rotten { donor, all: _, fs, open: Open { log, files, .. } } = Rotten::new();
     let digests = Arc::new(Digests::default());
     let state = Arc::new(MemoryState::new(Arc::new(fs.clone()), &[]));
@@ -229,9 +229,9 @@ fn digests_that_meet_damage_are_there_when_it_is_repaired() {
     while log.corrupt_ranges().is_empty() && Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
     }
-    let noted = log.corrupt_ranges();
-    assert_eq!((noted.len(), digests.report(7)), (1, None));
-    repair(&files, &noted[0], &donor_bytes(&donor, &noted[0])).expect("fits");
+    let recorded = log.corrupt_ranges();
+    assert_eq!((recorded.len(), digests.report(7)), (1, None));
+    repair(&files, &recorded[0], &donor_bytes(&donor, &recorded[0])).expect("fits");
     while digests.report(7).is_none() && Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -240,7 +240,7 @@ fn digests_that_meet_damage_are_there_when_it_is_repaired() {
 }
 
 #[test]
-fn damage_that_recovery_finds_is_repaired_before_the_log_opens() {
+fn corruption_that_recovery_finds_is_repaired_before_the_log_opens() {
     let donor = filled(&CrashingFs::new(), 1).log;
     let all = read_all(&donor).expect("reads");
     let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
@@ -278,7 +278,7 @@ fn damage_that_recovery_finds_is_repaired_before_the_log_opens() {
 }
 
 #[test]
-fn the_oldest_segments_go_only_below_the_purged_mark_and_stay_away() {
+fn only_purged_segments_are_deleted_and_durably() {
     let fs = CrashingFs::new();
     let Open { log, .. } = filled(&fs, 4);
     let all = read_all(&log).expect("reads");
@@ -294,10 +294,10 @@ fn the_oldest_segments_go_only_below_the_purged_mark_and_stay_away() {
     log.drop_below(log.end()).expect("drops");
     assert_eq!(log.physical_start(), LogOffset(8192));
     assert!(!fs.exists(&segment(4096)).expect("looks") && fs.exists(&segment(8192)).expect("looks"));
-    let refused = log.read_item(LogOffset(72 + 16)).map(|_| ());
-    assert!(matches!(refused, Err(StoreError::Limit { .. })), "{refused:?}");
+    let rejected = log.read_item(LogOffset(72 + 16)).map(|_| ());
+    assert!(matches!(rejected, Err(StoreError::Limit { .. })), "{rejected:?}");
     assert_eq!(read_all(&log).expect("reads"), all[purged + 1..]);
-    append(&log, vec![entry(2, ENTRIES, 50)]).expect("goes on");
+    append(&log, vec![entry(2, ENTRIES, 50)]).expect("continues");
     log.stop();
     let again = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
     assert_eq!(again.log.physical_start(), LogOffset(8192));
@@ -307,15 +307,15 @@ fn the_oldest_segments_go_only_below_the_purged_mark_and_stay_away() {
     assert_eq!(sums[0].outline.base, LogOffset(8192));
 }
 
-/// What retention asks for: entries up to a segment's last one, bytes up to its end.
+/// Retention purges up to a segment's last entry and deletes up to its end.
 #[test]
-fn a_segment_goes_when_its_last_entry_is_purged() {
+fn segment_is_deleted_once_fully_purged() {
     let fs = CrashingFs::new();
     let Open { log, .. } = filled(&fs, 4);
     let all = read_all(&log).expect("reads");
     let next = all.iter().position(|e| e.offset.0 == 4096).expect("it rolled");
     purge(&log, all[next - 1].entry.id());
-    assert_eq!(log.droppable_below(LogOffset(4096)), None, "what follows could still be cut off");
+    assert_eq!(log.droppable_below(LogOffset(4096)), None, "what follows could still be truncated");
     log.checkpointed(all[next].entry.id().index);
     log.drop_below(LogOffset(4096)).expect("drops");
     assert_eq!(log.physical_start(), LogOffset(4096));
@@ -325,7 +325,7 @@ fn a_segment_goes_when_its_last_entry_is_purged() {
 }
 
 #[test]
-fn a_crash_at_any_call_of_a_drop_leaves_the_log_whole() {
+fn crash_during_deletion_leaves_the_log_intact() {
     for (at, seed) in (0..12).flat_map(|at| (0..4).map(move |seed| (at, seed))) {
         let fs = CrashingFs::new();
         let Open { log, .. } = filled(&fs, 4);
@@ -343,8 +343,8 @@ fn a_crash_at_any_call_of_a_drop_leaves_the_log_whole() {
     }
 }
 
-/// Makes a log like the donor's, breaks its newest records by `damage` (which gets the last segment's path and where in it
-/// the entry lies that is `back` before the end).
+/// Copies the donor's log and calls `damage` with the last segment's path and the offset of the entry `back`
+/// from the end.
 fn broken(all: &[PlacedEntry], back: usize, damage: impl Fn(&dyn mq_store::fs::File, u64)) -> CrashingFs {
     let fs = CrashingFs::new();
     filled(&fs, 1).log.stop();
@@ -356,10 +356,10 @@ fn broken(all: &[PlacedEntry], back: usize, damage: impl Fn(&dyn mq_store::fs::F
     fs
 }
 
-/// RB-29: a record of which a part is gone is cut when nothing covers it, and fetched again when a checkpoint does; it is never
-/// served in part. RB-28, of the log: everything confirmed is there after it.
+/// A partial record is never served: it is truncated, or refetched if a checkpoint covers it. No acknowledged
+/// entry is lost.
 #[test]
-fn the_newest_record_without_its_last_bytes_is_cut_or_fetched_again_and_never_served() {
+fn partial_record_is_truncated_or_refetched() {
     let donor = filled(&CrashingFs::new(), 1).log;
     let all = read_all(&donor).expect("reads");
     let newest = all.last().expect("has entries");
@@ -371,8 +371,8 @@ fn the_newest_record_without_its_last_bytes_is_cut_or_fetched_again_and_never_se
     assert_eq!(read_all(&cut.log).expect("reads"), all[..all.len() - 1]);
     let Open { log, files, .. } = open_covered(&fs).expect("bodies are checked when they are read");
     let index = newest.entry.index;
-    let refused = log.read(index, LogIndex(index.0 + 1), 1).map(|_| ());
-    assert!(matches!(refused, Err(StoreError::Damaged { .. })), "{refused:?}");
+    let rejected = log.read(index, LogIndex(index.0 + 1), 1).map(|_| ());
+    assert!(matches!(rejected, Err(StoreError::Damaged { .. })), "{rejected:?}");
     for range in log.corrupt_ranges() {
         repair(&files, &range, &donor_bytes(&donor, &range)).expect("fits");
     }
@@ -380,7 +380,7 @@ fn the_newest_record_without_its_last_bytes_is_cut_or_fetched_again_and_never_se
 }
 
 #[test]
-fn a_log_cut_below_its_checkpoint_is_filled_up_to_where_the_checkpoint_says_it_ends() {
+fn short_log_is_repaired_up_to_its_checkpoint() {
     let donor = filled(&CrashingFs::new(), 1).log;
     let all = read_all(&donor).expect("reads");
     let end = (donor.end(), donor.chain_at_end());
@@ -396,9 +396,9 @@ fn a_log_cut_below_its_checkpoint_is_filled_up_to_where_the_checkpoint_says_it_e
                 let files = Arc::new(files);
                 (Arc::clone(&files), CommitLog::open_covered(files, config(), covered))
             };
-            let (files, refused) = open();
-            let Err(StoreError::Damaged { from, to, chain_before, chain_after, .. }) = refused else {
-                panic!("{back} {byte}: {refused:?}");
+            let (files, rejected) = open();
+            let Err(StoreError::Damaged { from, to, chain_before, chain_after, .. }) = rejected else {
+                panic!("{back} {byte}: {rejected:?}");
             };
             assert_eq!((to, chain_after), end);
             let range = CorruptRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
@@ -416,14 +416,14 @@ fn a_log_that_has_stopped_drops_nothing_any_more() {
     let last = log.last().expect("entries");
     purge(&log, last);
     log.stop();
-    let refused = log.drop_below(log.end());
-    assert!(matches!(refused, Err(StoreError::Stopped)), "its files are somebody else's now: {refused:?}");
+    let rejected = log.drop_below(log.end());
+    assert!(matches!(rejected, Err(StoreError::Stopped)), "its files are somebody else's now: {rejected:?}");
     assert!(fs.exists(&segment(0)).expect("looks"));
 }
 
-/// A repair that was on its way when the group was stopped does not touch what an install has put in the log's place.
+/// A repair in flight when the group stopped must not modify a log installed since.
 #[test]
-fn a_noted_range_is_repaired_only_while_it_is_noted_and_no_install_is_open() {
+fn a_recorded_range_is_repaired_only_while_it_is_recorded_and_no_install_is_open() {
     let fs = CrashingFs::new();
     let Open { log, files, .. } = filled(&fs, 1);
     let whole = read_all(&log).expect("reads");
@@ -438,18 +438,18 @@ fn a_noted_range_is_repaired_only_while_it_is_noted_and_no_install_is_open() {
     fs.flip_bit(&segment(0), from.offset.0 + 80, 1);
     let corrupted = || log.read_frames(from.offset, 1).is_err();
     repair_recorded(&files, &range, &bytes).expect("nothing to do");
-    assert!(fs_bytes(&fs, from.offset.0 + 80) != whole[3].entry.body[8], "not noted");
-    assert!(corrupted(), "noted by this read");
+    assert!(fs_bytes(&fs, from.offset.0 + 80) != whole[3].entry.body[8], "not recorded");
+    assert!(corrupted(), "recorded by this read");
     assert_eq!(files.corrupt_ranges().len(), 1);
     let install =
         Install { snapshot: EntryId::new(1, 1), physical_start: LogOffset(0), chain_start: CHAIN_START };
     files.update_meta(|meta| meta.intent = Some(Intent::Install(install))).expect("saved");
-    let noted = files.corrupt_ranges()[0];
-    let bytes = bytes.slice(..noted.len as usize);
-    repair_recorded(&files, &noted, &bytes).expect("nothing to do");
+    let recorded = files.corrupt_ranges()[0];
+    let bytes = bytes.slice(..recorded.len as usize);
+    repair_recorded(&files, &recorded, &bytes).expect("nothing to do");
     assert!(corrupted() && files.corrupt_ranges().len() == 1, "the files are being exchanged");
     files.update_meta(|meta| meta.intent = None).expect("saved");
-    repair_recorded(&files, &noted, &bytes).expect("repairs");
+    repair_recorded(&files, &recorded, &bytes).expect("repairs");
     assert!(!corrupted() && files.corrupt_ranges().is_empty());
     log.stop();
 }
@@ -462,7 +462,7 @@ fn fs_bytes(fs: &CrashingFs, at: u64) -> u8 {
 }
 
 #[test]
-fn a_truncation_takes_the_notes_of_what_it_cuts_off_along() {
+fn truncation_clears_corrupt_ranges_it_removes() {
     let fs = CrashingFs::new();
     let Open { log, files, .. } = filled(&fs, 1);
     let whole = read_all(&log).expect("reads");

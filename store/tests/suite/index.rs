@@ -1,4 +1,4 @@
-//! The index: finds exactly what the log holds, follows it, and is made again when its files are gone or wrong.
+//! The message index matches the log, follows it, and is rebuilt when its files are missing or corrupt.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,7 +66,7 @@ fn find(index: &Index, hash: u64, seconds: (u32, u32)) -> Vec<LogOffset> {
 
 const ALWAYS: (u32, u32) = (0, u32::MAX);
 
-/// Everything that is to be found, and nothing else.
+/// Asserts that exactly the expected keys are found.
 fn check(index: &Index, all: &[PlacedEntry], what: &str) {
     for (at, placed) in all.iter().enumerate().step_by(37) {
         let number = placed.entry.index.0;
@@ -117,18 +117,17 @@ fn every_key_is_found_while_the_log_grows_and_after_a_restart() {
     let again = index(dir.path(), &open, open.end());
     check(&again, &all, "restarted");
     again.close();
-    assert_eq!(names(dir.path()), files, "nothing was made again");
+    assert_eq!(names(dir.path()), files, "nothing was rebuilt");
     find_fails(&again);
 }
 
 fn find_fails(closed: &Index) {
-    let refused = closed.find(1, ALWAYS, Instant::now() + Duration::from_secs(5), &mut |_| Ok(true));
-    assert!(matches!(refused, Err(StoreError::NotIndexed { .. })), "{refused:?}");
+    let rejected = closed.find(1, ALWAYS, Instant::now() + Duration::from_secs(5), &mut |_| Ok(true));
+    assert!(matches!(rejected, Err(StoreError::NotIndexed { .. })), "{rejected:?}");
 }
 
-/// RB-31
 #[test]
-fn index_files_that_are_gone_or_wrong_are_made_again() {
+fn missing_or_corrupt_files_are_rebuilt() {
     let dir = tempfile::tempdir().expect("temp dir");
     let open = log(dir.path());
     fill(&open, 0, ENTRIES);
@@ -140,9 +139,13 @@ fn index_files_that_are_gone_or_wrong_are_made_again() {
         .into_iter()
         .map(|path| (path.clone(), std::fs::read(path).expect("read")))
         .collect();
-    for case in ["gone", "all gone", "empty", "random head", "random block", "another's name", "a folder"] {
+    for case in ["gone", "all gone", "empty", "random head", "random block", "another's name", "a directory"]
+    {
         for (path, bytes) in [&files[0], &files[3], files.last().expect("some")] {
-            #[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the corruption is done after the file layer's back"
+            )]
             match case {
                 "gone" => std::fs::remove_file(path).expect("removed"),
                 "all gone" => std::fs::remove_dir_all(dir.path().join("index")).expect("removed"),
@@ -160,7 +163,7 @@ fn index_files_that_are_gone_or_wrong_are_made_again() {
                 "another's name" => std::fs::write(path, &files[1].1).expect("written"),
                 _ => {
                     std::fs::remove_file(path).expect("removed");
-                    std::fs::create_dir(path).expect("a folder");
+                    std::fs::create_dir(path).expect("a directory");
                 }
             }
             let again = index(dir.path(), &open, open.end());
@@ -199,7 +202,7 @@ fn an_index_of_another_log_is_not_used() {
 }
 
 #[test]
-fn what_the_log_dropped_is_not_found() {
+fn deleted_segments_are_not_found() {
     let dir = tempfile::tempdir().expect("temp dir");
     let open = log(dir.path());
     fill(&open, 0, ENTRIES);
@@ -230,6 +233,6 @@ fn what_the_log_dropped_is_not_found() {
     let again = index(dir.path(), &open, open.end());
     let start = open.physical_start();
     assert!(start > LogOffset(0) && start <= floor);
-    check(&again, &kept(start), "made again from where the log begins");
+    check(&again, &kept(start), "rebuilt from where the log begins");
     again.close();
 }

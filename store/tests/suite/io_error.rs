@@ -1,4 +1,5 @@
-//! Every file call fails once: the caller is told, nothing is tried again, and after a restart what was confirmed is there.
+//! Fails each file operation in turn. The error is reported, nothing is retried, and acknowledged entries
+//! survive.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ fn script() -> Vec<Op> {
 }
 
 #[test]
-fn each_failing_call_is_told_and_costs_nothing_that_was_confirmed() {
+fn every_io_error_is_reported_and_loses_nothing_acknowledged() {
     let calls = {
         let fs = CrashingFs::new();
         fs.fail(Failure::Once(u64::MAX));
@@ -54,7 +55,7 @@ fn each_failing_call_is_told_and_costs_nothing_that_was_confirmed() {
                 found.short(),
                 certain.short()
             );
-            // Whatever was found counts as flushed from then on.
+            // Recovered entries count as flushed from here on.
             assert_eq!(
                 content(&after.power_cut(seed), &what).short(),
                 found.short(),
@@ -65,7 +66,7 @@ fn each_failing_call_is_told_and_costs_nothing_that_was_confirmed() {
 }
 
 #[test]
-fn a_read_that_fails_at_a_start_refuses_it_and_costs_nothing() {
+fn read_error_fails_startup_without_loss() {
     let fs = CrashingFs::new();
     let (expected, _) = run(&fs, None).expect("nothing fails");
     let fs = fs.kill();
@@ -76,16 +77,16 @@ fn a_read_that_fails_at_a_start_refuses_it_and_costs_nothing() {
         fs.reads()
     };
     assert!(reads > 20, "{reads} reads are too few");
-    let mut refused = 0;
+    let mut rejected = 0;
     for failure in (0..reads).flat_map(|call| [Failure::Read(call), Failure::ReadForEver(call)]) {
         let disk = fs.fork();
         disk.fail(failure);
         let opened = open(Arc::new(disk.clone()));
-        refused += u32::from(opened.is_err());
+        rejected += u32::from(opened.is_err());
         if let Err(error) = &opened {
             assert!(
                 !matches!(error, mq_store::StoreError::Corrupt { .. }),
-                "{failure:?}: taken for damage: {error}"
+                "{failure:?}: taken for corruption: {error}"
             );
         }
         drop(opened);
@@ -94,12 +95,12 @@ fn a_read_that_fails_at_a_start_refuses_it_and_costs_nothing() {
             assert_eq!(content(&disk.fork().power_cut(seed), &what).short(), expected.short(), "{what}");
         }
     }
-    assert!(u64::from(refused) > reads / 2, "{refused} of {} starts were refused", 2 * reads);
+    assert!(u64::from(rejected) > reads / 2, "{rejected} of {} starts were rejected", 2 * reads);
 }
 
 #[test]
-fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
-    let (mut told, mut cases) = (0, 0);
+fn read_error_at_runtime_is_reported_without_loss() {
+    let (mut notified, mut cases) = (0, 0);
     for call in 0..400 {
         let fs = CrashingFs::new();
         let opened = open(Arc::new(fs.clone())).expect("opens");
@@ -110,7 +111,7 @@ fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
             while !issued.settled() {
                 std::thread::yield_now();
             }
-            told += u32::from(support::read_all(&opened.log).is_err());
+            notified += u32::from(support::read_all(&opened.log).is_err());
             // Raft ends with the first call that fails.
             if issued.failed() {
                 break;
@@ -119,9 +120,9 @@ fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
         opened.log.stop();
         let over = fs.reads() <= call;
         drop(opened);
-        let (confirmed, pending) = issued.outcome().unwrap_or_else(|error| panic!("read {call}: {error}"));
+        let (acknowledged, pending) = issued.outcome().unwrap_or_else(|error| panic!("read {call}: {error}"));
         let mut certain = Model::default();
-        confirmed.iter().for_each(|op| certain.apply(op));
+        acknowledged.iter().for_each(|op| certain.apply(op));
         let found = content(&fs.power_cut(call), &format!("read {call}"));
         assert!(certain.outcomes(&pending).contains(&found), "read {call}: {}", found.short());
         if over {
@@ -129,51 +130,51 @@ fn a_read_that_fails_while_the_log_is_used_is_told_and_costs_nothing() {
         }
         cases += 1;
     }
-    assert!(told > 20 && cases > 40, "{told} failed reads told in {cases} cases");
+    assert!(notified > 20 && cases > 40, "{notified} failed reads told in {cases} cases");
 }
 
 #[test]
-fn a_stalled_disk_confirms_nothing_until_it_goes_on() {
+fn stalled_disk_delays_acknowledgments() {
     let fs = CrashingFs::new();
     let (opened, issued) = stalled(&fs);
     let mark = opened.log.watermark();
     std::thread::sleep(Duration::from_millis(100));
-    let meanwhile = (issued.told(), mark.flushed());
-    // Before anything is asserted: a log does not end while its writer is held.
+    let meanwhile = (issued.notified(), mark.flushed());
+    // Release before asserting: the log cannot stop while its writer is blocked.
     fs.release();
     assert_eq!(meanwhile, (1, Some(EntryId::new(1, 0))), "only what came before the stall");
     until("all calls are told", || issued.settled());
     until("all is flushed", || mark.flushed() == Some(EntryId::new(1, 3)));
     let after = fs.power_cut(1);
     opened.log.stop();
-    let (confirmed, pending) = issued.outcome().expect("told in order");
-    assert_eq!((confirmed.len(), pending.len()), (4, 0));
+    let (acknowledged, pending) = issued.outcome().expect("told in order");
+    assert_eq!((acknowledged.len(), pending.len()), (4, 0));
     assert_eq!(content(&after, "after the stall").entries.len(), 4);
 }
 
 #[test]
-fn a_power_cut_during_a_stall_costs_nothing_that_was_confirmed() {
+fn power_loss_during_a_stall_loses_nothing_acknowledged() {
     for seed in 0..20 {
         let fs = CrashingFs::new();
         let (opened, issued) = stalled(&fs);
         let after = fs.power_cut(seed);
         until("all calls are told", || issued.settled());
         opened.log.stop();
-        let (confirmed, pending) = issued.outcome().expect("told in order");
-        assert_eq!((confirmed.len(), pending.len()), (1, 3), "seed {seed}");
+        let (acknowledged, pending) = issued.outcome().expect("told in order");
+        assert_eq!((acknowledged.len(), pending.len()), (1, 3), "seed {seed}");
         let mut certain = Model::default();
-        certain.apply(&confirmed[0]);
+        certain.apply(&acknowledged[0]);
         let found = content(&after, &format!("seed {seed}"));
         assert!(certain.outcomes(&pending).contains(&found), "seed {seed}: {}", found.short());
     }
 }
 
-/// A log with one confirmed entry, and three more behind a sync that hangs.
+/// A log with one acknowledged entry, and three more after a sync that hangs.
 fn stalled(fs: &CrashingFs) -> (support::Open, Issued) {
     let opened = open(Arc::new(fs.clone())).expect("opens");
     let mut issued = Issued::default();
     issued.issue(&opened.log, Op::Append(vec![entry(1, 0, 100)]));
-    until("the first entry is confirmed", || issued.settled());
+    until("the first entry is acknowledged", || issued.settled());
     fs.stall();
     for index in 1..=3 {
         issued.issue(&opened.log, Op::Append(vec![entry(1, index, 150)]));
@@ -195,13 +196,13 @@ fn content(fs: &CrashingFs, what: &str) -> Model {
     Model::of(&open.log, &open.files).expect("reads")
 }
 
-/// Runs the script; what was confirmed and what was not.
+/// Runs the script and returns the acknowledged and unacknowledged operations.
 fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), String> {
     let recording = RecordingFs::new(Arc::new(fs.clone()));
     let journal = recording.journal();
     let opened = match open(Arc::new(recording)) {
         Ok(opened) => opened,
-        Err(error) if fails.is_some() && error.to_string().contains("made to fail") => {
+        Err(error) if fails.is_some() && error.to_string().contains("injected failure") => {
             return Ok((Model::default(), Vec::new()));
         }
         Err(error) => return Err(error.to_string()),
@@ -217,7 +218,7 @@ fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), Stri
     let mark = log.watermark();
     log.stop();
     let failed = log.failed().is_some();
-    let (confirmed, pending) = issued.outcome()?;
+    let (acknowledged, pending) = issued.outcome()?;
     tried_again(&journal.events())?;
     if failed {
         if fails.is_none() {
@@ -230,14 +231,14 @@ fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), Stri
         return Err("calls failed, the log did not".into());
     }
     let mut certain = Model::default();
-    for op in &confirmed {
+    for op in &acknowledged {
         certain.apply(op);
     }
     Ok((certain, pending))
 }
 
-/// After a failed call of the log nothing is called any more; after one of the index files of sealed segments, which a thread
-/// of their own writes, none of these.
+/// After a failed log operation the writer does no more I/O; likewise the sealer after a failed sparse index
+/// write.
 fn tried_again(events: &[Event]) -> Result<(), String> {
     let of_index = |op: &mq_store::fs::Op| format!("{op:?}").contains("sparse");
     for (at, event) in events.iter().enumerate() {

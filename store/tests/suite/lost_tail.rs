@@ -56,7 +56,7 @@ fn a_missing_segment_is_recorded_and_a_requested_truncation_is_not() {
 }
 
 #[test]
-fn the_record_and_the_corrupt_bytes_survive_a_power_cut_at_any_step_of_recovery() {
+fn the_record_and_the_corrupt_bytes_survive_a_power_truncated_at_any_step_of_recovery() {
     let (fs, batch) = written();
     fs.flip_bit(&segment(0), batch.start + 100, 3);
     let copy = Path::new(GROUP).join(format!("raft/corrupt-{:020}", batch.start));

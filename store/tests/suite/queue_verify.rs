@@ -1,4 +1,4 @@
-//! ConsumeQueues whose files are missing, short or wrong: readers get the log's units, or an error, never anything else.
+//! With missing, short or corrupt ConsumeQueue files, readers get either the correct units or an error.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -84,7 +84,7 @@ fn reopened(dir: &Path, min: u64, log: Arc<Log>) -> (QueueTable, mq_store::consu
     let tails = [QUEUE, OTHER].map(|id| run_of(id, UNITS / PER_SEGMENT));
     let missing = table
         .truncate_and_verify(&tails, &ranges, log)
-        .expect("a restart never fails for what can be made again");
+        .expect("a restart never fails for what can be rebuilt");
     (table, missing)
 }
 
@@ -103,14 +103,13 @@ fn file(dir: &Path, id: QueueId, number: u64) -> std::path::PathBuf {
     dir.join(format!("{}-{}/{}/{name}", id.topic_id, id.incarnation, id.queue))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
+#[expect(clippy::disallowed_methods, reason = "the corruption is done after the file layer's back")]
 fn put(path: &Path, bytes: &[u8]) {
     std::fs::write(path, bytes).expect("written");
 }
 
-/// RB-31
 #[test]
-fn a_queue_file_that_is_missing_short_or_wrong_is_made_again_before_it_is_read() {
+fn a_queue_file_that_is_missing_short_or_wrong_is_rebuilt_before_it_is_read() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     let names = ["missing", "empty", "half", "random", "folder", "swapped", "all queues gone"];
@@ -128,7 +127,7 @@ fn a_queue_file_that_is_missing_short_or_wrong_is_made_again_before_it_is_read()
                 3 => put(&path, &bytes.iter().map(|byte| byte ^ 0x55).collect::<Vec<_>>()),
                 4 => {
                     std::fs::remove_file(&path).expect("removed");
-                    std::fs::create_dir(&path).expect("a folder");
+                    std::fs::create_dir(&path).expect("a directory");
                 }
                 5 => {
                     let (head, rest) = bytes.split_at(20);
@@ -143,18 +142,18 @@ fn a_queue_file_that_is_missing_short_or_wrong_is_made_again_before_it_is_read()
             let log = Arc::new(Log::default());
             let (table, missing) = reopened(dir.path(), 0, Arc::clone(&log));
             assert_eq!(missing.is_empty(), matches!(case, 3 | 5), "{name} {number}");
-            // Read while nothing was made again in the background, then what the background makes.
+            // Cover both rebuilding on read and rebuilding in the background.
             let at = number * UNITS_PER_FILE;
             assert_eq!(
                 table.read(QUEUE, QueueOffset(at), 3).expect("read"),
                 [unit(at), unit(at + 1), unit(at + 2)]
             );
-            table.rebuild(&missing).expect("made again");
+            table.rebuild(&missing).expect("rebuilt");
             all(&table, QUEUE, 0).expect("all of it");
             all(&table, OTHER, 0).expect("all of it");
-            assert!(log.made.load(Ordering::Relaxed) > 0, "{name} {number}: something was made again");
+            assert!(log.made.load(Ordering::Relaxed) > 0, "{name} {number}: something was rebuilt");
             table.sync().expect("durable");
-            // It goes on behind.
+            // The queue still accepts appends.
             table.append(QUEUE, QueueOffset(UNITS), unit(UNITS)).expect("append");
             table.publish().expect("publish");
             drop(table);
@@ -175,7 +174,7 @@ fn a_queue_file_that_is_missing_short_or_wrong_is_made_again_before_it_is_read()
 }
 
 #[test]
-fn units_that_the_state_does_not_confirm_are_never_handed_out() {
+fn units_with_a_wrong_digest_are_never_returned() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     let path = file(dir.path(), QUEUE, 1);
@@ -185,9 +184,9 @@ fn units_that_the_state_does_not_confirm_are_never_handed_out() {
     let (table, _) = reopened(dir.path(), 0, Arc::new(Log { wrong: true, ..Log::default() }));
     let at = UNITS_PER_FILE + 50_000;
     for _ in 0..2 {
-        let refused =
+        let rejected =
             table.read(QUEUE, QueueOffset(at), 1).expect_err("neither the file nor the log is right");
-        assert!(matches!(refused, StoreError::Corrupt { .. }), "{refused}");
+        assert!(matches!(rejected, StoreError::Corrupt { .. }), "{rejected}");
     }
     assert_eq!(table.read(QUEUE, QueueOffset(0), 1).expect("another run"), [unit(0)]);
     all(&table, OTHER, 0).expect("another queue");
@@ -197,7 +196,7 @@ fn units_that_the_state_does_not_confirm_are_never_handed_out() {
 }
 
 #[test]
-fn a_dropped_head_is_not_made_again() {
+fn a_dropped_head_is_not_rebuilt() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     let log = Arc::new(Log::default());
@@ -208,14 +207,14 @@ fn a_dropped_head_is_not_made_again() {
     drop(table);
     std::fs::remove_dir_all(dir.path().join("1-1")).expect("removed");
     let (table, missing) = reopened(dir.path(), min, Arc::clone(&log));
-    table.rebuild(&missing).expect("made again");
+    table.rebuild(&missing).expect("rebuilt");
     all(&table, QUEUE, min).expect("from the minimum on");
     assert!(!file(dir.path(), QUEUE, 0).exists(), "nothing below the minimum");
     assert_eq!(log.made.load(Ordering::Relaxed), 3, "segments 4 to 6 hold what is left");
 }
 
 #[test]
-fn a_closed_table_makes_nothing_any_more() {
+fn closed_table_stops_rebuilding() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     std::fs::remove_dir_all(dir.path().join("2-1")).expect("removed");
@@ -223,7 +222,7 @@ fn a_closed_table_makes_nothing_any_more() {
     let (table, missing) = reopened(dir.path(), 0, Arc::clone(&log));
     table.close();
     table.rebuild(&missing).expect("ends early");
-    table.read(OTHER, QueueOffset(0), 1).expect_err("not proven any more");
+    table.read(OTHER, QueueOffset(0), 1).expect_err("not verified any more");
     let written = std::fs::read(file(dir.path(), OTHER, 0)).expect("made room for");
     assert!(written.iter().all(|byte| *byte == 0), "no unit was written");
 }

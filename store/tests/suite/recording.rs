@@ -1,4 +1,5 @@
-//! What is told comes after what makes it durable: read from a journal of all file calls.
+//! Checks, from a journal of file operations, that every acknowledgment follows the sync that makes it
+//! durable.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -8,7 +9,7 @@ use mq_store::{CommitLog, FlushCallback, LogIndex, VoteRecord};
 
 use crate::support::{self, GROUP, Open, append, entry, open, segment, truncate};
 
-/// A finished call: begin and end as places in the journal.
+/// A completed operation with its start and end positions in the journal.
 #[derive(Debug)]
 struct Call {
     op: Op,
@@ -41,12 +42,12 @@ impl Calls {
         at.unwrap_or_else(|| panic!("no mark {what}"))
     }
 
-    /// True if a call of `op` lies wholly between the two places.
+    /// Returns whether an `op` lies entirely between the two journal positions.
     fn between(&self, op: &Op, from: usize, to: usize) -> bool {
         self.calls.iter().any(|c| c.op == *op && c.begin > from && c.end < to)
     }
 
-    /// The last write into `path` that covers `[offset, offset + len)` and ended before `to`.
+    /// Returns the last write into `path` that covers `[offset, offset + len)` and ended before `to`.
     fn write(&self, path: &Path, offset: u64, len: u64, to: usize) -> Option<&Call> {
         self.calls.iter().rev().find(|c| {
             let Op::Write { path: written, offset: at, len: count } = &c.op else { return false };
@@ -54,12 +55,12 @@ impl Calls {
         })
     }
 
-    /// The rule of everything that is told: written, then synced by a sync that began after the write ended, then told.
-    fn durable(&self, path: &Path, offset: u64, len: u64, told: usize) -> Result<(), String> {
+    /// Checks the order: write, then a sync that starts after the write ends, then the acknowledgment.
+    fn durable(&self, path: &Path, offset: u64, len: u64, notified: usize) -> Result<(), String> {
         let what = format!("{} [{offset}, +{len})", path.display());
         let write =
-            self.write(path, offset, len, told).ok_or(format!("{what}: told before it was written"))?;
-        if self.between(&Op::Sync(path.into()), write.end, told) {
+            self.write(path, offset, len, notified).ok_or(format!("{what}: told before it was written"))?;
+        if self.between(&Op::Sync(path.into()), write.end, notified) {
             return Ok(());
         }
         Err(format!("{what}: told without a sync after the write"))
@@ -72,7 +73,7 @@ fn recorded() -> (Open, Journal) {
     (open(Arc::new(fs)).expect("opens"), journal)
 }
 
-fn told(journal: &Journal, what: String) -> FlushCallback {
+fn notified(journal: &Journal, what: String) -> FlushCallback {
     let journal = journal.clone();
     Box::new(move |result| {
         result.expect("nothing fails here");
@@ -84,7 +85,7 @@ fn told(journal: &Journal, what: String) -> FlushCallback {
 fn appends(log: &CommitLog, journal: &Journal) -> Result<(), String> {
     for index in 0..60 {
         let some = vec![entry(1, 2 * index, 200), entry(1, 2 * index + 1, 30)];
-        log.append(some, told(journal, format!("append {index}"))).expect("appends");
+        log.append(some, notified(journal, format!("append {index}"))).expect("appends");
         if index % 7 == 0 {
             log.watermark().wait(LogIndex(2 * index + 1)).expect("is flushed");
         }
@@ -101,13 +102,13 @@ fn appends(log: &CommitLog, journal: &Journal) -> Result<(), String> {
 }
 
 #[test]
-fn an_append_is_told_after_a_sync_that_began_after_its_write() {
+fn an_append_is_acknowledged_after_a_sync_that_began_after_its_write() {
     let (Open { log, .. }, journal) = recorded();
-    appends(&log, &journal).expect("each is durable when it is told");
+    appends(&log, &journal).expect("each is durable when it is acknowledged");
 }
 
 #[test]
-fn the_bug_of_telling_before_the_sync_is_found() {
+fn early_acknowledgment_is_detected() {
     let (Open { log, .. }, journal) = recorded();
     log.inject_report_before_sync();
     let found = appends(&log, &journal);
@@ -129,7 +130,7 @@ fn a_segment_exists_durably_before_its_first_frame_and_the_one_before_is_synced(
         let created =
             calls.calls.iter().find(|c| c.op == Op::Create(path.clone())).expect("it was created").end;
         assert!(calls.between(&Op::Sync(path.clone()), created, first), "file of {base}");
-        assert!(calls.between(&Op::SyncDir(directory.clone()), created, first), "folder of {base}");
+        assert!(calls.between(&Op::SyncDir(directory.clone()), created, first), "directory of {base}");
         if let Some(before) = before {
             let path = segment(before);
             let last = calls.calls.iter().rev().find(|c| is_write(c, &path)).expect("it was written").end;
@@ -140,7 +141,7 @@ fn a_segment_exists_durably_before_its_first_frame_and_the_one_before_is_synced(
     assert_eq!(checked, 3);
 }
 
-/// Holds the writer in the callback of the first append until it is told to go on.
+/// Blocks the writer in the first append's callback until released.
 fn hold_the_writer(log: &CommitLog) -> mpsc::Sender<()> {
     let (go_on, held) = mpsc::channel::<()>();
     let (there, is_there) = mpsc::channel();
@@ -154,12 +155,12 @@ fn hold_the_writer(log: &CommitLog) -> mpsc::Sender<()> {
 }
 
 #[test]
-fn what_is_queued_meanwhile_is_readable_and_goes_to_the_disk_together() {
+fn queued_appends_are_readable_and_batched() {
     let (Open { log, .. }, journal) = recorded();
     let go_on = hold_the_writer(&log);
     journal.mark("held");
     for index in 1..=20 {
-        log.append(vec![entry(1, index, 100)], told(&journal, format!("{index}"))).expect("appends");
+        log.append(vec![entry(1, index, 100)], notified(&journal, format!("{index}"))).expect("appends");
     }
     assert_eq!(log.unflushed_bytes(), 20 * 176);
     assert!(log.oldest_unflushed().is_some());
@@ -197,11 +198,11 @@ fn no_write_spans_two_segments_or_exceeds_the_batch_limit() {
 }
 
 #[test]
-fn a_vote_is_told_when_slot_a_is_synced_and_slot_b_is_synced_before_the_next_change() {
+fn a_vote_is_acknowledged_when_slot_a_is_synced_and_slot_b_is_synced_before_the_next_change() {
     let (Open { log, .. }, journal) = recorded();
     for term in 1..4 {
         let vote = VoteRecord { term, node: 1, committed: false };
-        log.save_vote(vote, told(&journal, format!("vote {term}")));
+        log.save_vote(vote, notified(&journal, format!("vote {term}")));
     }
     append(&log, vec![entry(3, 0, 10)]).expect("appends");
     log.stop();
@@ -226,7 +227,7 @@ fn a_vote_is_told_when_slot_a_is_synced_and_slot_b_is_synced_before_the_next_cha
         let mark = calls.mark(&format!("vote {term}"));
         assert!(
             calls.between(&Op::Sync(path.clone()), a.end, mark),
-            "vote {term} is told before slot A is synced"
+            "vote {term} is acknowledged before slot A is synced"
         );
         assert!(calls.between(&Op::Sync(path.clone()), a.end, b.begin));
         assert!(
@@ -238,7 +239,7 @@ fn a_vote_is_told_when_slot_a_is_synced_and_slot_b_is_synced_before_the_next_cha
 }
 
 #[test]
-fn a_truncation_is_told_after_intent_unlink_zeros_and_clearing_are_durable() {
+fn a_truncation_is_acknowledged_after_intent_unlink_zeros_and_clearing_are_durable() {
     let (Open { log, .. }, journal) = recorded();
     append(&log, (0..40).map(|i| entry(1, i, 300)).collect()).expect("appends");
     journal.mark("before");
@@ -280,7 +281,7 @@ fn a_truncation_is_told_after_intent_unlink_zeros_and_clearing_are_durable() {
 }
 
 #[test]
-fn what_recovery_accepted_is_synced_before_the_log_is_used() {
+fn recovered_entries_are_synced_before_use() {
     let disk = CrashingFs::new();
     let Open { log, .. } = open(Arc::new(disk.clone())).expect("opens");
     append(&log, (0..40).map(|i| entry(1, i, 300)).collect()).expect("appends");

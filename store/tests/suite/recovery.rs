@@ -1,4 +1,4 @@
-//! Torn tail or damage: what recovery cuts, and what it refuses to touch.
+//! Recovery truncates a torn tail, but never modifies a corrupt log.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -47,12 +47,12 @@ fn reopen(fs: &CrashingFs) -> Result<Open, StoreError> {
     open(Arc::new(fs.clone()))
 }
 
-/// The log opens with the first `kept` entries, goes on, and opens again.
+/// The log opens with the first `kept` entries, continues, and opens again.
 fn goes_on_after(fs: &CrashingFs, all: &[PlacedEntry], kept: usize, what: &str) {
     let Open { log, report, .. } = reopen(fs).unwrap_or_else(|e| panic!("{what}: {e}"));
     assert_eq!(read_all(&log).expect("reads"), all[..kept], "{what}");
     assert_eq!(report.frames, kept as u64, "{what}");
-    append(&log, vec![entry(9, kept as u64, 5)]).expect("goes on");
+    append(&log, vec![entry(9, kept as u64, 5)]).expect("continues");
     log.stop();
     let again = fs.kill().power_cut(1);
     let Open { log, report, .. } = reopen(&again).unwrap_or_else(|e| panic!("{what}, again: {e}"));
@@ -61,15 +61,15 @@ fn goes_on_after(fs: &CrashingFs, all: &[PlacedEntry], kept: usize, what: &str) 
 }
 
 fn is_damage(fs: &CrashingFs, what: &str) {
-    let refused = reopen(fs).map(|open| open.log.last());
+    let rejected = reopen(fs).map(|open| open.log.last());
     assert!(
-        matches!(refused, Err(StoreError::Corrupt { .. } | StoreError::Damaged { .. })),
-        "{what}: {refused:?}"
+        matches!(rejected, Err(StoreError::Corrupt { .. } | StoreError::Damaged { .. })),
+        "{what}: {rejected:?}"
     );
 }
 
 #[test]
-fn a_last_batch_cut_at_any_byte_is_cut_to_whole_frames() {
+fn a_last_batch_truncated_at_any_byte_is_truncated_to_whole_frames() {
     let (fs, all) = written(3);
     let path = segment(0);
     let start = all[6].offset.0;
@@ -78,7 +78,7 @@ fn a_last_batch_cut_at_any_byte_is_cut_to_whole_frames() {
         let whole = 6 + ((at - start) / FRAME) as usize;
         let short = fs.fork();
         file(&short, &path).set_len(at).expect("cuts");
-        goes_on_after(&short, &all, whole, &format!("file cut to {at} bytes"));
+        goes_on_after(&short, &all, whole, &format!("file truncated to {at} bytes"));
         let zeroed = fs.fork();
         zero(&zeroed, &path, at, end);
         goes_on_after(&zeroed, &all, whole, &format!("zeros from {at}"));
@@ -86,7 +86,7 @@ fn a_last_batch_cut_at_any_byte_is_cut_to_whole_frames() {
 }
 
 #[test]
-fn a_lost_sector_in_the_last_batch_cuts_what_is_behind_it_too() {
+fn lost_sector_truncates_the_rest_of_the_last_batch() {
     let (fs, all) = written(3);
     let start = all[6].offset.0;
     for sector in start / 512 + 1..=(start + 3 * FRAME - 1) / 512 {
@@ -98,7 +98,7 @@ fn a_lost_sector_in_the_last_batch_cuts_what_is_behind_it_too() {
 }
 
 #[test]
-fn a_flipped_bit_before_the_last_batch_is_damage_and_nothing_is_touched() {
+fn a_flipped_bit_before_the_last_batch_is_corruption_and_nothing_is_touched() {
     let (fs, all) = written(3);
     let path = segment(0);
     for bit in 0..all[6].offset.0 * 8 {
@@ -111,7 +111,7 @@ fn a_flipped_bit_before_the_last_batch_is_damage_and_nothing_is_touched() {
 }
 
 #[test]
-fn damage_names_file_offset_expected_and_found() {
+fn corruption_names_file_offset_expected_and_found() {
     let (fs, all) = written(3);
     fs.flip_bit(&segment(0), all[2].offset.0 + 80, 3);
     match reopen(&fs).map(|_| ()) {
@@ -136,15 +136,15 @@ fn a_flipped_bit_in_the_last_batch_is_a_torn_tail_unless_a_checkpoint_covers_it(
             goes_on_after(&flipped, &all, whole, &format!("byte {byte} of entry {at}"));
             if byte < 72 {
                 let id = Some(all[at].entry.id());
-                let refused = open_with(Arc::new(covered), Path::new(GROUP), config(), id).map(|_| ());
-                assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "{refused:?}");
+                let rejected = open_with(Arc::new(covered), Path::new(GROUP), config(), id).map(|_| ());
+                assert!(matches!(rejected, Err(StoreError::Corrupt { .. })), "{rejected:?}");
             }
         }
     }
 }
 
 #[test]
-fn a_later_segment_makes_any_failure_before_it_damage() {
+fn a_later_segment_makes_any_failure_before_it_corruption() {
     let (fs, all) = written(12);
     let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
     let last_of_first = rolled - 1;
@@ -165,7 +165,7 @@ fn segments_without_a_whole_first_frame_are_removed() {
     let empty = fs.fork();
     empty.open(&segment(4096), OpenMode::CreateNew).expect("creates");
     goes_on_after(&empty, &all, 9, "an empty next segment");
-    // The first batch of the next segment, its first frame lost: not confirmed, so it goes.
+    // The next segment's first batch lost its first frame. It was never acknowledged, so it is removed.
     let (fs, all) = written(12);
     let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
     let batch_end = rolled.next_multiple_of(3);
@@ -176,23 +176,23 @@ fn segments_without_a_whole_first_frame_are_removed() {
     let Open { log, .. } = reopen(&torn).expect("opens");
     assert_eq!(log.last(), Some(all[rolled - 1].entry.id()));
     assert!(!torn.exists(&path).expect("looks"));
-    // With a later batch behind it, it was confirmed.
+    // A later batch shows that it was acknowledged.
     let corrupted = fs.fork();
     zero(&corrupted, &path, 0, 8);
     is_damage(&corrupted, "first frame of a segment with later batches");
 }
 
 #[test]
-fn a_log_that_ends_below_its_checkpoint_is_damage() {
+fn a_log_that_ends_below_its_checkpoint_is_corruption() {
     let (fs, all) = written(2);
     let above = Some(EntryId::new(1, 6));
-    let refused = open_with(Arc::new(fs.clone()), Path::new(GROUP), config(), above).map(|_| ());
-    assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "{refused:?}");
+    let rejected = open_with(Arc::new(fs.clone()), Path::new(GROUP), config(), above).map(|_| ());
+    assert!(matches!(rejected, Err(StoreError::Corrupt { .. })), "{rejected:?}");
     let at = Some(all[5].entry.id());
     open_with(Arc::new(fs.clone()), Path::new(GROUP), config(), at).expect("opens");
     fs.remove_file(&segment(0)).expect("removes");
-    let refused = open_with(Arc::new(fs), Path::new(GROUP), config(), at).map(|_| ());
-    assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "{refused:?}");
+    let rejected = open_with(Arc::new(fs), Path::new(GROUP), config(), at).map(|_| ());
+    assert!(matches!(rejected, Err(StoreError::Corrupt { .. })), "{rejected:?}");
 }
 
 #[test]
@@ -203,12 +203,12 @@ fn bodies_below_the_checkpoint_are_checked_when_they_are_read() {
     let Open { log, .. } = open_with(Arc::new(fs), Path::new(GROUP), config(), at).expect("opens");
     let index = |at: usize| all[at].entry.index;
     assert_eq!(log.read(index(0), index(1), 1).expect("reads"), all[..1]);
-    let refused = log.read(index(1), index(2), 1);
-    assert!(matches!(refused, Err(StoreError::Damaged { .. })), "{refused:?}");
+    let rejected = log.read(index(1), index(2), 1);
+    assert!(matches!(rejected, Err(StoreError::Damaged { .. })), "{rejected:?}");
 }
 
 #[test]
-fn an_open_truncation_is_finished_and_an_old_note_of_one_is_only_cleared() {
+fn interrupted_truncation_is_finished_and_stale_intent_is_cleared() {
     let (fs, all) = written(12);
     let (cut, first) = (all[4].offset, all[4].offset);
     let intent =
@@ -230,7 +230,7 @@ fn a_file_that_is_no_segment_is_left_alone() {
     let (fs, all) = written(2);
     let stranger = Path::new(GROUP).join("commitlog").join("notes.txt");
     fs.open(&stranger, OpenMode::CreateNew).expect("creates");
-    goes_on_after(&fs, &all, 6, "a stranger in the folder");
+    goes_on_after(&fs, &all, 6, "a stranger in the directory");
     assert!(fs.kill().exists(&stranger).expect("looks"));
 }
 

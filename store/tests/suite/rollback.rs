@@ -106,7 +106,7 @@ fn an_intact_log_or_one_without_an_earlier_state_is_rejected() {
 }
 
 #[test]
-fn a_rollback_can_be_repeated_after_a_power_cut_at_any_step() {
+fn a_rollback_can_be_repeated_after_a_power_truncated_at_any_step() {
     let (fs, entries) = written();
     for call in 0..500 {
         let crashed = corrupted(&fs, &entries[5]);

@@ -1,4 +1,4 @@
-//! Sealed segments keep few places in memory and in their files; every entry is found all the same.
+//! Every entry of a sealed segment can be read through its sparse index.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn filled(dir: &Path) -> Vec<PlacedEntry> {
 
 #[test]
 fn every_entry_of_sealed_segments_is_read_by_its_index() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let all = filled(dir.path());
     assert_eq!(all.len(), 3_000);
     drop(open(dir.path(), None));
@@ -50,16 +50,16 @@ fn every_entry_of_sealed_segments_is_read_by_its_index() {
 }
 
 #[test]
-fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_goes_on() {
+fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_continues() {
     for keep in [0_u64, 70, 400, 1_100, 1_101, 2_500] {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let all = filled(dir.path());
         drop(open(dir.path(), None));
-        // Nothing below the checkpoint may be cut, and only what it covers is left unread.
+        // Checkpointed entries cannot be truncated, and only they are skipped by recovery.
         let covered = all[2_990].entry.id();
         let Open { log, .. } = open(dir.path(), Some(covered));
-        let refused = truncate(&log, Some(keep)).map_err(|error| error.to_string());
-        assert!(refused.is_err_and(|error| error.contains("checkpoint")));
+        let rejected = truncate(&log, Some(keep)).map_err(|error| error.to_string());
+        assert!(rejected.is_err_and(|error| error.contains("checkpoint")));
         drop(log);
         let Open { log, .. } = open(dir.path(), None);
         wait_until_thin(&log);
@@ -73,7 +73,7 @@ fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_goes_on() {
     }
 }
 
-/// The sealed segments were written down again, as they were read.
+/// The scanned segments had their sparse indexes rewritten.
 fn wait_until_thin(log: &mq_store::CommitLog) {
     let began = std::time::Instant::now();
     while log.offsets_in_memory() > 1_500 {

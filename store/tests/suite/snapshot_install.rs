@@ -1,4 +1,4 @@
-//! A snapshot is installed whole or not at all, wherever the power goes.
+//! Snapshot installation is atomic across power loss.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use crate::support::{GROUP, Open, append, config, entry, open, open_with, read_a
 const SOURCE: &str = "/data/source";
 const OWN: u64 = 10;
 const SHIPPED: u64 = 60;
-/// S; what is above it is the log's tail.
+/// The snapshot's last entry. Later entries are the log's tail.
 const SNAPSHOT: u64 = 40;
 
 fn put(fs: &CrashingFs, path: &Path, bytes: &[u8]) {
-    let dir = path.parent().expect("in a folder");
+    let dir = path.parent().expect("in a directory");
     mq_store::fs::create_dir_durably(fs, dir).expect("creates");
     let file = fs.open(path, OpenMode::CreateNew).expect("creates");
     file.write_at(&[IoSlice::new(bytes)], 0).expect("writes");
@@ -63,7 +63,7 @@ fn staged() -> (CrashingFs, Install) {
     (fs, install)
 }
 
-/// Opens the group as a start does; true: with the snapshot. It is never half of it, and it goes on.
+/// Reopens the group, checks that it is consistent and usable, and returns whether the snapshot is installed.
 fn installed(fs: &CrashingFs, what: &str) -> bool {
     let files = GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
     finish_install(&files).unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -81,7 +81,7 @@ fn installed(fs: &CrashingFs, what: &str) -> bool {
     assert_eq!((log.first(), log.last()), (Some(first), Some(last)), "{what}");
     assert_eq!(log.purged(), shipped.then_some(EntryId::new(2, SNAPSHOT)), "{what}");
     assert_eq!(read_all(&log).expect("reads").len() as u64, last.index.0 - first.index.0 + 1, "{what}");
-    append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("goes on");
+    append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("continues");
     log.stop();
     let meta = files.meta().expect("has one");
     assert_eq!(meta.intent, None, "{what}");
@@ -91,7 +91,7 @@ fn installed(fs: &CrashingFs, what: &str) -> bool {
     shipped
 }
 
-/// Installs with the calls from number `at` on failing; None: it ended before.
+/// Installs with all operations from number `at` failing. Returns `None` if the install finished first.
 fn install_until(fs: &CrashingFs, staged: Install, at: u64) -> Option<Result<(), StoreError>> {
     let files = GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
     fs.fail(Failure::ForEver(at));
@@ -148,7 +148,7 @@ fn a_crash_inside_the_roll_forward_is_rolled_forward_again() {
 }
 
 #[test]
-fn what_cannot_be_installed_is_refused_and_changes_nothing() {
+fn invalid_install_is_rejected_without_changes() {
     let (fs, staged) = staged();
     let files = |fs: &CrashingFs| GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
     for missing in ["commitlog.new", "consumequeue.new", "state.new"] {

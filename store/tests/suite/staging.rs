@@ -1,5 +1,4 @@
-//! A snapshot that comes from another member is there whole or not at all, wherever the power goes, and what was fetched
-//! before is not fetched again.
+//! Snapshot transfers are atomic across power loss, and resume without refetching.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use crate::support::{GROUP, Open, append, config, entry, open_with, wait};
 const SOURCE: &str = "/data/source";
 const FAMILIES: &[&str] = &["f"];
 const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
-/// S.
+/// The snapshot's last entry.
 const SNAPSHOT: u64 = 40;
 const SHIPPED: u64 = 60;
 const VOTE: VoteRecord = VoteRecord { term: 2, node: 2, committed: true };
@@ -86,10 +85,10 @@ fn manifest(fs: &CrashingFs, source: &Source) -> Manifest {
     manifest
 }
 
-/// What was fetched: segments by their base, files by their path.
+/// The fetched segments (by base) and files (by path).
 type Fetched = Vec<String>;
 
-/// Fetches what is missing, in small chunks, as a receiver does.
+/// Fetches the missing parts in small chunks, like a receiver.
 fn fetch(
     fs: &CrashingFs,
     from: &Source,
@@ -128,7 +127,7 @@ fn fetch(
     Ok(fetched)
 }
 
-/// The whole of a transfer to the group on `disk`.
+/// Runs a complete transfer to the group on `disk`.
 fn transfer(fs: &CrashingFs, from: &Source, disk: &CrashingFs) -> Result<Fetched, StoreError> {
     let layer: Arc<dyn FileSystem> = Arc::new(disk.clone());
     let files = Arc::new(GroupFiles::open(layer, Path::new(GROUP))?);
@@ -145,7 +144,7 @@ fn transfer(fs: &CrashingFs, from: &Source, disk: &CrashingFs) -> Result<Fetched
     done
 }
 
-/// What a start finds: true if it is the shipped state. It belongs to its log and its queues either way.
+/// Reopens the group, checks that state, log and queues agree, and returns whether the snapshot is installed.
 fn opened(disk: &CrashingFs, what: &str) -> (bool, CommitLog) {
     let layer: Arc<dyn FileSystem> = Arc::new(disk.clone());
     let files = Arc::new(GroupFiles::open(layer, Path::new(GROUP)).expect("opens"));
@@ -175,7 +174,7 @@ fn same_log(log: &CommitLog, from: &Source) {
 }
 
 #[test]
-fn a_crash_at_every_step_of_a_transfer_leaves_one_whole_group_and_it_goes_on() {
+fn transfer_is_atomic_and_resumes_after_a_crash_at_any_step() {
     let fs = CrashingFs::new();
     let from = source(&fs);
     let target = CrashingFs::new();
@@ -218,7 +217,7 @@ fn a_crash_at_every_step_of_a_transfer_leaves_one_whole_group_and_it_goes_on() {
 }
 
 #[test]
-fn what_was_fetched_before_a_kill_is_not_fetched_again() {
+fn fetched_parts_survive_a_kill() {
     let fs = CrashingFs::new();
     let from = source(&fs);
     let disk = CrashingFs::new();
@@ -232,13 +231,13 @@ fn what_was_fetched_before_a_kill_is_not_fetched_again() {
     log.stop();
     drop((staging, log, files));
     let disk = disk.kill();
-    let again = transfer(&fs, &from, &disk).expect("goes on");
+    let again = transfer(&fs, &from, &disk).expect("continues");
     assert_eq!(again, Fetched::new(), "everything was there");
     assert!(opened(&disk, "installed").0);
 }
 
 #[test]
-fn the_own_log_is_not_fetched_and_its_tail_stays_where_the_history_is_the_same() {
+fn matching_local_log_is_reused_with_its_tail() {
     let fs = CrashingFs::new();
     let from = source(&fs);
     for (term, entries, last, what) in [
@@ -256,13 +255,13 @@ fn the_own_log_is_not_fetched_and_its_tail_stays_where_the_history_is_the_same()
         same_log(&log, &from);
         assert_eq!(log.last().or(log.purged()), Some(last), "{what}");
         assert_eq!(log.purged(), Some(EntryId::new(2, SNAPSHOT)), "{what}");
-        append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("goes on");
+        append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("continues");
         log.stop();
     }
 }
 
 #[test]
-fn a_history_that_a_checkpoint_here_covers_is_never_replaced_by_another_one() {
+fn checkpointed_history_is_never_replaced() {
     let fs = CrashingFs::new();
     let from = source(&fs);
     let disk = CrashingFs::new();
@@ -274,32 +273,32 @@ fn a_history_that_a_checkpoint_here_covers_is_never_replaced_by_another_one() {
         Staging::prepare(&files, manifest(&fs, &from), &log, &AtomicBool::new(false)).expect("prepared");
     fetch(&fs, &from, &disk, &staging).expect("fetched");
     log.stop();
-    let refused = staging.install(&log, files.vote()).expect_err("both are committed, says each");
-    assert!(matches!(refused, StoreError::Divergence { .. }), "{refused}");
+    let rejected = staging.install(&log, files.vote()).expect_err("both are committed, says each");
+    assert!(matches!(rejected, StoreError::Divergence { .. }), "{rejected}");
     assert!(!opened(&disk.kill(), "refused").0);
 }
 
 #[test]
-fn a_manifest_that_cannot_be_one_is_refused() {
+fn invalid_manifest_is_rejected() {
     let fs = CrashingFs::new();
     let good = manifest(&fs, &source(&fs));
-    let refused = |what: &str, change: &dyn Fn(&mut Manifest)| {
+    let rejected = |what: &str, change: &dyn Fn(&mut Manifest)| {
         let mut bad = good.clone();
         change(&mut bad);
         bad.check(config().segment_size).expect_err(what);
     };
     for path in ["../x", "/etc/passwd", "raft/vote", "state/cp-1/state", "consumequeue/../raft/vote"] {
-        refused(path, &|bad| bad.files[0].path = path.into());
+        rejected(path, &|bad| bad.files[0].path = path.into());
     }
     let record = format!("state/cp-{SNAPSHOT:020}/record");
-    refused("a vote of another member", &|bad| bad.files[0].path = record.clone().into());
-    refused("a file twice", &|bad| bad.files[1].path = bad.files[0].path.clone());
-    refused("no log", &|bad| bad.segments.clear());
-    refused("a hole", &|bad| {
+    rejected("a vote of another member", &|bad| bad.files[0].path = record.clone().into());
+    rejected("a file twice", &|bad| bad.files[1].path = bad.files[0].path.clone());
+    rejected("no log", &|bad| bad.segments.clear());
+    rejected("a hole", &|bad| {
         bad.segments.remove(1);
     });
-    refused("another end", &|bad| bad.snapshot.index.0 += 1);
-    refused("another chain", &|bad| bad.segments[0].chain ^= 1);
-    refused("a segment elsewhere", &|bad| bad.segments[0].base.0 += 8);
-    refused("a segment that is too long", &|bad| bad.segments[0].end.0 += 1 << 20);
+    rejected("another end", &|bad| bad.snapshot.index.0 += 1);
+    rejected("another chain", &|bad| bad.segments[0].chain ^= 1);
+    rejected("a segment elsewhere", &|bad| bad.segments[0].base.0 += 8);
+    rejected("a segment that is too long", &|bad| bad.segments[0].end.0 += 1 << 20);
 }

@@ -99,7 +99,7 @@ proptest! {
 }
 
 #[test]
-fn a_checkpoint_holds_what_is_still_in_memtables_and_nothing_later() {
+fn checkpoint_includes_memtables_but_no_later_writes() {
     let dir = tempfile::tempdir().expect("temp dir");
     let rocks = open(&dir.path().join("live"), true);
     let mut batch = WriteBatch::new();
@@ -119,7 +119,7 @@ fn a_checkpoint_holds_what_is_still_in_memtables_and_nothing_later() {
 }
 
 #[test]
-fn an_empty_folder_is_not_opened_as_an_existing_state() {
+fn an_empty_directory_is_not_opened_as_an_existing_state() {
     let dir = tempfile::tempdir().expect("temp dir");
     RocksState::open(Arc::new(OsFileSystem), FAMILIES, dir.path(), false).expect_err("nothing there");
 }

@@ -1,5 +1,5 @@
-//! Blocks that the disk does not give back (EIO): at a start and while the log is used they are damage that another member
-//! mends, never a torn tail, never wrong bytes (P11).
+//! Unreadable blocks (EIO) are treated as repairable corruption, never as a torn tail, and never yield wrong
+//! data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn read_all(log: &CommitLog) -> mq_store::Result<Vec<PlacedEntry>> {
 fn blocks(fs: &CrashingFs) -> Vec<(PathBuf, u64, LogOffset)> {
     let dir = Path::new(GROUP).join("commitlog");
     let mut found = Vec::new();
-    for name in fs.read_dir(&dir).expect("a folder") {
+    for name in fs.read_dir(&dir).expect("a directory") {
         let base: u64 = name.parse().expect("a segment");
         let len = fs.len(&dir.join(&name)).expect("a file");
         found.extend(
@@ -77,16 +77,16 @@ fn range_of(damage: &StoreError) -> Option<CorruptRange> {
 }
 
 #[test]
-fn a_start_on_an_unreadable_block_is_repaired_or_refused_and_cuts_nothing() {
+fn unreadable_block_at_startup_is_repaired_or_rejected_without_truncation() {
     let (disk, held) = used();
     let Open { log: whole, .. } = open(&disk.fork()).expect("opens");
-    let (mut repaired, mut refused) = (0, 0);
+    let (mut repaired, mut rejected) = (0, 0);
     for (path, byte, at) in blocks(&disk) {
         let what = format!("{} at {byte}", path.display());
         let fs = disk.fork();
         fs.break_block(&path, byte);
         match open(&fs) {
-            // Behind the frames of a segment.
+            // After the frames of a segment.
             Ok(opened) => assert_eq!(read_all(&opened.log).expect("readable"), held, "{what}"),
             Err(damage) => match range_of(&damage) {
                 Some(range) => {
@@ -100,8 +100,8 @@ fn a_start_on_an_unreadable_block_is_repaired_or_refused_and_cuts_nothing() {
                 None => {
                     assert!(damage.is_unreadable(), "{what}: {damage}");
                     let last = held.last().expect("entries");
-                    assert!(at.0 + BLOCK > last.offset.0, "{what}: frames behind it prove what was there");
-                    refused += 1;
+                    assert!(at.0 + BLOCK > last.offset.0, "{what}: frames after it prove what was there");
+                    rejected += 1;
                 }
             },
         }
@@ -109,17 +109,17 @@ fn a_start_on_an_unreadable_block_is_repaired_or_refused_and_cuts_nothing() {
         let opened = open(&fs).unwrap_or_else(|e| panic!("{what}, readable again: {e}"));
         assert_eq!(read_all(&opened.log).expect("readable"), held, "{what}, readable again");
     }
-    assert!(repaired > 20 && refused > 0, "{repaired} blocks repaired, {refused} refused");
+    assert!(repaired > 20 && rejected > 0, "{repaired} blocks repaired, {rejected} rejected");
 }
 
 #[test]
-fn an_unreadable_block_under_a_running_log_is_noted_once_and_repaired() {
+fn an_unreadable_block_under_a_running_log_is_recorded_once_and_repaired() {
     let (disk, held) = used();
     let Open { log: whole, .. } = open(&disk.fork()).expect("opens");
     let end = whole.end();
-    let mut noted = 0;
+    let mut recorded = 0;
     for (path, byte, at) in blocks(&disk) {
-        // The block that the log ends in is the writer's.
+        // The last block belongs to the writer.
         if at.0 + BLOCK >= end.0 {
             continue;
         }
@@ -133,7 +133,7 @@ fn an_unreadable_block_under_a_running_log_is_noted_once_and_repaired() {
                 Ok(found) => assert_eq!(&found[0], right, "{what}: entry {index}"),
                 Err(damage) => {
                     assert!(range_of(&damage).is_some(), "{what}: entry {index}: {damage}");
-                    // What is noted is not looked for again. (The thread of sealed segments may read, too.)
+                    // A recorded range is not rescanned. The sealer thread may also read.
                     let reads = (0..5).map(|_| {
                         fs.fail(Failure::Read(u64::MAX));
                         assert!(range_of(&read().expect_err("still")).is_some(), "{what}: entry {index}");
@@ -145,17 +145,17 @@ fn an_unreadable_block_under_a_running_log_is_noted_once_and_repaired() {
             }
         }
         for range in files.corrupt_ranges() {
-            noted += 1;
+            recorded += 1;
             repair(&files, &range, &frames(&whole, &range)).unwrap_or_else(|e| panic!("{what}: {e}"));
         }
         assert_eq!(read_all(&log).unwrap_or_else(|e| panic!("{what}: {e}")), held, "{what}");
         log.stop();
     }
-    assert!(noted > 20, "{noted} ranges noted");
+    assert!(recorded > 20, "{recorded} ranges recorded");
 }
 
 #[test]
-fn a_newest_segment_that_is_unreadable_or_rubbish_is_refused_and_stays() {
+fn a_newest_segment_that_is_unreadable_or_rubbish_is_rejected_and_stays() {
     let disk = CrashingFs::new();
     let Open { log, .. } = support::open(Arc::new(disk.clone())).expect("opens empty");
     // Two fill a segment.
@@ -169,8 +169,8 @@ fn a_newest_segment_that_is_unreadable_or_rubbish_is_refused_and_stays() {
     let file = rubbish.open(&newest, OpenMode::Create).expect("it is there");
     file.write_at(&[std::io::IoSlice::new(&[0xA5; 4096])], 0).expect("written");
     for fs in [unreadable, rubbish] {
-        let refused = support::open(Arc::new(fs.clone())).err().expect("two confirmed entries are gone");
-        assert!(refused.to_string().contains("00000000000000004096"), "{refused}");
+        let rejected = support::open(Arc::new(fs.clone())).err().expect("two acknowledged entries are gone");
+        assert!(rejected.to_string().contains("00000000000000004096"), "{rejected}");
         assert!(fs.exists(&newest).expect("asked"));
     }
 }

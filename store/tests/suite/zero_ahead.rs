@@ -1,4 +1,4 @@
-//! A log whose files are zeroed ahead of its writer behaves as one whose files are not.
+//! Zeroing ahead of the writer does not change the log's behavior.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::support::{self, GROUP, Open, Seed, append, entry, open_with, read_all, seeds, truncate};
 
-/// Segments of 64 KiB; already 512 bytes a second are much.
+/// Uses 64 KiB segments, with zeroing from 512 bytes per second.
 fn config() -> CommitLogConfig {
     CommitLogConfig { segment_size: 64 << 10, zero_ahead_bytes: 32 << 10, ..support::config() }
 }
@@ -20,11 +20,11 @@ fn open(fs: &CrashingFs) -> Open {
     open_with(fs, Path::new(GROUP), config(), None).expect("opens")
 }
 
-/// What was confirmed: (term, index, length of the body).
+/// The acknowledged entries: (term, index, body length).
 type Model = Vec<(u64, u64, usize)>;
 
-/// Appends and truncates until a call fails or `steps` are done; the model holds what was confirmed. Returns how many entries
-/// of it are certainly there: fewer than all if a truncation failed, for it may be done.
+/// Appends and truncates for `steps` or until a failure, tracking acknowledged entries in the model. Returns
+/// how many must survive: fewer than all after a failed truncation, which may have taken effect.
 fn run(open: &Open, model: &mut Model, rng: &mut StdRng, term: u64, steps: usize) -> usize {
     for _ in 0..steps {
         if rng.random_ratio(1, 12) && model.len() > 4 {
@@ -46,7 +46,7 @@ fn run(open: &Open, model: &mut Model, rng: &mut StdRng, term: u64, steps: usize
     model.len()
 }
 
-/// Returns what the log holds: what was confirmed, and perhaps what was appended and not confirmed.
+/// Returns the log's entries: the acknowledged ones, possibly followed by unacknowledged ones.
 fn check(open: &Open, model: &Model, certain: usize) -> Model {
     let found: Model = read_all(&open.log)
         .expect("reads")
@@ -58,12 +58,12 @@ fn check(open: &Open, model: &Model, certain: usize) -> Model {
         assert_eq!(placed.entry, entry(term, index, placed.entry.body.len()).entry);
     }
     let common = found.iter().zip(model).take_while(|(a, b)| a == b).count();
-    assert!(common >= certain, "{common} of {certain} confirmed entries");
+    assert!(common >= certain, "{common} of {certain} acknowledged entries");
     found
 }
 
 #[test]
-fn nothing_confirmed_is_lost_when_the_power_goes_at_any_time() {
+fn power_loss_loses_no_acknowledged_entry() {
     for seed in seeds(60) {
         let _seed = Seed(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);
@@ -83,7 +83,7 @@ fn nothing_confirmed_is_lost_when_the_power_goes_at_any_time() {
 }
 
 #[test]
-fn a_call_that_fails_costs_nothing_that_was_confirmed() {
+fn io_error_loses_no_acknowledged_entry() {
     for seed in seeds(80) {
         let _seed = Seed(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);

@@ -23,7 +23,7 @@ impl Recovery<'_> {
 
     /// Returns the entry at `stop` if it was written completely and then corrupted.
     ///
-    /// The log only writes over zeros, so a torn frame either extends past the end of the file or has a sector of zeros.
+    /// Returns the log only writes over zeros, so a torn frame either extends past the end of the file or has a sector of zeros.
     pub(super) fn corrupt_entry(&self, segment: &Segment, stop: &Stop) -> Result<Option<EntryId>> {
         // The part that failed its check: the body if the header is readable, else the header.
         let (at, len) = match stop.header {

@@ -1,4 +1,4 @@
-//! Queues and their files, behind the table.
+//! Queues and their files, after the table.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -59,7 +59,7 @@ impl History {
             self.fs.fail(Failure::ForEver(self.dice.random_range(0..25)));
             let opened = open(Arc::new(self.fs.clone()));
             if let Err(error) = opened
-                && !error.to_string().contains("made to fail")
+                && !error.to_string().contains("injected failure")
             {
                 return Err(format!("recovery before a crash: {error}"));
             }
@@ -117,8 +117,8 @@ impl History {
         }
         log.stop();
         drop(log);
-        let (confirmed, pending) = issued.outcome()?;
-        for op in &confirmed {
+        let (acknowledged, pending) = issued.outcome()?;
+        for op in &acknowledged {
             self.certain.apply(op);
         }
         self.pending = pending;

@@ -1,4 +1,4 @@
-//! What the tests of the log share.
+//! Shared helpers for the log's tests.
 
 pub mod history;
 pub mod model;
@@ -50,7 +50,7 @@ pub fn open_with(
     Ok(Open { log, files, report })
 }
 
-/// An entry whose body tells where it comes from.
+/// Returns an entry whose body encodes its id.
 pub fn entry(term: u64, index: u64, body_len: usize) -> AppendEntry {
     let body: Vec<u8> = (0..body_len)
         .map(|at| (term.wrapping_mul(31) ^ index.wrapping_mul(7) ^ at as u64) as u8 | 1)
@@ -60,13 +60,13 @@ pub fn entry(term: u64, index: u64, body_len: usize) -> AppendEntry {
     AppendEntry { entry, expected_head_crc: None }
 }
 
-/// Makes a call and waits until its callback is told.
+/// Submits an operation and waits for its callback.
 pub fn wait(call: impl FnOnce(FlushCallback) -> Result<()>) -> Result<()> {
-    let (done, told) = mpsc::channel();
+    let (done, notified) = mpsc::channel();
     call(Box::new(move |result| {
         let _ = done.send(result);
     }))?;
-    told.recv_timeout(Duration::from_secs(30)).expect("a callback is told within 30 s")
+    notified.recv_timeout(Duration::from_secs(30)).expect("a callback is acknowledged within 30 s")
 }
 
 pub fn append(log: &CommitLog, entries: Vec<AppendEntry>) -> Result<()> {

@@ -1,4 +1,4 @@
-//! What a log must hold after a crash: all that was confirmed, and of what was not, some prefix in the order of the calls.
+//! Model of a log after a crash: all acknowledged operations, plus some prefix of the unacknowledged ones.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl Model {
         }
     }
 
-    /// Every state that a crash may leave when `pending` was asked for and not confirmed.
+    /// Returns every state that a crash may leave while `pending` is unacknowledged.
     pub fn outcomes(&self, pending: &[Op]) -> Vec<Self> {
         let mut now = self.clone();
         let mut all = vec![now.clone()];
@@ -83,24 +83,24 @@ fn kept(entry: &AppendEntry) -> (EntryId, Bytes) {
     (entry.entry.id(), entry.entry.body.clone())
 }
 
-/// Calls made of one open log, and what came back.
+/// The operations submitted to a log, and their results.
 #[derive(Default)]
 pub struct Issued {
     pub ops: Vec<Op>,
-    told: Arc<Mutex<Vec<(usize, bool)>>>,
+    notified: Arc<Mutex<Vec<(usize, bool)>>>,
 }
 
 impl Issued {
     /// Makes the call without waiting.
     pub fn issue(&mut self, log: &CommitLog, op: Op) {
         let number = self.ops.len();
-        let told = Arc::clone(&self.told);
-        let done: FlushCallback = Box::new(move |result| told.lock().push((number, result.is_ok())));
+        let notified = Arc::clone(&self.notified);
+        let done: FlushCallback = Box::new(move |result| notified.lock().push((number, result.is_ok())));
         self.ops.push(op.clone());
         match op {
             Op::Append(entries) => {
                 if log.append(entries, done).is_err() {
-                    self.told.lock().push((number, false));
+                    self.notified.lock().push((number, false));
                 }
             }
             Op::Truncate(last) => log.truncate_after(last.map(LogIndex), done),
@@ -109,37 +109,37 @@ impl Issued {
         }
     }
 
-    /// True once a call was told of a failure.
+    /// Returns whether any operation has failed.
     pub fn failed(&self) -> bool {
-        self.told.lock().iter().any(|(_, ok)| !ok)
+        self.notified.lock().iter().any(|(_, ok)| !ok)
     }
 
-    /// How many calls were told so far.
-    pub fn told(&self) -> usize {
-        self.told.lock().len()
+    /// Returns the number of completed operations.
+    pub fn notified(&self) -> usize {
+        self.notified.lock().len()
     }
 
-    /// True once the last call was told.
+    /// Returns whether the last operation has completed.
     pub fn settled(&self) -> bool {
-        self.told.lock().len() == self.ops.len()
+        self.notified.lock().len() == self.ops.len()
     }
 
-    /// Calls that were confirmed, which must be the first ones in their order, and calls that were not; all must be told.
+    /// Splits the operations, which must all be complete, into the acknowledged prefix and the rest.
     pub fn outcome(self) -> Result<(Vec<Op>, Vec<Op>), String> {
-        let told = self.told.lock().clone();
-        if told.len() != self.ops.len() {
-            return Err(format!("{} calls, {} told", self.ops.len(), told.len()));
+        let notified = self.notified.lock().clone();
+        if notified.len() != self.ops.len() {
+            return Err(format!("{} calls, {} told", self.ops.len(), notified.len()));
         }
-        // Calls that come after a failure are refused at once, maybe before the waiting ones are told of it.
-        let confirmed = told.iter().take_while(|(_, ok)| *ok).count();
-        if told[..confirmed].iter().enumerate().any(|(at, (number, _))| at != *number) {
-            return Err(format!("told out of order: {told:?}"));
+        // Operations submitted after a failure are rejected at once, possibly before pending ones fail.
+        let acknowledged = notified.iter().take_while(|(_, ok)| *ok).count();
+        if notified[..acknowledged].iter().enumerate().any(|(at, (number, _))| at != *number) {
+            return Err(format!("told out of order: {notified:?}"));
         }
-        if told[confirmed..].iter().any(|(_, ok)| *ok) {
-            return Err(format!("something succeeded after a failure: {told:?}"));
+        if notified[acknowledged..].iter().any(|(_, ok)| *ok) {
+            return Err(format!("something succeeded after a failure: {notified:?}"));
         }
         let mut ops = self.ops;
-        let pending = ops.split_off(confirmed);
+        let pending = ops.split_off(acknowledged);
         Ok((ops, pending))
     }
 }
