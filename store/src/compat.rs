@@ -1,5 +1,4 @@
 //! Deprecated aliases for renamed public items.
-#![allow(clippy::must_use_candidate, reason = "deprecated forwarders")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ use crate::{EntryId, LogOffset, StoreError};
 /// Target duration of a batch. A much longer one would look like a stalled disk.
 const BATCH_TIME: Duration = Duration::from_millis(500);
 /// Lower bound of the adaptive batch limit.
-const BATCH_LEAST: u64 = 1 << 20;
+const MIN_BATCH_LIMIT: u64 = 1 << 20;
 /// Smaller batches are not used to estimate disk throughput.
 const MIN_SAMPLE_BYTES: u64 = 256 << 10;
 
@@ -87,7 +87,7 @@ impl Writer {
     pub(crate) fn run(mut self) {
         while self.take() {
             if let Err(error) = self.process_jobs() {
-                tracing::error!(error = %error, "log writer failed; rejecting all further writes");
+                tracing::error!(%error, "log writer failed; rejecting all further writes");
                 self.end(error);
                 return;
             }

@@ -220,7 +220,7 @@ fn run(shared: &Shared) {
         match result {
             Ok(()) => {}
             Err(error) if error.is_no_space() => {
-                tracing::warn!(error = %error, path = %file.path().display(), "no space to zero ahead of the log");
+                tracing::warn!(%error, path = %file.path().display(), "no space to zero ahead of the log");
                 state.requested = None;
             }
             Err(error) => {

@@ -52,7 +52,7 @@ pub use watermark::FlushedWatermark;
 pub(crate) const WRITE_BATCH_MAX: usize = 16 << 20;
 
 #[doc(hidden)]
-#[allow(deprecated, reason = "former path")]
+#[expect(deprecated, reason = "former path")]
 pub use crate::compat::DamageCallback;
 #[doc(hidden)]
 #[deprecated(note = "use `clear_corruption`")]

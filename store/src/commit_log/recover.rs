@@ -353,7 +353,7 @@ impl<'a> Recovery<'a> {
         }
         if header.prev_crc != self.tail.chain {
             let first = header.offset == self.tail.base.end;
-            let by = if first { " (the chain start in raft/meta)" } else { "" };
+            let note = if first { " (the chain start in raft/meta)" } else { "" };
             let expected = format!("prev_crc {:08x}{note}", self.tail.chain);
             return Some((expected, format!("{:08x}", header.prev_crc)));
         }

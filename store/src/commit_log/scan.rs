@@ -90,7 +90,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Fills the window block by block after a read error, recording holes.
-    fn fill_by_blocks(&mut self, offset: LogOffset, error: StoreError) -> Result<()> {
+    fn fill_by_blocks(&mut self, offset: LogOffset, cause: StoreError) -> Result<()> {
         let (base, end) = (self.segment.base.0, offset.0 + self.window.len() as u64);
         let mut at = offset.0;
         while at < end {
@@ -106,7 +106,7 @@ impl<'a> Scanner<'a> {
                 Err(error) if error.is_unreadable() => {
                     self.window[range].fill(HOLE);
                     self.holes.push(at..next);
-                    self.failed.get_or_insert_with(|| error.clone());
+                    self.failed.get_or_insert_with(|| cause.clone());
                 }
                 Err(error) => return Err(error),
             }

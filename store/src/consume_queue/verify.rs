@@ -88,7 +88,7 @@ impl QueueTable {
     /// Rebuilds the missing ranges segment by segment, blocking their readers. Returns `Ok` early after
     /// [`QueueTable::close`].
     pub fn rebuild(&self, missing: &Missing) -> Result<(), StoreError> {
-        let started = Instant::chunk();
+        let started = Instant::now();
         let mut segments: BTreeMap<LogOffset, Vec<QueueRun>> = BTreeMap::new();
         for (id, from, to) in &missing.0 {
             let mut at = *from;

@@ -74,7 +74,7 @@ impl Stop {
             chain_before: self.chain,
             chain_after: next.prev_crc,
             expected: self.expected.clone(),
-            found: format!("{}, followed by {after}", self.found),
+            found: format!("{}, followed by {evidence}", self.found),
         }
     }
 
@@ -83,7 +83,7 @@ impl Stop {
             segment.file.path(),
             self.at.0 - segment.base.0,
             self.expected.clone(),
-            format!("{}, followed by {after}", self.found),
+            format!("{}, followed by {evidence}", self.found),
         )
     }
 }
@@ -145,7 +145,7 @@ impl Recovery<'_> {
                 chain_before: stop.chain,
                 chain_after,
                 expected: stop.expected.clone(),
-                found: format!("{}, followed by {what}", stop.found),
+                found: format!("{}, followed by {evidence}", stop.found),
             }),
             None => Err(stop.corruption(segment, &evidence)),
         }
