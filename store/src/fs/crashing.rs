@@ -308,7 +308,7 @@ mod tests {
     fn power_loss_may_drop_unsynced_data_but_kill_does_not() {
         let (dir, path) = (Path::new("/d"), Path::new("/d/f"));
         let mut seen = std::collections::BTreeSet::new();
-        for seed in 0..200 {
+        for seed in 0..2_000 {
             let fs = CrashingFs::new();
             fs.create_dir_all(dir).expect("creates");
             fs.sync_dir(Path::new("/")).expect("syncs");

@@ -470,7 +470,7 @@ fn truncation_clears_corrupt_ranges_it_removes() {
     for frame in [kept, cut] {
         let base = frame.offset.0 - frame.offset.0 % config().segment_size;
         fs.flip_bit(&segment(base), frame.offset.0 - base + 80, 1);
-        log.read_frames(frame.offset, 1).expect_err("damaged");
+        log.read_frames(frame.offset, 1).expect_err("corrupt");
     }
     assert_eq!(files.corrupt_ranges().len(), 2);
     support::truncate(&log, Some(20)).expect("truncates");
