@@ -1,11 +1,11 @@
-//! One process per data folder: the file `LOCK` in it, held by the system's lock as long as the process lives.
+//! Restricts a data directory to one process with an OS lock on its `LOCK` file.
 
 use std::path::{Path, PathBuf};
 
 use crate::error::Result;
 use crate::fs::{FileSystem, HeldLock, create_dir_durably};
 
-/// The lock on a data folder; free again when dropped, and when the process dies.
+/// Exclusive lock on a data directory, released on drop or process exit.
 #[derive(Debug)]
 pub struct DataLock {
     path: PathBuf,
@@ -14,7 +14,7 @@ pub struct DataLock {
 }
 
 impl DataLock {
-    /// Creates the folder if needed and locks it; [`crate::StoreError::Locked`] if another process has it.
+    /// Creates the directory if needed and locks it; [`crate::StoreError::Locked`] if another process has it.
     pub fn acquire(fs: &dyn FileSystem, data_dir: &Path) -> Result<Self> {
         create_dir_durably(fs, data_dir)?;
         let path = data_dir.join("LOCK");
@@ -22,7 +22,7 @@ impl DataLock {
         Ok(Self { path, held })
     }
 
-    /// The lock file.
+    /// Returns the lock file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -1,10 +1,11 @@
 //! Files and state of one group: the CommitLog, the ConsumeQueues, the key-value state and their checkpoint.
 //!
-//! Knows bytes, offsets, frames and items. Does not know messages, Raft's rules, clocks or tokio: every call is
-//! synchronous, and what has to wait for a disk says so.
+//! This crate handles bytes, offsets, frames and items, and is independent of messages, Raft rules, clocks
+//! and tokio. The API is synchronous; methods that block on I/O document it.
 
 mod checkpoint;
 pub mod commit_log;
+mod compat;
 pub mod consume_queue;
 mod data_lock;
 pub mod digest;
@@ -29,10 +30,11 @@ pub use checkpoint::{
     StateStore,
 };
 pub use commit_log::{
-    AppendEntry, CommitLog, CommitLogConfig, DamageCallback, FRAME_HEADER_LEN, FlushCallback,
+    AppendEntry, CommitLog, CommitLogConfig, CorruptionCallback, FRAME_HEADER_LEN, FlushCallback,
     FlushedWatermark, FrameKind, FrameRun, ItemRead, LogEntry, PlacedEntry, RecoveryReport, SegmentSummary,
     SegmentWriter,
 };
+pub use compat::*;
 pub use consume_queue::{
     Missing, QueueConfig, QueueId, QueueRun, QueueSource, QueueTable, Unit, running_digest,
 };
@@ -40,7 +42,7 @@ pub use data_lock::DataLock;
 pub use digest::{DigestError, DigestPart, DigestReport, DigestSource, Digests};
 pub use error::{Result, StoreError};
 pub use fs::{FileSystem, OsFileSystem};
-pub use group_files::{DamagedRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};
+pub use group_files::{CorruptRange, GroupFiles, GroupMeta, Intent, LostTail, VoteRecord};
 pub use index::{Index, IndexConfig, IndexEntry, IndexKeys, key_hash};
 pub use item::{BodyBuilder, EncodedItem, FrameBody, ItemView, items};
 pub use position::{EntryId, LogIndex, LogOffset, QueueOffset, Term};

@@ -1,9 +1,9 @@
-//! Where each log entry lies: Raft index -> physical offset, and its term. In memory only; recovery rebuilds it from the
-//! frames' headers and from the files of sealed segments.
+//! In-memory map from Raft index to physical offset and term, rebuilt by recovery from headers and sparse
+//! indexes.
 //!
-//! The segment that is written has the place of every entry: 4 bytes each (its offset in its segment, counted in 8-byte units,
-//! so a segment may have up to 32 GiB). A sealed one has one place per 64 KiB of log, 8 bytes each, and the few frames behind
-//! it are read to find an entry between. A change of the term costs 16 bytes.
+//! The active segment stores every offset in 4 bytes (in 8-byte units, which limits a segment to 32 GiB). A
+//! sealed segment stores one 8-byte mark per 64 KiB, and lookups scan forward from it. A term change costs 16
+//! bytes.
 
 mod frames;
 mod run;
@@ -13,7 +13,7 @@ use self::run::Run;
 pub(crate) use self::run::{MARK_BYTES, Mark};
 use crate::{EntryId, LogIndex, LogOffset, Term};
 
-/// Greatest segment whose offsets fit into 32 bits.
+/// Maximum segment whose offsets fit into 32 bits.
 pub(crate) const SEGMENT_SIZE_MAX: u64 = 8 << 32;
 
 /// The index of one log.
@@ -67,46 +67,45 @@ impl EntryIndex {
         self.id(LogIndex(self.runs.last()?.next() - 1))
     }
 
-    /// The entry at `index`, if it is there.
+    /// Returns the entry at `index`, if it is there.
     pub(crate) fn id(&self, index: LogIndex) -> Option<EntryId> {
         self.run_of(index)?;
         let after = self.terms.partition_point(|(first, _)| *first <= index.0);
         Some(EntryId { term: self.terms[after - 1].1, index })
     }
 
-    /// The entry's first byte. None also if that is not known, which is never so for the first and the last entry of a
-    /// segment and for those of the newest segment.
+    /// Returns the entry's offset if indexed. It always is in the active segment and for a segment's first
+    /// and last entry.
     pub(crate) fn start(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         run.offset((index.0 - run.first) as usize).map(LogOffset)
     }
 
-    /// The byte behind the entry. None also if that is not known, which is never so for the last entry of a segment and for
-    /// those of the newest segment.
+    /// Returns the entry's end if indexed. It always is in the active segment and for a segment's last entry.
     pub(crate) fn end(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         run.end_of((index.0 - run.first) as usize).map(LogOffset)
     }
 
-    /// A place in the same segment at or below the end of the entry; that end itself for the last one of its segment.
+    /// Returns a place in the same segment at or below the end of the entry; that end itself for the last one of its segment.
     pub(crate) fn end_or_below(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         Some(LogOffset(if index.0 + 1 == run.next() { run.end } else { run.base }))
     }
 
-    /// First and last entry of the segment that begins at `base`, and the offset behind its last frame.
+    /// Returns the first and last entry of the segment that begins at `base`, and the offset after its last frame.
     pub(crate) fn segment(&self, base: LogOffset) -> Option<(EntryId, EntryId, LogOffset)> {
         let at = self.runs.binary_search_by_key(&base.0, |run| run.base).ok()?;
         let run = &self.runs[at];
         Some((self.id(LogIndex(run.first))?, self.id(LogIndex(run.next() - 1))?, LogOffset(run.end)))
     }
 
-    /// Where the segments begin whose frames are known, oldest first.
+    /// Returns where the segments begin whose frames are known, oldest first.
     pub(crate) fn bases(&self) -> Vec<LogOffset> {
         self.runs.iter().map(|run| LogOffset(run.base)).collect()
     }
 
-    /// The frames of the segment that begins at `base`, if its first one is known.
+    /// Returns the frames of the segment that begins at `base`, if its first one is known.
     pub(crate) fn frames(&self, base: LogOffset) -> Option<Frames> {
         let at = self.runs.binary_search_by_key(&base.0, |run| run.base).ok()?;
         let run = &self.runs[at];
@@ -119,7 +118,7 @@ impl EntryIndex {
         Some(Frames { base: run.base, end: run.end, first: run.first, count, terms, marks })
     }
 
-    /// Keeps only some places of the segment that begins at `base`, if another one follows it.
+    /// Reduces the segment at `base` to sparse marks, unless it is the active one.
     pub(crate) fn thin(&mut self, base: LogOffset) {
         let Ok(at) = self.runs.binary_search_by_key(&base.0, |run| run.base) else { return };
         if at + 1 == self.runs.len() {
@@ -131,8 +130,8 @@ impl EntryIndex {
         run.offsets = Vec::new();
     }
 
-    /// Where to read headers to know all places from `index` on: an entry, its offset, and the offset up to which places are
-    /// missing. None if they are known. What is missing is flushed.
+    /// Returns the range to scan to learn all offsets from `index` on: first entry, its offset, and the end
+    /// offset. Returns `None` if they are all indexed. The range is always flushed.
     pub(crate) fn unknown_from(&self, index: LogIndex) -> Option<(LogIndex, LogOffset, LogOffset)> {
         let run = &self.runs[self.run_of(index)?];
         let at = (index.0 - run.first) as usize;
@@ -145,13 +144,13 @@ impl EntryIndex {
         Some((LogIndex(run.first + u64::from(mark.at)), offset, LogOffset(dense)))
     }
 
-    /// Puts in the places that [`Self::unknown_from`] asked for, from the entry `from` on.
-    pub(crate) fn put_places(&mut self, from: LogIndex, places: &[LogOffset]) {
+    /// Inserts the offsets requested by [`Self::unknown_from`], starting at entry `from`.
+    pub(crate) fn insert_offsets(&mut self, from: LogIndex, offsets: &[LogOffset]) {
         let Some(at) = self.run_of(from) else { return };
         let run = &mut self.runs[at];
         let from = (from.0 - run.first) as u32;
-        debug_assert_eq!(from as usize + places.len(), run.dense_from as usize, "all that are missing");
-        let mut offsets: Vec<u32> = places.iter().map(|place| ((place.0 - run.base) / 8) as u32).collect();
+        debug_assert_eq!(from as usize + offsets.len(), run.dense_from as usize, "all that are missing");
+        let mut offsets: Vec<u32> = offsets.iter().map(|place| ((place.0 - run.base) / 8) as u32).collect();
         offsets.append(&mut run.offsets);
         run.offsets = offsets;
         run.marks.retain(|mark| mark.at < from);
@@ -170,8 +169,8 @@ impl EntryIndex {
         }
     }
 
-    /// Places that are held.
-    pub(crate) fn places(&self) -> usize {
+    /// Returns the number of stored offsets.
+    pub(crate) fn offsets(&self) -> usize {
         self.runs.iter().map(|run| run.marks.len() + run.offsets.len()).sum()
     }
 
@@ -189,26 +188,26 @@ impl EntryIndex {
         }
     }
 
-    /// The frames `[from, to)` as far as they lie in one segment and, where places are known, within `max_bytes`, at least
+    /// Returns the frames `[from, to)` as far as they lie in one segment and, where offsets are known, within `max_bytes`, at least
     /// one.
     pub(crate) fn span(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Option<Span> {
         let run = &self.runs[self.run_of(from)?];
         let at = (from.0 - run.first) as usize;
-        let most = (to.0.min(run.next()).saturating_sub(run.first) as usize).max(at + 1);
+        let max_count = (to.0.min(run.next()).saturating_sub(run.first) as usize).max(at + 1);
         if at < run.dense_from as usize {
             let mark = run.known(at);
             return Some(Span {
                 start: LogOffset(run.base + u64::from(mark.unit) * 8),
                 skip: at as u64 - u64::from(mark.at),
                 end: LogOffset(run.end),
-                frames: (most - at) as u64,
+                frames: (max_count - at) as u64,
                 exact: false,
             });
         }
         let start = run.offset(at)?;
         let limit = start.saturating_add(max_bytes);
         // The ends rise: find how many frames end within the limit.
-        let (mut low, mut high) = (at + 1, most);
+        let (mut low, mut high) = (at + 1, max_count);
         while low < high {
             let middle = (low + high).div_ceil(2);
             if run.end_of(middle - 1)? <= limit {
@@ -226,7 +225,7 @@ impl EntryIndex {
         })
     }
 
-    /// Drops every entry above `last`, all of them for None. The places from `last` on must be known.
+    /// Drops every entry above `last`, all of them for None. The offsets from `last` on must be known.
     pub(crate) fn truncate(&mut self, last: Option<LogIndex>) {
         let keep = last.map_or(0, |l| l.0 + 1);
         while let Some(run) = self.runs.last_mut() {
@@ -239,7 +238,7 @@ impl EntryIndex {
             }
             let kept = (keep - run.first) as usize;
             let end = run.offset(kept).filter(|_| kept > run.dense_from as usize);
-            debug_assert!(end.is_some(), "the places from the last entry on are known");
+            debug_assert!(end.is_some(), "the offsets from the last entry on are known");
             run.end = end.unwrap_or(run.end);
             run.offsets.truncate(kept.saturating_sub(run.dense_from as usize));
             break;
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_places_and_terms() {
+    fn finds_offsets_and_terms() {
         let index = index();
         assert_eq!(index.first(), Some(EntryId::new(1, 2)));
         assert_eq!(index.last(), Some(EntryId::new(4, 6)));
@@ -334,14 +333,14 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_into_a_sealed_segment_knows_all_places_again() {
+    fn a_truncation_into_a_sealed_segment_knows_all_offsets_again() {
         for keep in [0, 63, 64, 65, 700, 1021, 1022] {
             let (mut dense, mut sparse) = (long(), long());
             sparse.thin(LogOffset(0));
             let (from, at, end) = sparse.unknown_from(LogIndex(keep)).expect("thinned");
             assert_eq!((LogOffset(from.0 << 10), end), (at, LogOffset(1 << 20)));
-            let places: Vec<LogOffset> = (from.0..1024).map(|i| LogOffset(i << 10)).collect();
-            sparse.put_places(from, &places);
+            let offsets: Vec<LogOffset> = (from.0..1024).map(|i| LogOffset(i << 10)).collect();
+            sparse.insert_offsets(from, &offsets);
             assert_eq!(sparse.place(LogIndex(1023)), dense.place(LogIndex(1023)));
             for index in [&mut dense, &mut sparse] {
                 index.truncate(Some(LogIndex(keep)));
@@ -362,15 +361,15 @@ mod tests {
     fn a_second_truncation_reads_only_what_the_first_one_left_sealed() {
         let mut index = long();
         index.thin(LogOffset(0));
-        let places = |from: u64, to: u64| (from..to).map(|i| LogOffset(i << 10)).collect::<Vec<_>>();
+        let offsets = |from: u64, to: u64| (from..to).map(|i| LogOffset(i << 10)).collect::<Vec<_>>();
         let (from, ..) = index.unknown_from(LogIndex(700)).expect("thinned");
-        index.put_places(from, &places(from.0, 1024));
+        index.insert_offsets(from, &offsets(from.0, 1024));
         index.truncate(Some(LogIndex(700)));
         // Not flushed: it cannot be read from the file.
         index.push(EntryId::new(9, 701), LogOffset(701 << 10), LogOffset(702 << 10));
         let (from, at, end) = index.unknown_from(LogIndex(300)).expect("thinned");
         assert_eq!((from, at, end), (LogIndex(256), LogOffset(256 << 10), LogOffset(640 << 10)));
-        index.put_places(from, &places(256, 640));
+        index.insert_offsets(from, &offsets(256, 640));
         assert_eq!(index.end(LogIndex(701)), Some(LogOffset(702 << 10)));
         index.truncate(Some(LogIndex(300)));
         assert_eq!(

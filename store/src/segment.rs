@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!  commitlog/00000000000000000000    [0, size)
-//!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; a file is as long as what was written
+//!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; files grow as they are written
 //! ```
 //!
-//! What always holds: a segment's file and its name survive a power cut before its first frame is written.
+//! Invariants: a segment's file and its name survive a power cut before its first frame is written.
 
-mod held;
+mod lazy_file;
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use crate::LogOffset;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
-use held::{HeldFile, OpenSegments};
+use lazy_file::{LazyFile, OpenSegments};
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -31,7 +31,7 @@ pub(crate) struct Segment {
     wait: Wait,
 }
 
-/// How far a read may go.
+/// Whether a read may block on the disk.
 #[derive(Clone, Copy, Debug)]
 enum Wait {
     ForTheDisk,
@@ -68,7 +68,7 @@ impl Segment {
         self.file.sync_data()
     }
 
-    /// Offset behind the file's last byte.
+    /// Returns the offset after the file's last byte.
     pub(crate) fn end(&self) -> Result<LogOffset> {
         Ok(LogOffset(self.base.0 + self.file.len()?))
     }
@@ -85,47 +85,47 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// Opens every segment in `dir` that begins at or above `start`; about `most` files stay open.
+    /// Opens every segment in `dir` that begins at or above `start`; about `max_count` files stay open.
     pub(crate) fn open(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
-        (size, most): (u64, usize),
+        (size, max_count): (u64, usize),
         start: LogOffset,
     ) -> Result<Self> {
-        let (mut all, held) = (BTreeMap::new(), OpenSegments::new(most));
+        let (mut all, held) = (BTreeMap::new(), OpenSegments::new(max_count));
         for name in fs.read_dir(&dir)? {
             let Some(base) = base_of(&name).filter(|base| base.0 % size == 0) else {
-                tracing::warn!(file = name, dir = %dir.display(), "not a segment, left alone");
+                tracing::warn!(file = name, dir = %dir.display(), "ignoring file that is not a segment");
                 continue;
             };
             if base < start {
-                // Dropped; a crash came between the record of that and the unlinking.
+                // Finish a deletion that was interrupted by a crash.
                 fs.remove_file(&dir.join(&name))?;
                 continue;
             }
             let file = fs.open(&dir.join(&name), OpenMode::ReadWrite)?;
-            let file = HeldFile::new(&fs, dir.join(&name), file, &held);
+            let file = LazyFile::new(&fs, dir.join(&name), file, &held);
             all.insert(base.0, Segment::new(base, file));
         }
         Ok(Self { fs, dir, size, held, all: RwLock::new(all) })
     }
 
-    /// The folder.
+    /// Returns the directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The segment that begins at `base`.
+    /// Returns the segment that begins at `base`.
     pub(crate) fn starting_at(&self, base: LogOffset) -> Option<Segment> {
         self.all.read().get(&base.0).cloned()
     }
 
-    /// The segment that `offset` lies in.
+    /// Returns the segment that `offset` lies in.
     pub(crate) fn containing(&self, offset: LogOffset) -> Option<Segment> {
         self.starting_at(LogOffset(offset.0 - offset.0 % self.size))
     }
 
-    /// All segments, oldest first.
+    /// Returns all segments, oldest first.
     pub(crate) fn all(&self) -> Vec<Segment> {
         self.all.read().values().cloned().collect()
     }
@@ -140,27 +140,26 @@ impl Segments {
         let file = self.fs.open(&self.path(base), OpenMode::CreateNew)?;
         file.sync_all()?;
         self.fs.sync_dir(&self.dir)?;
-        let file = HeldFile::new(&self.fs, self.path(base), file, &self.held);
+        let file = LazyFile::new(&self.fs, self.path(base), file, &self.held);
         let segment = Segment::new(base, file);
         self.all.write().insert(base.0, segment.clone());
         Ok(segment)
     }
 
-    /// Unlinks every segment that begins at or above `from`, the newest first, and syncs the folder. Crash in between → the
-    /// ones that are left are still in one piece with the log before them.
+    /// Durably deletes segments starting at or after `from`. Newest first, so that a crash leaves no gap.
     pub(crate) fn remove_from(&self, from: LogOffset) -> Result<()> {
-        let gone: Vec<u64> = self.all.read().range(from.0..).map(|(base, _)| *base).collect();
-        for base in gone.iter().rev() {
+        let bases: Vec<u64> = self.all.read().range(from.0..).map(|(base, _)| *base).collect();
+        for base in bases.iter().rev() {
             self.fs.remove_file(&self.path(LogOffset(*base)))?;
             self.all.write().remove(base);
         }
         self.sync_dir()
     }
 
-    /// Unlinks every segment that begins below `floor`, the oldest first, and syncs the folder. Readers that hold one go on.
+    /// Durably deletes segments starting before `floor`, oldest first. Open readers are unaffected.
     pub(crate) fn remove_below(&self, floor: LogOffset) -> Result<()> {
-        let gone: Vec<u64> = self.all.read().range(..floor.0).map(|(base, _)| *base).collect();
-        for base in gone {
+        let bases: Vec<u64> = self.all.read().range(..floor.0).map(|(base, _)| *base).collect();
+        for base in bases {
             self.all.write().remove(&base);
             self.fs.remove_file(&self.path(LogOffset(base)))?;
         }

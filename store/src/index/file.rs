@@ -1,4 +1,4 @@
-//! One file of the index: entries in order of hash and place, in blocks that are checked one by one.
+//! An index file: entries sorted by hash and offset, in individually checksummed blocks.
 //!
 //! ```text
 //! block 0     0 "MQIX" · version u16 = 1 · zero u16
@@ -7,11 +7,11 @@
 //!            44 first u32 · last u32                  seconds since 1970 of the oldest and the newest entry
 //!            52 zero u32 · entries u64
 //! block k     up to 255 times { hash u64, place u32, seconds u32 }       place = (offset of the item's body - segment) / 8
-//! each block: 4,096 bytes, zero behind its content, the last 4 bytes crc32c of segment, block number and the rest
+//! each block: 4,096 bytes, zero after its content, the last 4 bytes crc32c of segment, block number and the rest
 //! little-endian
 //! ```
 //!
-//! What always holds: every block but the last is full; the file has exactly the blocks that `entries` needs.
+//! Invariants: every block but the last is full; the file has exactly the blocks that `entries` needs.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ const WRITE: usize = 256 * BLOCK;
 
 const _: () = assert!(PER_BLOCK == 255);
 
-/// What block 0 says.
+/// The contents of block 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub segment: LogOffset,
@@ -99,18 +99,18 @@ pub(super) struct IndexFile {
 }
 
 impl IndexFile {
-    /// The file at `path`, if its header is whole and it is as long as that says.
+    /// Loads the file at `path`, verifying its header and length.
     pub fn load(fs: &dyn FileSystem, path: &Path) -> Result<Self, StoreError> {
         let file = fs.open(path, OpenMode::Read)?;
         let mut block = [0; BLOCK];
         let read = file.read_at(&mut block, 0)?;
-        let damaged = |found: String| StoreError::corrupt(path, 0, "an index file", found);
+        let corrupted = |found: String| StoreError::corrupt(path, 0, "an index file", found);
         let header = Header::decode(&block).filter(|_| read == BLOCK);
-        let header = header.ok_or_else(|| damaged("another header".to_owned()))?;
+        let header = header.ok_or_else(|| corrupted("another header".to_owned()))?;
         check(path, header.segment, 0, &block)?;
         let len = file.len()?;
         if len != header.len() {
-            return Err(damaged(format!("{len} bytes for {} entries", header.entries)));
+            return Err(corrupted(format!("{len} bytes for {} entries", header.entries)));
         }
         Ok(Self { path: path.to_path_buf(), header })
     }
@@ -120,8 +120,8 @@ impl IndexFile {
         Ok(Reader { file, header: self.header, block: None })
     }
 
-    /// Places of a hash, rising, of entries stored within `seconds`.
-    pub fn places(
+    /// Returns the ascending offsets of entries with `hash` stored within the time range.
+    pub fn offsets(
         &self,
         fs: &dyn FileSystem,
         hash: u64,
@@ -140,18 +140,18 @@ impl IndexFile {
                 high = middle;
             }
         }
-        let mut places = Vec::new();
+        let mut offsets = Vec::new();
         while low < self.header.entries {
             let entry = reader.entry(low)?;
             if entry.hash != hash {
                 break;
             }
             if (first..=last).contains(&entry.seconds) {
-                places.push(entry.offset);
+                offsets.push(entry.offset);
             }
             low += 1;
         }
-        Ok(places)
+        Ok(offsets)
     }
 }
 
@@ -202,7 +202,7 @@ impl Reader {
     }
 }
 
-/// Writes the entries, which come in order, into a new file at `path`: complete and durable when it has its name.
+/// Atomically and durably writes sorted entries to a new file at `path`.
 pub(super) fn write(
     fs: &dyn FileSystem,
     path: &Path,
@@ -292,12 +292,12 @@ mod tests {
             assert_eq!(file.header.entries, count);
             for n in (0..count).step_by(1 + count as usize / 50) {
                 let same: Vec<_> = entries.iter().filter(|e| e.hash == n / 3 * 7).map(|e| e.offset).collect();
-                assert_eq!(file.places(&OsFileSystem, n / 3 * 7, (0, u32::MAX)).expect("read"), same);
+                assert_eq!(file.offsets(&OsFileSystem, n / 3 * 7, (0, u32::MAX)).expect("read"), same);
                 let one =
-                    file.places(&OsFileSystem, n / 3 * 7, (100 + n as u32, 100 + n as u32)).expect("read");
+                    file.offsets(&OsFileSystem, n / 3 * 7, (100 + n as u32, 100 + n as u32)).expect("read");
                 assert_eq!(one, [LogOffset((1 << 20) + n * 8)]);
             }
-            assert!(file.places(&OsFileSystem, 5, (0, u32::MAX)).expect("read").is_empty());
+            assert!(file.offsets(&OsFileSystem, 5, (0, u32::MAX)).expect("read").is_empty());
         }
     }
 

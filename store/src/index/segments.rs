@@ -1,4 +1,4 @@
-//! Which segments are indexed, and by what.
+//! Per-segment state of the index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ pub(super) struct Segment {
     pub sealed: Option<IndexFile>,
     /// Runs without gaps from the segment's start on.
     pub runs: Vec<IndexFile>,
-    /// What is in memory, in the order of the log.
+    /// Buffered entries, in log order.
     pub fresh: Arc<Vec<IndexEntry>>,
     /// Frames below are in runs or memory.
     pub to: LogOffset,
     /// The last of these frames, and its chain value.
     pub tail: (LogOffset, u32),
-    /// Found damaged by a reader: to be made anew.
-    pub condemned: bool,
+    /// A reader found corruption, so the index must be rebuilt.
+    pub needs_rebuild: bool,
 }
 
 /// All segments, by where they begin.
@@ -31,7 +31,7 @@ pub(crate) struct Segments {
     pub(super) all: BTreeMap<LogOffset, Segment>,
 }
 
-/// Something that a reader looks into.
+/// A file or buffer to search.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     File(IndexFile),
@@ -46,15 +46,15 @@ impl Source {
         }
     }
 
-    /// Places of a hash, rising, stored within `seconds`.
-    pub fn places(
+    /// Offsets of a hash, ascending, stored within `seconds`.
+    pub fn offsets(
         &self,
         fs: &dyn FileSystem,
         hash: u64,
         seconds: (u32, u32),
     ) -> Result<Vec<LogOffset>, StoreError> {
         match self {
-            Self::File(file) => file.places(fs, hash, seconds),
+            Self::File(file) => file.offsets(fs, hash, seconds),
             Self::Memory(_, entries) => {
                 let fits = |entry: &&IndexEntry| {
                     entry.hash == hash && (seconds.0..=seconds.1).contains(&entry.seconds)
@@ -66,7 +66,7 @@ impl Source {
 }
 
 impl Segments {
-    /// Everything to look into, in the order of the log.
+    /// Returns all sources in log order.
     pub(super) fn sources(&self) -> Vec<Source> {
         let mut sources = Vec::new();
         for (base, segment) in &self.all {
@@ -78,7 +78,7 @@ impl Segments {
         sources
     }
 
-    /// Whether the segment still consists of the files that were looked into.
+    /// Returns whether the segment still consists of the files in `sources`.
     pub(super) fn still_has(&self, base: LogOffset, sources: &[Source]) -> bool {
         let Some(segment) = self.all.get(&base) else { return false };
         let now = segment.sealed.iter().chain(&segment.runs).map(|file| &file.path);
@@ -89,9 +89,9 @@ impl Segments {
         now.eq(then)
     }
 
-    pub(super) fn condemn(&mut self, base: LogOffset) {
+    pub(super) fn mark_for_rebuild(&mut self, base: LogOffset) {
         if let Some(segment) = self.all.get_mut(&base) {
-            segment.condemned = true;
+            segment.needs_rebuild = true;
         }
     }
 }

@@ -1,9 +1,9 @@
-//! What a snapshot consists of.
+//! The manifest that lists a snapshot's segments and files.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-use crate::checkpoint::{CheckpointPin, PinnedFile, checkpoint_folder, is_record};
+use crate::checkpoint::{CheckpointPin, PinnedFile, checkpoint_dir_name, is_record};
 use crate::commit_log::{CommitLog, SegmentOutline};
 use crate::error::Result;
 use crate::fs::{FileSystem, OpenMode};
@@ -18,7 +18,7 @@ const READ_BYTES: usize = 1 << 20;
 /// A file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShippedFile {
-    /// Below the group's folder.
+    /// Below the group's directory.
     pub path: PathBuf,
     /// Valid bytes.
     pub len: u64,
@@ -31,59 +31,59 @@ pub struct ShippedFile {
 pub struct Manifest {
     /// S.
     pub snapshot: EntryId,
-    /// Behind the frame of S.
+    /// After the frame of S.
     pub log_end: LogOffset,
     /// head_crc of the frame of S.
     pub chain: u32,
     /// Segments of the log, oldest first; the last one up to S.
     pub segments: Vec<SegmentOutline>,
-    /// Everything else, without what differs between members.
+    /// State and queue files, excluding member-specific ones.
     pub files: Vec<ShippedFile>,
 }
 
 impl Manifest {
-    /// What belongs to a pinned checkpoint, without its files: those follow from [`shipped_files`].
-    pub fn of(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
+    /// Creates the manifest of a pinned checkpoint. The caller fills in `files` from [`shipped_files`].
+    pub fn for_checkpoint(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
         let segments = log.outline(pin.applied.index)?;
         let (log_end, chain) = (pin.record.log_end, pin.record.chain);
         Ok(Self { snapshot: pin.applied, log_end, chain, segments, files: Vec::new() })
     }
 
-    /// Where the log begins.
+    /// Returns where the log begins.
     #[must_use]
     pub fn physical_start(&self) -> LogOffset {
         self.segments.first().map_or(self.log_end, |first| first.base)
     }
 
-    /// Bytes of everything.
+    /// Returns the bytes of everything.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let log: u64 = self.segments.iter().map(|segment| segment.end.0 - segment.base.0).sum();
         log + self.files.iter().map(|file| file.len).sum::<u64>()
     }
 
-    /// Refuses one that cannot be a snapshot of a group with this segment size: nothing that it names is trusted before.
+    /// Validates a received manifest against the group's segment size. Nothing in it may be trusted before.
     pub fn check(&self, segment_size: u64) -> Result<()> {
-        let wrong = |expected: String, found: String| {
+        let invalid = |expected: String, found: String| {
             Err(StoreError::corrupt(Path::new("manifest of another member"), 0, expected, found))
         };
         if self.segments.len() > SEGMENTS_MAX || self.files.len() > FILES_MAX {
             let found = format!("{} segments, {} files", self.segments.len(), self.files.len());
-            return wrong(format!("at most {SEGMENTS_MAX} segments and {FILES_MAX} files"), found);
+            return invalid(format!("at most {SEGMENTS_MAX} segments and {FILES_MAX} files"), found);
         }
         let Some(last) = self.segments.last() else {
-            return wrong("segments of the log".to_owned(), "none".to_owned());
+            return invalid("segments of the log".to_owned(), "none".to_owned());
         };
         if (last.last, last.end, last.chain) != (self.snapshot, self.log_end, self.chain) {
             let found = format!("{} at {} with {:08x}", last.last, last.end, last.chain);
             let expected = format!("{} at {} with {:08x}", self.snapshot, self.log_end, self.chain);
-            return wrong(expected, found);
+            return invalid(expected, found);
         }
         for segment in &self.segments {
             let SegmentOutline { base, first, last, end, .. } = *segment;
-            let room = LogOffset(base.0.saturating_add(segment_size));
-            if base.0 % segment_size != 0 || end <= base || end > room || last.index < first.index {
-                return wrong(format!("a segment of {segment_size} bytes"), format!("{segment:?}"));
+            let segment_end = LogOffset(base.0.saturating_add(segment_size));
+            if base.0 % segment_size != 0 || end <= base || end > segment_end || last.index < first.index {
+                return invalid(format!("a segment of {segment_size} bytes"), format!("{segment:?}"));
             }
         }
         for pair in self.segments.windows(2) {
@@ -92,14 +92,14 @@ impl Manifest {
                 && next.prev_crc == before.chain
                 && next.first.index.0 == before.last.index.0 + 1;
             if !follows {
-                return wrong(format!("a segment behind {before:?}"), format!("{next:?}"));
+                return invalid(format!("a segment after {before:?}"), format!("{next:?}"));
             }
         }
         self.check_files()
     }
 
     fn check_files(&self) -> Result<()> {
-        let state = Path::new("state").join(checkpoint_folder(self.snapshot));
+        let state = Path::new("state").join(checkpoint_dir_name(self.snapshot));
         let mut seen = BTreeSet::new();
         for file in &self.files {
             let plain = file.path.components().all(|part| matches!(part, Component::Normal(_)));
@@ -114,8 +114,8 @@ impl Manifest {
     }
 }
 
-/// The files of a pinned checkpoint below the folder `dir`, one after the other. Each is read: one that is not
-/// what the checkpoint lists is [`StoreError::StateDamaged`].
+/// Reads and checksums each file of a pinned checkpoint under `dir`. A mismatch is
+/// [`StoreError::StateDamaged`].
 pub fn shipped_files<'a>(
     fs: &'a dyn FileSystem,
     dir: &'a Path,
@@ -123,18 +123,20 @@ pub fn shipped_files<'a>(
 ) -> impl Iterator<Item = Result<ShippedFile>> + 'a {
     pin.shipped().iter().map(move |PinnedFile { path, len, crc }| {
         let file = dir.join(path);
-        let damaged = |listed: u32, found: String| StoreError::StateDamaged {
-            checkpoint: dir.join("state").join(checkpoint_folder(pin.applied)),
+        let corrupted = |listed: u32, found: String| StoreError::StateDamaged {
+            checkpoint: dir.join("state").join(checkpoint_dir_name(pin.applied)),
             file: file.clone(),
             expected: format!("crc32c {listed:08x}"),
             found,
         };
         let crc = match (checksum(fs, &file, *len), *crc) {
             (Ok(found), Some(listed)) if found != listed => {
-                return Err(damaged(listed, format!("{found:08x}")));
+                return Err(corrupted(listed, format!("{found:08x}")));
             }
-            (Err(why), Some(listed)) if why.is_unreadable() || matches!(why, StoreError::Corrupt { .. }) => {
-                return Err(damaged(listed, why.to_string()));
+            (Err(error), Some(listed))
+                if error.is_unreadable() || matches!(error, StoreError::Corrupt { .. }) =>
+            {
+                return Err(corrupted(listed, error.to_string()));
             }
             (found, _) => found?,
         };

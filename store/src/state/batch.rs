@@ -14,7 +14,7 @@ pub enum Change<'a> {
         /// Its new value.
         value: &'a [u8],
     },
-    /// Removes a key; removing what is not there does nothing.
+    /// Removes a key if it exists.
     Delete {
         /// Index into the families that the store was opened with.
         family: usize,
@@ -31,7 +31,7 @@ struct Op {
     value_len: Option<u32>,
 }
 
-/// Changes that [`State::write`](super::State::write) makes all or none of, together with the applied entry.
+/// Changes that [`State::write`](super::State::write) applies atomically with the applied entry.
 ///
 /// Keys and values lie in one buffer, so that a batch of thousands of small changes costs a few allocations.
 #[derive(Clone, Debug, Default)]
@@ -79,41 +79,41 @@ impl WriteBatch {
         self.bytes.extend_from_slice(key);
     }
 
-    /// Notes the newest entry whose effects are in this batch: the C of a checkpoint.
+    /// Sets the last entry whose effects are in this batch.
     pub fn set_applied(&mut self, id: EntryId) {
         self.applied = Some(id);
     }
 
-    /// Notes the stored bytes of the newest applied membership frame.
+    /// Sets the encoded last applied membership.
     pub fn set_membership(&mut self, bytes: &[u8]) {
         self.membership = Some(bytes.to_vec());
     }
 
-    /// The entry set by [`WriteBatch::set_applied`].
+    /// Returns the entry set by [`WriteBatch::set_applied`].
     #[must_use]
     pub fn applied(&self) -> Option<EntryId> {
         self.applied
     }
 
-    /// The bytes set by [`WriteBatch::set_membership`].
+    /// Returns the bytes set by [`WriteBatch::set_membership`].
     #[must_use]
     pub fn membership(&self) -> Option<&[u8]> {
         self.membership.as_deref()
     }
 
-    /// Whether writing it would change nothing.
+    /// Returns whether writing it would change nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.applied.is_none() && self.membership.is_none()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the bytes of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Number of puts and deletes.
+    /// Returns the number of puts and deletes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ops.len()
@@ -127,7 +127,7 @@ impl WriteBatch {
         self.membership = None;
     }
 
-    /// The changes in the order in which they were added; of two changes of a key the later one counts.
+    /// Returns the changes in the order in which they were added; of two changes of a key the later one counts.
     pub fn changes(&self) -> impl Iterator<Item = Change<'_>> {
         self.ops.iter().map(|op| {
             let key_end = op.start as usize + op.key_len as usize;

@@ -1,10 +1,10 @@
 //! The ordered key-value state that `apply` works on.
 //!
-//! What always holds: the changes of a [`WriteBatch`] and the applied entry in it are written together, so the state
-//! always shows exactly the log up to [`applied`]. It is not durable by itself: a restart begins with the newest
-//! checkpoint ([`StateStore`](crate::StateStore)) and applies the log behind it again.
+//! Invariant: a [`WriteBatch`] and its applied entry are written atomically, so the state reflects exactly
+//! the log up to [`applied`]. It is not durable: a restart replays the log from the newest checkpoint
+//! ([`StateStore`](crate::StateStore)).
 //!
-//! Beside the families named by the owner there is one more, kept here:
+//! The store adds one column family to the caller's:
 //!
 //! ```text
 //! family `store`: "applied"    -> term u64, index u64, big-endian
@@ -40,7 +40,7 @@ pub(crate) const MEMBERSHIP: &[u8] = b"membership";
 /// An implementation must guarantee: keys are ordered as bytes; a write is seen whole or not at all by any single
 /// `get` or `scan`; a checkpoint shows exactly the writes that returned before it began.
 pub trait State: Send + Sync + fmt::Debug {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Visits the keys in `from..to` (to the end without `to`) in order, until `visit` says false. `visit` must not
@@ -53,18 +53,17 @@ pub trait State: Send + Sync + fmt::Debug {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError>;
 
-    /// Shows the state as it is when this is called to `read`, which may take its time: what is written meanwhile is not in
-    /// it, and no write waits for it.
+    /// Passes a point-in-time snapshot to `read`, which does not block writes.
     fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows));
 
-    /// Makes all changes or none. Lost by a restart unless a checkpoint follows.
+    /// Applies the batch atomically. Not durable until the next checkpoint.
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError>;
 
-    /// Writes the present state into the folder `path`, which must not exist yet, and syncs every file in it and the
-    /// folder itself. Only the writing thread calls it.
+    /// Writes the present state into the directory `path`, which must not exist yet, and syncs every file in it and the
+    /// directory itself. Only the writing thread calls it.
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError>;
 
-    /// Number of families that the owner named; the store's own one has this index.
+    /// Returns the number of families that the owner named; the store's own one has this index.
     fn families(&self) -> usize;
 }
 
@@ -116,6 +115,6 @@ mod tests {
     fn applied_entry_round_trips() {
         let id = EntryId::new(u64::MAX - 1, 1 << 40);
         assert_eq!(decode_applied(&encode_applied(id)).expect("16 bytes"), id);
-        decode_applied(b"short").expect_err("a damaged entry is not index 0");
+        decode_applied(b"short").expect_err("a corrupt entry is not index 0");
     }
 }

@@ -1,7 +1,6 @@
-//! Files of segments, held open only while they are used: a log may have more segments than the process may open files.
+//! Lazily opened segment files, since a log may have more segments than the process has file descriptors.
 //!
-//! What always holds: a file with bytes that were written and not synced is not closed, so that the sync that covers them
-//! tells of every error.
+//! Invariant: a file with unsynced writes is never closed, so that its sync reports every write-back error.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -14,16 +13,16 @@ use crate::StoreError;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
 
-/// The segments of one log that are open, the one that was opened first in front.
+/// A log's open segment files, in second-chance eviction order.
 #[derive(Debug)]
 pub(crate) struct OpenSegments {
-    most: usize,
-    open: Mutex<VecDeque<Weak<HeldFile>>>,
+    max_count: usize,
+    open: Mutex<VecDeque<Weak<LazyFile>>>,
 }
 
 /// A file of a segment that is opened when it is needed.
 #[derive(Debug)]
-pub(crate) struct HeldFile {
+pub(crate) struct LazyFile {
     fs: Arc<dyn FileSystem>,
     path: PathBuf,
     open: Arc<OpenSegments>,
@@ -34,24 +33,24 @@ pub(crate) struct HeldFile {
 #[derive(Debug, Default)]
 struct Held {
     file: Option<Arc<dyn File>>,
-    /// Since it was last looked at.
+    /// Whether the file was used since the last eviction pass.
     used: bool,
     written: u64,
     synced: u64,
 }
 
 impl OpenSegments {
-    /// At most so many, but for those that are in use and those with unsynced bytes.
-    pub(crate) fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most: most.max(1), open: Mutex::default() })
+    /// Creates a cache of `max_count` files. Files in use or with unsynced writes may exceed the limit.
+    pub(crate) fn new(max_count: usize) -> Arc<Self> {
+        Arc::new(Self { max_count: max_count.max(1), open: Mutex::default() })
     }
 
     /// A file was opened: closes another one if there are too many.
-    fn opened(&self, file: Weak<HeldFile>) {
+    fn opened(&self, file: Weak<LazyFile>) {
         let mut open = self.open.lock();
         open.push_back(file);
         for _ in 0..2 * open.len() {
-            if open.len() <= self.most {
+            if open.len() <= self.max_count {
                 return;
             }
             let Some(oldest) = open.pop_front() else { return };
@@ -69,8 +68,8 @@ impl OpenSegments {
     }
 }
 
-impl HeldFile {
-    /// `file` is what is open of `path` now.
+impl LazyFile {
+    /// Wraps `file`, an open handle of `path`.
     pub(crate) fn new(
         fs: &Arc<dyn FileSystem>,
         path: PathBuf,
@@ -96,7 +95,7 @@ impl HeldFile {
             return Ok(Arc::clone(file));
         }
         let file = match self.fs.open(&self.path, OpenMode::ReadWrite) {
-            // Given up or cut off meanwhile.
+            // Deleted concurrently by retention or truncation.
             Err(error) if error.is_not_found() => {
                 return Err(StoreError::corrupt(&self.path, 0, "a segment of the log", "no file"));
             }
@@ -108,7 +107,7 @@ impl HeldFile {
         Ok(file)
     }
 
-    /// The same, before something is written.
+    /// Like [`Self::file`], and marks the file dirty.
     fn file_to_write(&self) -> Result<Arc<dyn File>> {
         self.held.lock().written += 1;
         self.file()
@@ -121,7 +120,7 @@ impl HeldFile {
         Ok(())
     }
 
-    /// True if it is closed now. One that was used lately gets another round.
+    /// Closes the file unless it is dirty or recently used. Returns whether it is closed.
     fn close(&self) -> bool {
         let Some(mut held) = self.held.try_lock() else { return false };
         if std::mem::take(&mut held.used) || held.written != held.synced {
@@ -132,7 +131,7 @@ impl HeldFile {
     }
 }
 
-impl File for HeldFile {
+impl File for LazyFile {
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()> {
         self.file_to_write()?.write_at(parts, offset)
     }
@@ -178,23 +177,23 @@ mod tests {
     use super::*;
     use crate::fs::CrashingFs;
 
-    fn files(most: usize, count: usize) -> (Arc<OpenSegments>, Vec<Arc<HeldFile>>) {
+    fn files(max_count: usize, count: usize) -> (Arc<OpenSegments>, Vec<Arc<LazyFile>>) {
         let fs: Arc<dyn FileSystem> = Arc::new(CrashingFs::new());
-        let open = OpenSegments::new(most);
+        let open = OpenSegments::new(max_count);
         let make = |number: usize| {
             let path = PathBuf::from(format!("{number}"));
             let file = fs.open(&path, OpenMode::Create).expect("creates");
-            HeldFile::new(&fs, path, file, &open)
+            LazyFile::new(&fs, path, file, &open)
         };
         let files = (0..count).map(make).collect();
         (open, files)
     }
 
-    fn write(file: &HeldFile, byte: u8) {
+    fn write(file: &LazyFile, byte: u8) {
         file.write_at(&[IoSlice::new(&[byte])], 0).expect("writes");
     }
 
-    fn byte(file: &HeldFile) -> u8 {
+    fn byte(file: &LazyFile) -> u8 {
         let mut byte = [0];
         assert_eq!(file.read_at(&mut byte, 0).expect("reads"), 1);
         byte[0]

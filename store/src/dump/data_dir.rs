@@ -1,4 +1,4 @@
-//! All groups of a stopped node's data folder.
+//! All groups of a stopped node's data directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,10 +6,10 @@ use std::sync::Arc;
 use super::{Describe, Line, Wanted, dump};
 use crate::{FileSystem, StoreError};
 
-/// What is to be shown of a data folder.
+/// A request to dump a data directory.
 #[derive(Clone, Debug)]
-pub struct Folder {
-    /// The data folder.
+pub struct DataDirDump {
+    /// The data directory.
     pub data: PathBuf,
     /// Groups; all when empty.
     pub groups: Vec<String>,
@@ -17,7 +17,7 @@ pub struct Folder {
     pub wanted: Wanted,
 }
 
-/// Why a folder cannot be shown.
+/// Why a directory cannot be dumped.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// A process has it open.
@@ -29,23 +29,23 @@ pub enum DumpError {
     /// There is no group in it.
     #[error("{} holds no group{}", data.display(), if named.is_empty() { String::new() } else { format!(" of {named:?}") })]
     Nothing {
-        /// The folder.
+        /// The directory.
         data: PathBuf,
-        /// What was asked for.
+        /// The requested groups that were not found.
         named: Vec<String>,
     },
 }
 
-impl Folder {
-    /// Shows it line by line. The folder is left as it is.
+impl DataDirDump {
+    /// Dumps the directory line by line without modifying it.
     ///
     /// # Errors
-    /// A process has it open, or it cannot be read at all. Damage in it is shown, not an error.
+    /// Fails if the directory is locked or unreadable. Corruption is reported in the output instead.
     pub fn run(
         &self,
         fs: &Arc<dyn FileSystem>,
         describe: &dyn Describe,
-        show: &mut dyn FnMut(Line) -> Result<(), StoreError>,
+        emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
     ) -> Result<(), DumpError> {
         let lock = self.data.join("LOCK");
         let _held = match fs.exists(&lock)? {
@@ -53,10 +53,10 @@ impl Folder {
             false => None,
         };
         let groups = find_groups(fs.as_ref(), &self.data, &self.groups)?;
-        let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a folder".as_ref(), e))?;
+        let scratch = tempfile::tempdir().map_err(|e| StoreError::io("create", "a directory".as_ref(), e))?;
         for (name, path) in groups {
-            show(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
-            dump(fs, &path, scratch.path(), &self.wanted, describe, show)?;
+            emit(Line::new("group").with("name", name).with("path", path.display().to_string()))?;
+            dump(fs, &path, scratch.path(), &self.wanted, describe, emit)?;
         }
         Ok(())
     }
@@ -84,3 +84,7 @@ pub(crate) fn find_groups(
     }
     Ok(found)
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `DataDirDump`")]
+pub type Folder = DataDirDump;
