@@ -6,46 +6,34 @@
 
 mod apply;
 mod bootstrap;
+mod capacity;
 mod clock;
 mod config;
-mod damage;
 mod election;
 mod error;
 mod fatal;
-mod feature_level;
 mod group;
 mod health;
-mod hot_window;
-mod known_members;
-mod leadership;
-mod log_storage;
-mod members;
+mod log;
 mod membership;
 mod network;
 mod proposer;
 mod read;
-mod repair;
 mod responder;
-mod restart;
-mod room;
 mod snapshot;
-mod start;
 mod state_machine;
 mod status;
 #[cfg(feature = "testkit")]
 pub mod testkit;
-mod transfer;
 mod types;
 mod uncommitted;
 mod view;
-mod vote;
-mod vote_guard;
-mod watchdog;
 
 pub use apply::{
     Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RequiredLevel, RetentionFloor,
     encode_membership,
 };
+pub use capacity::{NoRoom, Room};
 pub use config::{
     Deps, GroupConfig, LATER_IDS, Limits, MAX_FRAME, MemberConfig, NodeId, Role, TimerProfile, Timers,
     TimersSection,
@@ -55,15 +43,14 @@ pub use error::{
     TransferError, exit_of_store,
 };
 pub use group::RaftGroup;
+pub use group::admin::{FindGroup, MemberAdminApi, member_admin};
 pub use health::Quorum;
-pub use members::Added;
-pub use members::api::{FindGroup, MemberAdminApi, member_admin};
+pub use membership::Added;
 pub use network::connections::{Connection, PENDING_RESETS_MAX, connections};
 #[cfg(feature = "testkit")]
 pub use network::faults::Faults;
 pub use network::transport::Transport;
 pub use proposer::Proposed;
-pub use room::{NoRoom, Room};
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};
 
 /// Returns a log filter that shows `level` and above, without openraft's own lines.

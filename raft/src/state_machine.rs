@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::apply::{Apply, ApplyError, CommittedFrame, FrameResults, RequiredLevel};
 use crate::fatal::FatalCell;
-use crate::feature_level::AppliedLevel;
+use crate::membership::feature_level::AppliedLevel;
 use crate::snapshot::pin::{self, Builder, Pinned};
 use crate::types::{
     EncodedMembers, Entry, FrameAnswer, LogId, Payload, Place, Proposal, StoredMembers, TypeConfig, entry_id,

@@ -96,7 +96,7 @@ pub(crate) fn running(
         flushed: log.watermark().flushed().map(|id| id.index),
         log_start: log.physical_start(),
         log_end: log.end(),
-        feature_level: crate::feature_level::committed(raft),
+        feature_level: crate::membership::feature_level::committed(raft),
         ..empty
     }
 }

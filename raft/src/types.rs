@@ -13,7 +13,7 @@ use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::impls::leader_id_std;
 
 use crate::config::{NodeId, Role};
-use crate::membership;
+use crate::membership::codec;
 use crate::responder::FrameResponder;
 
 /// What the membership records of a member.
@@ -110,13 +110,13 @@ pub(crate) struct EncodedMembers {
 
 impl EncodedMembers {
     pub(crate) fn encode(members: Members) -> Self {
-        let bytes = membership::encode(&members);
+        let bytes = codec::encode(&members);
         let crc = crc32c::crc32c(&bytes);
         Self { members: Arc::new(members), bytes, crc }
     }
 
-    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, membership::Malformed> {
-        let members = membership::decode(&bytes)?;
+    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, codec::Malformed> {
+        let members = codec::decode(&bytes)?;
         Ok(Self { members: Arc::new(members), bytes, crc })
     }
 }
@@ -249,12 +249,12 @@ impl Entry {
     }
 
     /// The entry that a stored frame is.
-    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, membership::Malformed> {
+    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, codec::Malformed> {
         let PlacedEntry { entry, offset, prev_crc: _, head_crc } = placed;
         Self::from_log_entry(entry, Place::Local { offset, head_crc })
     }
 
-    pub(crate) fn from_log_entry(entry: LogEntry, place: Place) -> Result<Self, membership::Malformed> {
+    pub(crate) fn from_log_entry(entry: LogEntry, place: Place) -> Result<Self, codec::Malformed> {
         let LogEntry { kind, flags, term, index, store_time, lease_time, count, body, body_crc } = entry;
         let payload = match kind {
             FrameKind::Items => {

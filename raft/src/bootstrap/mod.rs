@@ -16,7 +16,7 @@
 //!   else the first one, killed there, would wait for ever for an entry that only itself could propose.
 
 mod form;
-mod invited;
+mod join;
 
 use std::sync::Arc;
 
@@ -30,9 +30,9 @@ use tokio::sync::watch;
 
 use crate::config::{GroupConfig, LATER_IDS, MAX_FRAME, MemberConfig, NodeId};
 use crate::error::{IdentityMismatch, StartError};
-use crate::membership::role_to_wire;
+use crate::log::vote;
+use crate::membership::codec::role_to_wire;
 use crate::network::local::Local;
-use crate::vote;
 
 pub(crate) use form::{Start, form};
 

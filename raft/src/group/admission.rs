@@ -39,7 +39,7 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         let running = self.admit(term)?;
-        crate::feature_level::check_proposal(&running, &items)?;
+        crate::membership::feature_level::check_proposal(&running, &items)?;
         let bytes: usize = items.iter().map(EncodedItem::len).sum();
         if bytes > running.body_limit {
             let (value, limit) = (bytes as u64, running.body_limit as u64);

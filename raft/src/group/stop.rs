@@ -8,7 +8,7 @@ use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Inner, RaftGroup, Running, STOP_TIMEOUT};
-use crate::restart::close_state;
+use crate::group::restart::close_state;
 use crate::types::Raft;
 
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,9 +25,9 @@ use super::local::Uuid;
 use super::peers::Peer;
 use super::revocable::revocable;
 use crate::config::NodeId;
-use crate::membership::Malformed;
+use crate::membership::codec::Malformed;
 use crate::snapshot::pin::Pinned;
-use crate::snapshot::ship::ship;
+use crate::snapshot::send::ship;
 use crate::types::{
     AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id,
 };

@@ -5,7 +5,7 @@ use mq_store::commit_log::{FrameKind, LogEntry};
 use mq_store::{EntryId, LogIndex, Term};
 use openraft::raft::{StreamAppendError, TransferLeaderError, TransferLeaderRequest};
 
-use crate::membership::Malformed;
+use crate::membership::codec::Malformed;
 use crate::types::{
     AppendRequest, AppendResult, EncodedMembers, Entry, LogId, Payload, Place, Proposal, TypeConfig, Vote,
     VoteRequest, VoteResponse,

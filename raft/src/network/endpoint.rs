@@ -18,15 +18,15 @@ use super::peers::Peers;
 use super::presence::Presence;
 use super::unfit::Unfit;
 use crate::bootstrap::Formation;
+use crate::capacity::{NoRoom, Room};
 use crate::clock::GroupClock;
 use crate::config::NodeId;
-use crate::damage::Damage;
+use crate::election::vote_guard::VoteGuard;
 use crate::group::Inner;
+use crate::log::corruption::Damage;
 use crate::read::TermCheck;
-use crate::room::{NoRoom, Room};
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, log_id};
-use crate::vote_guard::VoteGuard;
 
 pub(crate) struct Endpoint {
     pub local: Arc<Local>,

@@ -21,12 +21,13 @@ use super::local::{Uuid, refusal};
 use super::stopped;
 use super::transport::Groups;
 use crate::config::NodeId;
+use crate::election::fast_failover;
 use crate::error::ReadError;
 use crate::group::Inner;
-use crate::membership::Malformed;
+use crate::membership::codec::Malformed;
+use crate::read;
 use crate::snapshot::{receive, serve};
 use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
-use crate::{election, read};
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -63,7 +64,9 @@ impl Handlers {
             refusal(&mismatch)
         })?;
         let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
-        if let Err(error) = crate::feature_level::check_supported(level, endpoint.local.max_feature_level) {
+        if let Err(error) =
+            crate::membership::feature_level::check_supported(level, endpoint.local.max_feature_level)
+        {
             owner(&endpoint)?.fatal.raise_apply(&error);
             return Err(stopped(error));
         }
@@ -237,7 +240,7 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let vote = convert::vote_from_wire(vote).map_err(malformed)?;
-        let (gone, last) = election::confirm_gone(&endpoint, &raft, vote).await;
+        let (gone, last) = fast_failover::confirm_gone(&endpoint, &raft, vote).await;
         endpoint.faults.pass(from).await;
         let last = last.as_ref().map(convert::log_id_to_wire);
         Ok(Response::new(wire::LeaderGoneResponse { header: Some(endpoint.local.header(from)), gone, last }))

@@ -6,7 +6,7 @@ use mq_store::snapshot::{FILES_MAX, Manifest, SEGMENTS_MAX, ShippedFile};
 use mq_store::{EntryId, LogOffset};
 
 use crate::config::Role;
-use crate::membership::{Malformed, role_to_wire};
+use crate::membership::codec::{Malformed, role_to_wire};
 use crate::network::convert;
 use crate::types::{entry_id, log_id};
 

@@ -13,12 +13,12 @@
 //! ```
 
 mod fetch;
-pub(crate) mod floor;
 mod manifest;
 pub(crate) mod offers;
 pub(crate) mod pin;
 pub(crate) mod progress;
+pub(crate) mod purge;
 pub(crate) mod receive;
 pub(crate) mod recover;
+pub(crate) mod send;
 pub(crate) mod serve;
-pub(crate) mod ship;

@@ -20,9 +20,9 @@ use tonic::Status;
 use super::fetch::{FetchError, Sender, fetch};
 use super::progress::Progress;
 use crate::config::NodeId;
+use crate::group::restart::restart;
 use crate::group::{Inner, Running};
 use crate::network::convert;
-use crate::restart::restart;
 use crate::types::{Vote, entry_id};
 
 /// The leader is told this often that it goes on.
@@ -86,7 +86,7 @@ async fn receive(
     progress: Arc<Progress>,
 ) -> Result<Received, Status> {
     let wire::InstallSnapshotRequest { header: _, vote, last, offer, raft_address } = request;
-    let malformed = |error: crate::membership::Malformed| Status::invalid_argument(error.to_string());
+    let malformed = |error: crate::membership::codec::Malformed| Status::invalid_argument(error.to_string());
     let leader = convert::vote_from_wire(vote).map_err(malformed)?;
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without a last entry"))?;
     let last = entry_id(&convert::log_id_from_wire(&last));
@@ -173,7 +173,7 @@ async fn install(
     let replace = move |files: &GroupFiles| {
         let snapshot = staging.manifest().snapshot;
         let applied = raft.metrics().borrow_watched().last_applied;
-        let vote = files.vote().as_ref().and_then(crate::vote::from_record);
+        let vote = files.vote().as_ref().and_then(crate::log::vote::from_record);
         let outcome = match (applied, vote) {
             (Some(applied), _) if applied.index >= snapshot.index.0 => Change::Caught,
             (_, Some(vote)) if vote > leader => Change::Outvoted(vote),

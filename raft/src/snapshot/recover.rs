@@ -12,8 +12,8 @@ use mq_store::{EntryId, LogIndex, StoreError};
 
 use super::fetch::{FetchError, Sender, fetch};
 use crate::error::StartError;
+use crate::group::start::open_log;
 use crate::group::{Inner, Peer};
-use crate::start::open_log;
 
 /// The others may be starting, too: they are asked again this often, with a pause.
 const ROUNDS: u32 = 30;
@@ -32,7 +32,7 @@ pub(crate) fn while_running(inner: &Arc<Inner>, damage: &StoreError) {
     inner.transport.handle().clone().spawn(async move {
         // Without a successor the others elect. A restart that fails has stopped the group and said why.
         inner.transfer(None, tokio::time::Instant::now() + PAUSE).await.ok();
-        crate::restart::restart(inner, |_| Ok(())).await.ok();
+        crate::group::restart::restart(inner, |_| Ok(())).await.ok();
     });
 }
 

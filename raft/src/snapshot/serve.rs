@@ -13,7 +13,7 @@ use super::manifest::{PART, VERSION, file_to_wire, segment_to_wire};
 use super::offers::{Offer, Source};
 use crate::config::NodeId;
 use crate::group::Inner;
-use crate::membership::role_to_wire;
+use crate::membership::codec::role_to_wire;
 use crate::network::convert;
 use crate::types::log_id;
 

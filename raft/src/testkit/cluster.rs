@@ -11,7 +11,7 @@ use mq_store::item::EncodedItem;
 use mq_store::{LogIndex, LogOffset, Term};
 use parking_lot::Mutex;
 
-use super::kept_state::KeptState;
+use super::durable_state::KeptState;
 use super::map_state::{AppliedLog, MapState};
 use super::options::Options;
 use super::ports::free_ports;

@@ -2,7 +2,7 @@
 
 mod cluster;
 mod compare;
-mod kept_state;
+mod durable_state;
 mod map_state;
 mod options;
 mod ports;
@@ -10,7 +10,7 @@ mod suite;
 
 pub use cluster::{Cluster, Member};
 pub use compare::{Difference, common_log};
-pub use kept_state::KeptState;
+pub use durable_state::KeptState;
 pub use map_state::{AppliedLog, MapState};
 pub use options::Options;
 pub use ports::free_ports;

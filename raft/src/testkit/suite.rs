@@ -26,8 +26,8 @@ use crate::apply::store_membership;
 use crate::clock::GroupClock;
 use crate::config::Limits;
 use crate::fatal::FatalCell;
-use crate::log_storage::LogStorage;
-use crate::membership;
+use crate::log::storage::LogStorage;
+use crate::membership::codec;
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{LogId, StoredMembers, TypeConfig, entry_id};
 
@@ -89,7 +89,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &Meta, _data: ()) -> Result<(), io::Error> {
         let members = meta.last_membership.log_id().map(|id| {
-            let body = membership::encode(meta.last_membership.membership());
+            let body = codec::encode(meta.last_membership.membership());
             store_membership(entry_id(&id), &body)
         });
         self.applied.install(meta.last_log_id.as_ref().map(entry_id), members);
@@ -132,8 +132,9 @@ impl Builder {
         let (log, _report) = CommitLog::open(files.clone(), config, None).map_err(other)?;
         let fatal = FatalCell::new("suite", Arc::new(|_| {}));
         let (state, applied) = MapState::new();
-        let level = crate::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
-            .map_err(std::io::Error::other)?;
+        let level =
+            crate::membership::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
+                .map_err(std::io::Error::other)?;
         let (thread, shipped) =
             ApplyThread::start("suite", Box::new(state), level, Arc::new(AlwaysFlushed), fatal.clone())?;
         let clock = GroupClock::new(Arc::new(SystemClock::new()));

@@ -1,7 +1,11 @@
 //! One group on this node, as its server uses it.
 
+pub(crate) mod admin;
 mod admission;
+pub(crate) mod restart;
+pub(crate) mod start;
 mod stop;
+mod watchdog;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,27 +19,26 @@ use tokio::task::JoinSet;
 
 use crate::apply::{MakeApply, RequiredLevel, RetentionFloor};
 use crate::bootstrap::Formation;
+use crate::capacity::Room;
 use crate::clock::GroupClock;
 use crate::config::{Deps, GroupConfig, MemberConfig, NodeId};
+use crate::election::transfer::hand_over;
 use crate::error::{StartError, TransferError};
 use crate::fatal::FatalCell;
+use crate::group::start::{form_and_start, start_joined};
 use crate::health::{self, Health};
-use crate::known_members;
+use crate::membership::peers_file;
 use crate::network::endpoint::{Endpoint, Parts};
 use crate::network::local::{Known, Local};
 use crate::network::transport::Transport;
 use crate::proposer::Call;
-use crate::room::Room;
 use crate::snapshot::offers::Offers;
 use crate::snapshot::progress::Transfers;
-use crate::start::{form_and_start, start_joined};
 use crate::state_machine::ApplyThread;
 use crate::status;
-use crate::transfer::hand_over;
 use crate::types::Raft;
 use crate::uncommitted::Uncommitted;
 use crate::view::{GroupState, GroupStatusView, Leadership};
-use crate::watchdog;
 
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -191,7 +194,7 @@ impl RaftGroup {
             mq_store::fs::create_dir_durably(&*fs, &opening.dir)?;
             let files = Arc::new(GroupFiles::open(fs, &opening.dir)?);
             let formation = Formation::open(files.clone(), &opening, &random)?;
-            let known = known_members::load(&files);
+            let known = peers_file::load(&files);
             Ok::<_, StartError>((files, Arc::new(formation), known))
         });
         let (files, formation, known) = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;

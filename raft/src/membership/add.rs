@@ -44,7 +44,7 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Added, MemberError> {
         let Leading { running, sight, .. } = self.leading()?;
-        let feature_level = crate::feature_level::of(&sight.members);
+        let feature_level = crate::membership::feature_level::of(&sight.members);
         let mut found = self.invite(name, raft_address, None, feature_level, deadline).await?;
         if sight.members.get_node(&found.id).is_none() {
             sight.check_addition(name)?;

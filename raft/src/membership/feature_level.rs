@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::apply::{Apply, CommittedFrame};
 use crate::error::{ApplyError, ProposeError};
 use crate::group::Running;
-use crate::membership;
+use crate::membership::codec;
 use crate::snapshot::pin::stored_members;
 use crate::types::{Members, Raft};
 
@@ -68,7 +68,7 @@ impl AppliedLevel {
         for frame in frames {
             if frame.kind == FrameKind::Membership {
                 let members =
-                    membership::decode(&frame.body).map_err(|error| ApplyError::Other(error.to_string()))?;
+                    codec::decode(&frame.body).map_err(|error| ApplyError::Other(error.to_string()))?;
                 self.level = of(&members);
                 check_supported(self.level, self.supported)?;
             }

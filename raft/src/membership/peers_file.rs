@@ -15,7 +15,7 @@ use mq_store::fs::OpenMode;
 use mq_store::{GroupFiles, StoreError};
 
 use crate::config::NodeId;
-use crate::membership;
+use crate::membership::codec;
 use crate::network::local::Known;
 use crate::types::{Members, Node};
 
@@ -39,7 +39,7 @@ fn path(files: &GroupFiles) -> PathBuf {
 pub(crate) fn save(files: &GroupFiles, members: &Members) -> Result<(), StoreError> {
     let (fs, path) = (files.fs(), path(files));
     let tmp = path.with_extension("tmp");
-    let body = membership::encode(members);
+    let body = codec::encode(members);
     let file = fs.open(&tmp, OpenMode::Create)?;
     file.set_len(0)?;
     file.write_at(&[IoSlice::new(&crc32c::crc32c(&body).to_le_bytes()), IoSlice::new(&body)], 0)?;
@@ -63,7 +63,7 @@ pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, Known> {
         if u32::from_le_bytes(*crc) != crc32c::crc32c(body) {
             return Ok(None);
         }
-        Ok(membership::decode(&Bytes::copy_from_slice(body)).ok())
+        Ok(codec::decode(&Bytes::copy_from_slice(body)).ok())
     };
     match read() {
         Ok(members) => members.as_ref().map(known).unwrap_or_default(),

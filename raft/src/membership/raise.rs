@@ -10,8 +10,8 @@ use openraft::raft::Precondition;
 use super::Leading;
 use crate::config::NodeId;
 use crate::error::MemberError;
-use crate::feature_level;
 use crate::group::RaftGroup;
+use crate::membership::feature_level;
 use crate::network::probe::probe;
 use crate::types::Node;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use crate::group::Inner;
-use crate::repair;
+use crate::log::repair;
 use crate::types::Raft;
 
 /// Until a member has what is missing, all are asked again after this time.
@@ -105,7 +105,7 @@ pub(crate) async fn mend(inner: Arc<Inner>, raft: Option<Raft>) {
             }
         }
         if let Err(error) = repair::repair_noted(&inner).await {
-            return crate::start::raise(&inner, &error);
+            return crate::group::start::raise(&inner, &error);
         }
         let left = inner.files.damage().len();
         if left < ranges {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::clock::GroupClock;
 use crate::config::NodeId;
-use crate::known_members;
+use crate::membership::peers_file;
 use crate::network::endpoint::Endpoint;
 use crate::network::local::Known;
 use crate::proposer::leader_info;
@@ -81,7 +81,7 @@ fn voters(raft: &Raft) -> BTreeSet<NodeId> {
 async fn remember_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTreeMap<NodeId, Known>>) {
     let server = raft.server_metrics().borrow_watched().clone();
     let members = server.membership_config.membership().clone();
-    let known = known_members::known(&members);
+    let known = peers_file::known(&members);
     if known.is_empty() || saved.as_ref() == Some(&known) {
         return;
     }
@@ -89,7 +89,7 @@ async fn remember_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<B
     // One member has nobody to ask.
     if known.len() > 1 {
         let files = endpoint.formation.files();
-        let save = tokio::task::spawn_blocking(move || known_members::save(&files, &members));
+        let save = tokio::task::spawn_blocking(move || peers_file::save(&files, &members));
         if let Ok(Err(error)) = save.await {
             tracing::warn!(group = %endpoint.local.group, "the list of members is not written: {error}");
         }

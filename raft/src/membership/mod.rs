@@ -7,7 +7,9 @@
 
 mod add;
 mod address;
-pub(crate) mod api;
+pub(crate) mod codec;
+pub(crate) mod feature_level;
+pub(crate) mod peers_file;
 mod raise;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +26,7 @@ use openraft::raft::Precondition;
 
 use crate::config::NodeId;
 use crate::error::{Lost, MemberError};
-use crate::feature_level;
+
 use crate::group::{RaftGroup, Running};
 use crate::types::{Members, Node, Payload, Raft};
 use crate::view::MemberView;

@@ -11,8 +11,8 @@ use mq_store::{GroupFiles, StateStore, StoreError};
 
 use crate::bootstrap::Start;
 use crate::error::StartError;
+use crate::group::start::{raise, start_raft};
 use crate::group::{Inner, RaftGroup, STOP_TIMEOUT};
-use crate::start::{raise, start_raft};
 
 /// The writer has this long for what is queued: longer is a hanging disk, which ends the process (D11).
 const WRITER_TIMEOUT: Duration = Duration::from_secs(10);

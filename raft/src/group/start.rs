@@ -13,17 +13,18 @@ use tokio::sync::{mpsc, oneshot};
 use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
+use crate::election::{fast_failover, leadership, vote_guard};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
-use crate::feature_level::{AppliedLevel, check_supported};
 use crate::group::{Inner, Running};
-use crate::log_storage::LogStorage;
+use crate::log::storage::LogStorage;
+use crate::log::{corruption, repair, vote};
+use crate::membership::feature_level::{AppliedLevel, check_supported};
 use crate::network::client::Network;
 use crate::network::{heartbeat, presence};
 use crate::proposer::Proposer;
-use crate::snapshot::{floor, recover};
+use crate::snapshot::{purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
-use crate::{damage, election, leadership, repair, vote, vote_guard};
 
 /// What a frame needs besides its body: header and padding.
 pub(crate) const FRAME_OVERHEAD: usize = mq_store::FRAME_HEADER_LEN + 8;
@@ -104,7 +105,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;
-        () = damage::mend(inner.clone(), None) => return Err(StoreError::Stopped.into()),
+        () = corruption::mend(inner.clone(), None) => return Err(StoreError::Stopped.into()),
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
     await_first_metrics(&raft).await?;
@@ -138,13 +139,13 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         inner.leadership.clone(),
     ));
     if let Some(checkpoints) = checkpoints {
-        inner.spawn_running(floor::follow(inner.clone(), raft.clone(), log.clone(), checkpoints));
+        inner.spawn_running(purge::follow(inner.clone(), raft.clone(), log.clone(), checkpoints));
     }
-    inner.spawn_running(damage::mend(inner.clone(), Some(raft.clone())));
+    inner.spawn_running(corruption::mend(inner.clone(), Some(raft.clone())));
     let interval = inner.config.timers.heartbeat;
     inner.spawn_running(heartbeat::send_periodically(raft.clone(), inner.leadership.subscribe(), interval));
     inner.spawn_running(vote_guard::resolve(inner.clone(), raft.clone(), log.clone()));
-    inner.spawn_running(election::watch(inner.endpoint.clone(), raft.clone()));
+    inner.spawn_running(fast_failover::watch(inner.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
     let required_level = apply.required_level;
     inner.run(Running {

@@ -23,11 +23,11 @@ use tokio::sync::oneshot;
 
 use crate::clock::GroupClock;
 use crate::config::Limits;
-use crate::damage::Damage;
 use crate::fatal::FatalCell;
-use crate::hot_window::HotWindow;
+use crate::log::corruption::Damage;
+use crate::log::hot_window::HotWindow;
+use crate::log::vote;
 use crate::types::{Entry, LogId, TypeConfig, Vote, entry_id, log_id};
-use crate::vote;
 
 /// A read of a damaged range is tried again this often at least.
 const REPAIR_LOOK: Duration = Duration::from_millis(50);
