@@ -5,7 +5,6 @@
 //! affect elections, and a slow disk does not delay them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -13,9 +12,10 @@ use futures::stream::FuturesUnordered;
 use mq_protocol::cluster as wire;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 
 use crate::config::NodeId;
-use crate::group::{Inner, Peer};
+use crate::context::{Context, Peer};
 use crate::network::probe::probe;
 use crate::view::GroupStatusView;
 
@@ -71,14 +71,14 @@ struct PeerState {
 }
 
 /// Longer than it takes to replace a silent leader: its lease, an election timeout and one split vote.
-fn timeout(inner: &Inner) -> Duration {
-    MIN_TIMEOUT.max(inner.config.timers.election_max * 3)
+fn timeout(cx: &Context) -> Duration {
+    MIN_TIMEOUT.max(cx.config.timers.election_max * 3)
 }
 
 /// What this node tells `peer`, which may be itself, in a probe response.
-pub(crate) fn report(inner: &Inner, peer: NodeId) -> wire::PeerHealth {
-    let mut report = wire::PeerHealth { stopped: inner.stopped(), ..wire::PeerHealth::default() };
-    let Some(running) = inner.running() else { return report };
+pub(crate) fn report(cx: &Context, peer: NodeId) -> wire::PeerHealth {
+    let mut report = wire::PeerHealth { stopped: cx.stopped(), ..wire::PeerHealth::default() };
+    let Some(running) = cx.running() else { return report };
     let metrics = running.raft.metrics();
     let metrics = metrics.borrow_watched();
     if metrics.state != ServerState::Leader {
@@ -89,7 +89,7 @@ pub(crate) fn report(inner: &Inner, peer: NodeId) -> wire::PeerHealth {
         1 => Some(Duration::ZERO),
         _ => metrics.last_quorum_acked.map(|at| at.elapsed()),
     };
-    let Some(quorum_age) = quorum_age.filter(|age| *age < timeout(inner)) else { return report };
+    let Some(quorum_age) = quorum_age.filter(|age| *age < timeout(cx)) else { return report };
     let peer_age = if peer == metrics.id {
         Some(Duration::ZERO)
     } else {
@@ -101,9 +101,9 @@ pub(crate) fn report(inner: &Inner, peer: NodeId) -> wire::PeerHealth {
 }
 
 /// Adds the findings to the status of a running member.
-pub(crate) fn annotate(inner: &Inner, view: &mut GroupStatusView) {
-    let mut health = inner.health.lock();
-    health.update_quorum(inner);
+pub(crate) fn annotate(cx: &Context, health: &Mutex<Health>, view: &mut GroupStatusView) {
+    let mut health = health.lock();
+    health.update_quorum(cx);
     view.quorum = health.quorum;
     view.unreachable =
         health.peers.iter().filter_map(|(id, peer)| Some((*id, peer.unreachable.clone()?))).collect();
@@ -112,36 +112,35 @@ pub(crate) fn annotate(inner: &Inner, view: &mut GroupStatusView) {
 }
 
 /// Probes the peers until the group stops.
-pub(crate) async fn monitor(inner: Arc<Inner>) {
-    let inner = &*inner;
+pub(crate) async fn monitor(cx: &Context, health: &Mutex<Health>) {
     let mut probes = FuturesUnordered::new();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while !inner.stopped() {
+    while !cx.stopped() {
         tokio::select! {
             _ = ticks.tick() => {
                 // After a snapshot install, every entry may be purged.
-                if inner.log().and_then(|log| log.last().or(log.purged())).is_none() {
+                if cx.log().and_then(|log| log.last().or(log.purged())).is_none() {
                     continue;
                 }
-                let due = inner.health.lock().start_probes(inner);
+                let due = health.lock().start_probes(cx);
                 probes.extend(due.into_iter().map(|peer| async move {
-                    (probe(&inner.endpoint, peer.id, &peer.raft_address).await, peer)
+                    (probe(&cx.endpoint, peer.id, &peer.raft_address).await, peer)
                 }));
             }
-            Some((response, peer)) = probes.next() => inner.health.lock().finish_probe(inner, &peer, response),
+            Some((response, peer)) = probes.next() => health.lock().finish_probe(cx, &peer, response),
         }
-        inner.health.lock().update_quorum(inner);
+        health.lock().update_quorum(cx);
     }
 }
 
 impl Health {
     /// The peers to probe now: every tick while contact is overdue, so that recovery shows promptly.
-    fn start_probes(&mut self, inner: &Inner) -> Vec<Peer> {
+    fn start_probes(&mut self, cx: &Context) -> Vec<Peer> {
         let now = Instant::now();
         self.formed.get_or_insert(now);
         let overdue = !self.removed && self.contact.is_none_or(|at| at.elapsed() > PROBE_INTERVAL * 2);
-        let known = inner.endpoint.local.peers();
+        let known = cx.endpoint.local.peers();
         self.peers.retain(|id, _| known.contains_key(id));
         let mut due = Vec::new();
         for (id, known) in known {
@@ -155,10 +154,10 @@ impl Health {
         due
     }
 
-    fn finish_probe(&mut self, inner: &Inner, peer: &Peer, response: Result<wire::ProbeResponse, String>) {
+    fn finish_probe(&mut self, cx: &Context, peer: &Peer, response: Result<wire::ProbeResponse, String>) {
         let Some(state) = self.peers.get_mut(&peer.id) else { return };
         state.probing = false;
-        let group = &inner.config.group;
+        let group = &cx.config.group;
         let report = response.and_then(|response| match response.health {
             Some(report) if report.stopped => Err("the group has stopped there".to_owned()),
             report => Ok(report),
@@ -166,7 +165,7 @@ impl Health {
         match report {
             Err(reason) => {
                 // One failure is not enough: this process may have been the one that was frozen.
-                if state.failing && state.responded.elapsed() >= timeout(inner) {
+                if state.failing && state.responded.elapsed() >= timeout(cx) {
                     if state.unreachable.is_none() {
                         tracing::warn!(%group, peer = peer.node, address = peer.raft_address, reason, "peer is unreachable");
                     }
@@ -180,8 +179,7 @@ impl Health {
                     tracing::info!(%group, peer = peer.node, "peer is reachable again");
                 }
                 // The first release sends no report. While it leads, reaching it has to do.
-                let leads =
-                    inner.leadership.borrow().leader.as_ref().is_some_and(|leader| leader.id == peer.id);
+                let leads = cx.leadership.borrow().leader.as_ref().is_some_and(|leader| leader.id == peer.id);
                 let assumed =
                     wire::PeerHealth { contact_age_ms: leads.then_some(0), ..wire::PeerHealth::default() };
                 self.observe(report.unwrap_or(assumed));
@@ -199,12 +197,12 @@ impl Health {
     }
 
     /// Re-evaluates the contact with the quorum and logs a change.
-    fn update_quorum(&mut self, inner: &Inner) {
-        if inner.stopped() {
+    fn update_quorum(&mut self, cx: &Context) {
+        if cx.stopped() {
             return;
         }
-        self.observe(report(inner, inner.endpoint.local.me()));
-        let timeout = timeout(inner);
+        self.observe(report(cx, cx.endpoint.local.me()));
+        let timeout = timeout(cx);
         // Recovery needs a clearly fresh contact, so that one at the limit cannot flap.
         let limit = if self.quorum == Quorum::Lost { timeout / 2 } else { timeout };
         let quorum = match self.contact.or(self.formed) {
@@ -214,7 +212,7 @@ impl Health {
             _ => Quorum::Pending,
         };
         let before = std::mem::replace(&mut self.quorum, quorum);
-        let group = &inner.config.group;
+        let group = &cx.config.group;
         match quorum.problem() {
             _ if quorum == before => {}
             Some(problem) => tracing::warn!(%group, "{problem}"),

@@ -9,6 +9,7 @@ mod bootstrap;
 mod capacity;
 mod clock;
 mod config;
+mod context;
 mod election;
 mod error;
 mod fatal;

@@ -11,80 +11,74 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
+use crate::context::Context;
 use crate::error::ReadError;
-use crate::group::{Inner, RaftGroup};
 use crate::network::local::Uuid;
 use crate::network::vote_probe::probe;
 use crate::types::{LogId, Raft};
 
-impl RaftGroup {
-    /// Returns when everything that was confirmed to anybody before this call is applied *here*: the leader's
-    /// office is confirmed by a quorum (ReadIndex), on a follower by asking the leader.
-    ///
-    /// # Errors
-    /// No leader, no majority, or not in time.
-    pub async fn read_barrier(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
-        if self.inner.stopped() {
-            return Err(ReadError::Stopped);
-        }
-        let Some(running) = self.inner.running() else { return Err(ReadError::NotLeader { leader: None }) };
-        let barrier = async {
-            let index = if self.inner.leadership.borrow().me {
-                LogIndex(read_index(&self.inner, &running.raft).await?.index)
-            } else {
-                self.ask_read_index(&running.raft).await?
-            };
-            let applied = |at: Option<u64>| at >= Some(index.0);
-            let mut data = running.raft.data_metrics();
-            while !applied(data.borrow_watched().last_applied.map(|id| id.index)) {
-                data.changed().await.map_err(|_| ReadError::Stopped)?;
-            }
-            Ok(index)
-        };
-        tokio::time::timeout_at(deadline.into(), barrier).await.unwrap_or(Err(ReadError::Deadline))
+/// Waits until every write acknowledged before this call is applied locally.
+pub(crate) async fn read_barrier(cx: &Context, deadline: Instant) -> Result<LogIndex, ReadError> {
+    if cx.stopped() {
+        return Err(ReadError::Stopped);
     }
-
-    async fn ask_read_index(&self, raft: &Raft) -> Result<LogIndex, ReadError> {
-        use wire::read_index_response::Outcome;
-        let Some(leader) = self.inner.leadership.borrow().leader.clone() else {
-            return Err(ReadError::NotLeader { leader: None });
+    let Some(running) = cx.running() else { return Err(ReadError::NotLeader { leader: None }) };
+    let barrier = async {
+        let index = if cx.leadership.borrow().me {
+            LogIndex(read_index(cx, &running.raft).await?.index)
+        } else {
+            request_read_index(cx, &running.raft).await?
         };
-        let unknown = || ReadError::NotLeader { leader: Some(leader.clone()) };
-        let address = {
-            let server = raft.server_metrics();
-            let server = server.borrow_watched();
-            let node = server.membership_config.membership().get_node(&leader.id);
-            node.map(|node| node.raft_address.clone()).ok_or_else(unknown)?
-        };
-        let endpoint = &self.inner.endpoint;
-        let request = wire::ReadIndexRequest { header: Some(endpoint.local.header(leader.id)) };
-        let mut control = endpoint.peers.get(&address).map_err(|_| unknown())?.control();
-        endpoint.faults.pass(leader.id).await;
-        let answer = control.read_index(request).await.map_err(|_| unknown())?.into_inner();
-        let outcome = answer.outcome();
-        let wire::ReadIndexResponse { header, outcome: _, read } = answer;
-        endpoint.local.check_answer(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| unknown())?;
-        match (outcome, read) {
-            (Outcome::Confirmed, Some(read)) => Ok(LogIndex(read.index)),
-            (Outcome::NoQuorum, _) => Err(ReadError::NoQuorum),
-            _ => Err(unknown()),
+        let applied = |at: Option<u64>| at >= Some(index.0);
+        let mut data = running.raft.data_metrics();
+        while !applied(data.borrow_watched().last_applied.map(|id| id.index)) {
+            data.changed().await.map_err(|_| ReadError::Stopped)?;
         }
+        Ok(index)
+    };
+    tokio::time::timeout_at(deadline.into(), barrier).await.unwrap_or(Err(ReadError::Deadline))
+}
+
+async fn request_read_index(cx: &Context, raft: &Raft) -> Result<LogIndex, ReadError> {
+    use wire::read_index_response::Outcome;
+    let Some(leader) = cx.leadership.borrow().leader.clone() else {
+        return Err(ReadError::NotLeader { leader: None });
+    };
+    let unknown = || ReadError::NotLeader { leader: Some(leader.clone()) };
+    let address = {
+        let server = raft.server_metrics();
+        let server = server.borrow_watched();
+        let node = server.membership_config.membership().get_node(&leader.id);
+        node.map(|node| node.raft_address.clone()).ok_or_else(unknown)?
+    };
+    let endpoint = &cx.endpoint;
+    let request = wire::ReadIndexRequest { header: Some(endpoint.local.header(leader.id)) };
+    let mut control = endpoint.peers.get(&address).map_err(|_| unknown())?.control();
+    endpoint.faults.pass(leader.id).await;
+    let answer = control.read_index(request).await.map_err(|_| unknown())?.into_inner();
+    let outcome = answer.outcome();
+    let wire::ReadIndexResponse { header, outcome: _, read } = answer;
+    endpoint.local.check_answer(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| unknown())?;
+    match (outcome, read) {
+        (Outcome::Confirmed, Some(read)) => Ok(LogIndex(read.index)),
+        (Outcome::NoQuorum, _) => Err(ReadError::NoQuorum),
+        _ => Err(unknown()),
     }
 }
 
 /// Returns the entry that a read must wait for, once a quorum has confirmed that this node leads.
-pub(crate) async fn read_index(inner: &Inner, raft: &Raft) -> Result<LogId, ReadError> {
+pub(crate) async fn read_index(cx: &Context, raft: &Raft) -> Result<LogId, ReadError> {
     let linearized = async {
         match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(confirmed) => Ok(*confirmed.read_log_id().log_id()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                Err(ReadError::NotLeader { leader: inner.leadership.borrow().leader.clone() })
+                Err(ReadError::NotLeader { leader: cx.leadership.borrow().leader.clone() })
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
             Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
         }
     };
-    let current = async { Ok(inner.endpoint.term_check.current_term(inner, raft).await) };
+    let current = async { Ok(cx.endpoint.term_check.current_term(cx, raft).await) };
     let (read, current) = tokio::try_join!(linearized, current)?;
     if current.is_some_and(|term| term <= read.leader_id.term) { Ok(read) } else { Err(ReadError::NoQuorum) }
 }
@@ -101,24 +95,23 @@ pub(crate) struct TermCheck {
 
 impl TermCheck {
     /// Returns this node's term if no later one had a leader when the call began.
-    async fn current_term(&self, inner: &Inner, raft: &Raft) -> Option<u64> {
+    async fn current_term(&self, cx: &Context, raft: &Raft) -> Option<u64> {
         let called = Instant::now();
         let mut last = self.last.lock().await;
         if last.is_none_or(|(started, _)| started <= called) {
-            *last = Some((Instant::now(), Self::round(inner, raft).await));
+            *last = Some((Instant::now(), Self::round(cx, raft).await));
         }
         last.and_then(|(_, term)| term)
     }
 
-    async fn round(inner: &Inner, raft: &Raft) -> Option<u64> {
+    async fn round(cx: &Context, raft: &Raft) -> Option<u64> {
         let server = raft.server_metrics().borrow_watched().clone();
         let (term, members) = (server.vote.leader_id.term, server.membership_config.membership());
-        let (me, timeout) = (inner.endpoint.local.me(), inner.config.timers.election_max);
+        let (me, timeout) = (cx.endpoint.local.me(), cx.config.timers.election_max);
         let others = members.voter_ids().filter(|id| *id != me);
         let mut probes: FuturesUnordered<_> = others
             .map(|id| async move {
-                let response =
-                    probe(&inner.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
+                let response = probe(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
                 (response.vote?.term <= term).then_some(id)
             })
             .collect();

@@ -12,8 +12,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::config::{NodeId, Role};
+use crate::context::Context;
 use crate::error::TransferError;
-use crate::group::Inner;
 use crate::types::Raft;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
@@ -37,25 +37,25 @@ impl Drop for Closed {
 }
 
 /// Hands over to `target`, or to the best member, and waits until another one leads.
-pub(crate) async fn hand_over(
-    raft: &Raft,
-    inner: &Inner,
+pub(crate) async fn transfer_leadership(
+    cx: &Context,
     target: Option<NodeId>,
     deadline: Instant,
 ) -> Result<(), TransferError> {
-    let mut leadership = inner.leadership.subscribe();
+    let Some(running) = cx.running() else { return Err(TransferError::NotLeader { leader: None }) };
+    let raft = &running.raft;
+    let mut leadership = cx.leadership.subscribe();
     let before = leadership.borrow().clone();
     if !before.me {
         return Err(TransferError::NotLeader { leader: before.leader });
     }
-    if target == Some(inner.endpoint.local.me()) {
-        let leads = crate::proposer::has_quorum(raft, inner.config.timers.election_max);
+    if target == Some(cx.endpoint.local.me()) {
+        let leads = crate::proposer::has_quorum(raft, cx.config.timers.election_max);
         return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
     }
-    chosen_by(deadline, || choose(raft, inner, target, inner.config.limits.apply_lag)).await?;
-    let _closed = Closed::close(&inner.closed);
-    let chosen =
-        chosen_by(deadline.min(Instant::now() + CLOSED_MAX), || choose(raft, inner, target, 0)).await?;
+    chosen_by(deadline, || choose(raft, cx, target, cx.config.limits.apply_lag)).await?;
+    let _closed = Closed::close(&cx.proposal_blocks);
+    let chosen = chosen_by(deadline.min(Instant::now() + CLOSED_MAX), || choose(raft, cx, target, 0)).await?;
     raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
     let moved = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
     match tokio::time::timeout_at(deadline, moved).await {
@@ -82,13 +82,13 @@ async fn chosen_by(
 }
 
 /// A voter that answers, lacks at most `lag` entries and is fit to lead; data members before witnesses, then who answered last.
-fn choose(raft: &Raft, inner: &Inner, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
+fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
     let metrics = raft.metrics().borrow_watched().clone();
     let Some(replication) = &metrics.replication else {
         return Err(TransferError::NotLeader { leader: None });
     };
     let membership = metrics.membership_config.membership();
-    let (endpoint, last) = (&inner.endpoint, metrics.last_log_index.unwrap_or(0));
+    let (endpoint, last) = (&cx.endpoint, metrics.last_log_index.unwrap_or(0));
     let silence = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
     let current = membership
         .voter_ids()
@@ -98,7 +98,7 @@ fn choose(raft: &Raft, inner: &Inner, target: Option<NodeId>, lag: u64) -> Resul
             let matched = replication.get(id).and_then(|matched| matched.as_ref());
             matched.is_some_and(|matched| last.saturating_sub(matched.index) <= lag)
         })
-        .filter(|id| silence(id).is_some_and(|silence| silence < inner.config.timers.election_max));
+        .filter(|id| silence(id).is_some_and(|silence| silence < cx.config.timers.election_max));
     let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
     current.min_by_key(|id| (role(id) != Role::Data, silence(id))).ok_or_else(|| {
         let whom = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));

@@ -9,7 +9,6 @@
 //! - the end of the longest log, once all voters have responded. An entry beyond it was not committed, unless a majority had
 //!   synced it and lost it. Then the group waits for an operator.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::cluster as wire;
@@ -19,8 +18,8 @@ use mq_store::{EntryId, LostTail, StoreError};
 use parking_lot::Mutex;
 
 use crate::config::NodeId;
+use crate::context::Context;
 use crate::error::MemberError;
-use crate::group::{Inner, RaftGroup};
 use crate::network::vote_probe::probe;
 use crate::types::Raft;
 
@@ -139,9 +138,9 @@ fn decide(voters: &[(String, Option<Report>)], term: u64) -> Verdict {
 }
 
 /// Asks all voters for their logs.
-async fn survey(inner: &Inner, raft: &Raft, log: &CommitLog) -> Vec<(String, Option<Report>)> {
-    let endpoint = &inner.endpoint;
-    let mut voters = crate::status::running(&inner.config, endpoint, raft, log, &Default::default()).members;
+async fn survey(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String, Option<Report>)> {
+    let endpoint = &cx.endpoint;
+    let mut voters = crate::status::running(&cx.config, endpoint, raft, log, &Default::default()).members;
     // A log without a membership has no voters; then these are the members from the settings.
     if voters.iter().any(|member| member.voter) {
         voters.retain(|member| member.voter);
@@ -154,21 +153,21 @@ async fn survey(inner: &Inner, raft: &Raft, log: &CommitLog) -> Vec<(String, Opt
             let (last, lost_synced) = (log.last().or(log.purged()), endpoint.vote_guard.lost_synced());
             return (voter.node, Some(Report { last, lost_synced, leads: None }));
         }
-        let response = probe(endpoint, voter.id, &voter.raft_address, inner.config.timers.election_max).await;
+        let response = probe(endpoint, voter.id, &voter.raft_address, cx.config.timers.election_max).await;
         (voter.node, response.map(|response| Report::from_wire(voter.id, &response)))
     });
     futures::future::join_all(reports).await
 }
 
 /// Runs until the restriction is lifted.
-pub(crate) async fn resolve(inner: Arc<Inner>, raft: Raft, log: CommitLog) {
-    let (guard, group) = (&inner.endpoint.vote_guard, &inner.config.group);
-    let term = inner.files.vote().map_or(0, |vote| vote.term);
+pub(crate) async fn resolve(cx: &Context, raft: Raft, log: CommitLog) {
+    let (guard, group) = (&cx.endpoint.vote_guard, &cx.config.group);
+    let term = cx.files.vote().map_or(0, |vote| vote.term);
     let mut logged = None;
     while guard.is_active() {
-        guard.update(decide(&survey(&inner, &raft, &log).await, term));
+        guard.update(decide(&survey(cx, &raft, &log).await, term));
         if guard.is_active() && guard.allows(log.watermark().flushed()) {
-            if lift(&inner).await.is_ok() {
+            if lift(cx).await.is_ok() {
                 tracing::info!(%group, "the log is complete again; this member votes normally");
             }
             return;
@@ -182,41 +181,31 @@ pub(crate) async fn resolve(inner: Arc<Inner>, raft: Raft, log: CommitLog) {
 }
 
 /// Deletes the durable record, then lets the member vote and campaign. A failed write stops the group.
-async fn lift(inner: &Arc<Inner>) -> Result<(), StoreError> {
-    let inner = inner.clone();
+async fn lift(cx: &Context) -> Result<(), StoreError> {
+    let (files, fatal, endpoint) = (cx.files.clone(), cx.fatal.clone(), cx.endpoint.clone());
     let lifted = tokio::task::spawn_blocking(move || {
-        inner
-            .files
-            .update_meta(|meta| meta.lost_tail = None)
-            .inspect_err(|error| inner.fatal.raise_store(error))?;
-        inner.endpoint.vote_guard.load(None);
-        inner.endpoint.damage.recheck();
+        files.update_meta(|meta| meta.lost_tail = None).inspect_err(|error| fatal.raise_store(error))?;
+        endpoint.vote_guard.load(None);
+        endpoint.damage.recheck();
         Ok(())
     });
     lifted.await.unwrap_or(Err(StoreError::Stopped))
 }
 
-impl RaftGroup {
-    /// Lets this member vote and campaign although it may have lost acknowledged entries. If the next leader lacks them,
-    /// they are lost permanently.
-    ///
-    /// # Errors
-    /// The member's vote is not restricted, or the group has stopped.
-    pub async fn accept_data_loss(&self) -> Result<(), MemberError> {
-        let inner = &self.inner;
-        if inner.stopped() {
-            return Err(MemberError::Stopped);
-        }
-        let Some(reason) = inner.endpoint.vote_guard.waiting_for() else {
-            let node = &inner.config.node_name;
-            return Err(MemberError::Refused(match inner.endpoint.damage.waiting_for() {
-                Some(reason) => format!("{node} has not truncated its log; it waits for {reason}"),
-                None => format!("{node} is not waiting for lost log entries"),
-            }));
-        };
-        tracing::warn!(group = %inner.config.group, "an operator accepted data loss; no longer waiting for {reason}");
-        lift(inner).await.map_err(|_| MemberError::Stopped)
+/// Lifts the restriction at an operator's request.
+pub(crate) async fn accept_data_loss(cx: &Context) -> Result<(), MemberError> {
+    if cx.stopped() {
+        return Err(MemberError::Stopped);
     }
+    let Some(reason) = cx.endpoint.vote_guard.waiting_for() else {
+        let node = &cx.config.node_name;
+        return Err(MemberError::Refused(match cx.endpoint.damage.waiting_for() {
+            Some(reason) => format!("{node} has not truncated its log; it waits for {reason}"),
+            None => format!("{node} is not waiting for lost log entries"),
+        }));
+    };
+    tracing::warn!(group = %cx.config.group, "an operator accepted data loss; no longer waiting for {reason}");
+    lift(cx).await.map_err(|_| MemberError::Stopped)
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use mq_store::item::EncodedItem;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{RaftGroup, Running};
+use super::RaftGroup;
+use crate::context::Running;
 use crate::error::{Lost, ProposeError};
 use crate::proposer::{Call, Claim, Proposed, has_quorum};
 
@@ -24,7 +25,7 @@ impl RaftGroup {
         items: Vec<EncodedItem>,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
-        self.inner.endpoint.room.get().map_or(Ok(()), |room| room.propose())?;
+        self.inner.cx.endpoint.room.get().map_or(Ok(()), |room| room.propose())?;
         self.propose_for_room(term, items, deadline).await
     }
 
@@ -39,7 +40,7 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         let running = self.admit(term)?;
-        crate::membership::feature_level::check_proposal(&running, &items)?;
+        crate::membership::feature_level::check_proposal(&running.raft, running.required_level, &items)?;
         let bytes: usize = items.iter().map(EncodedItem::len).sum();
         if bytes > running.body_limit {
             let (value, limit) = (bytes as u64, running.body_limit as u64);
@@ -52,7 +53,7 @@ impl RaftGroup {
         let call = Call { term, items, bytes, admitted, answer, claim: claim.clone() };
         running.calls.try_send(call).map_err(|e| match e {
             mpsc::error::TrySendError::Full(_) => {
-                let limit = self.inner.config.limits.waiting_calls as u64;
+                let limit = self.inner.cx.config.limits.waiting_calls as u64;
                 ProposeError::Busy { what: "waiting calls", value: limit, limit }
             }
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
@@ -70,7 +71,7 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         let half = deadline.saturating_duration_since(Instant::now()) / 2;
-        let turn = if half > self.inner.config.timers.election_max { deadline - half } else { deadline };
+        let turn = if half > self.inner.cx.config.timers.election_max { deadline - half } else { deadline };
         let mut told = tokio::time::timeout_at(turn.into(), &mut outcome).await;
         if told.is_err() {
             if claim.take() {
@@ -98,7 +99,7 @@ impl RaftGroup {
 
     /// Answers that come, but later than the lease allows, tell of disks that are too slow for what is sent to them.
     fn no_quorum(&self) -> ProposeError {
-        let lease = self.inner.config.timers.election_max;
+        let lease = self.inner.cx.config.timers.election_max;
         if !self.inner.uncommitted.confirmed_within(lease) {
             return ProposeError::NoQuorum;
         }
@@ -107,25 +108,25 @@ impl RaftGroup {
     }
 
     fn has_quorum(&self, running: &Running) -> bool {
-        has_quorum(&running.raft, self.inner.config.timers.election_max)
+        has_quorum(&running.raft, self.inner.cx.config.timers.election_max)
     }
 
     /// Nothing is proposed unless this node leads that term and is ready.
     fn admit(&self, term: Term) -> Result<Arc<Running>, ProposeError> {
-        if self.inner.stopped() {
+        if self.inner.cx.stopped() {
             return Err(ProposeError::Stopped);
         }
-        let Some(running) = self.inner.running() else {
+        let Some(running) = self.inner.cx.running() else {
             return Err(ProposeError::NotLeader { leader: None });
         };
-        let leadership = self.inner.leadership.borrow();
+        let leadership = self.inner.cx.leadership.borrow();
         if !leadership.me || leadership.term != term {
             return Err(ProposeError::NotLeader { leader: leadership.leader.clone() });
         }
         if !leadership.ready {
             return Err(ProposeError::NoQuorum);
         }
-        if self.inner.closed.load(Ordering::Acquire) > 0 {
+        if self.inner.cx.proposal_blocks.load(Ordering::Acquire) > 0 {
             return Err(ProposeError::NotLeader { leader: None });
         }
         if !self.has_quorum(&running) {
@@ -135,7 +136,7 @@ impl RaftGroup {
     }
 
     fn check_load(&self, running: &Running) -> Result<(), ProposeError> {
-        let limits = &self.inner.config.limits;
+        let limits = &self.inner.cx.config.limits;
         let unflushed = running.log.unflushed_bytes();
         if unflushed > limits.unflushed_bytes {
             let limit = limits.unflushed_bytes;

@@ -2,43 +2,42 @@
 
 pub(crate) mod admin;
 mod admission;
-pub(crate) mod restart;
-pub(crate) mod start;
+mod members;
+mod restart;
+mod start;
 mod stop;
 mod watchdog;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_store::commit_log::CommitLog;
-use mq_store::{GroupFiles, StateStore};
+use mq_store::{GroupFiles, LogIndex};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::apply::{MakeApply, RequiredLevel, RetentionFloor};
+use self::start::{form_and_start, start_joined};
+use crate::apply::{MakeApply, RetentionFloor};
 use crate::bootstrap::Formation;
 use crate::capacity::Room;
 use crate::clock::GroupClock;
-use crate::config::{Deps, GroupConfig, MemberConfig, NodeId};
-use crate::election::transfer::hand_over;
-use crate::error::{StartError, TransferError};
+use crate::config::{Deps, GroupConfig, NodeId};
+use crate::context::Context;
+use crate::election::transfer::transfer_leadership;
+use crate::error::{ReadError, StartError, TransferError};
 use crate::fatal::FatalCell;
-use crate::group::start::{form_and_start, start_joined};
 use crate::health::{self, Health};
 use crate::membership::peers_file;
 use crate::network::endpoint::{Endpoint, Parts};
-use crate::network::local::{Known, Local};
+use crate::network::local::Local;
 use crate::network::transport::Transport;
-use crate::proposer::Call;
 use crate::snapshot::offers::Offers;
 use crate::snapshot::progress::Transfers;
-use crate::state_machine::ApplyThread;
-use crate::status;
-use crate::types::Raft;
 use crate::uncommitted::Uncommitted;
 use crate::view::{GroupState, GroupStatusView, Leadership};
+use crate::{read, status};
 
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,118 +50,38 @@ pub struct RaftGroup {
 impl std::fmt::Debug for RaftGroup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RaftGroup")
-            .field("group", &self.inner.config.group)
+            .field("group", &self.inner.cx.config.group)
             .field("node_id", &self.node_id())
             .finish_non_exhaustive()
     }
 }
 
 pub(crate) struct Inner {
-    pub config: GroupConfig,
-    pub deps: Deps,
-    pub transport: Arc<Transport>,
-    pub endpoint: Arc<Endpoint>,
-    pub clock: GroupClock,
-    pub fatal: FatalCell,
-    pub leadership: watch::Sender<Leadership>,
-    /// For the regression test that shows why it must stay off.
-    pub leader_restore: bool,
-    pub retention: RetentionFloor,
-    pub files: Arc<GroupFiles>,
-    pub make_apply: MakeApply,
-    pub(crate) uncommitted: Arc<Uncommitted>,
-    pub(crate) closed: Arc<AtomicUsize>,
-    stopping: AtomicBool,
-    running: RwLock<Option<Arc<Running>>>,
-    /// Start, restart in place and end, one at a time.
-    pub lifecycle: tokio::sync::Mutex<()>,
-    /// One snapshot at a time comes in; none before this time, because there was no room.
-    pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// Snapshots on their way.
-    pub transfers: Transfers,
-    pub health: Mutex<Health>,
+    deps: Deps,
+    transport: Arc<Transport>,
+    pub cx: Context,
+    clock: GroupClock,
+    /// Enabled only by the regression test that shows why it must stay off.
+    leader_restore: bool,
+    retention: RetentionFloor,
+    make_apply: MakeApply,
+    uncommitted: Arc<Uncommitted>,
+    /// Serializes start, restart in place and stop.
+    lifecycle: tokio::sync::Mutex<()>,
+    health: Mutex<Health>,
     tasks: Mutex<JoinSet<()>>,
-    pub running_tasks: Mutex<JoinSet<()>>,
-}
-
-/// Another member and where it is reached.
-#[derive(Clone, Debug)]
-pub(crate) struct Peer {
-    pub id: NodeId,
-    pub node: String,
-    pub raft_address: String,
-}
-
-/// What exists once the group is formed.
-pub(crate) struct Running {
-    pub raft: Raft,
-    pub log: CommitLog,
-    pub calls: mpsc::Sender<Call>,
-    pub apply: tokio::sync::Mutex<ApplyThread>,
-    pub body_limit: usize,
-    /// For closing the state at shutdown, when the endpoint may already have dropped it.
-    pub state: Weak<StateStore>,
-    pub required_level: RequiredLevel,
+    running_tasks: Mutex<JoinSet<()>>,
 }
 
 impl Inner {
-    pub(crate) fn log(&self) -> Option<CommitLog> {
-        self.running().map(|running| running.log.clone())
-    }
-
-    pub(crate) fn running(&self) -> Option<Arc<Running>> {
-        self.running.read().clone()
-    }
-
-    /// Nothing of this Raft is handed out any more.
-    pub(crate) fn take_running(&self) -> Option<Arc<Running>> {
-        self.running.write().take()
-    }
-
-    pub(crate) fn run(&self, running: Running) {
-        *self.running.write() = Some(Arc::new(running));
-    }
-
-    /// A task of this group, on the Raft runtime, until the group ends.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a task on the Raft runtime that is aborted when the group stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.lock().spawn_on(task, self.transport.handle());
     }
 
-    /// A task that ends with the Raft that runs now.
-    pub(crate) fn spawn_running(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a task that is aborted when the current Raft instance stops.
+    fn spawn_running(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.running_tasks.lock().spawn_on(task, self.transport.handle());
-    }
-
-    pub(crate) async fn transfer(
-        &self,
-        target: Option<NodeId>,
-        deadline: tokio::time::Instant,
-    ) -> Result<(), TransferError> {
-        let Some(running) = self.running() else { return Err(TransferError::NotLeader { leader: None }) };
-        hand_over(&running.raft, self, target, deadline).await
-    }
-
-    /// The other members, also those that were added later, as far as this node knows them: by the newest membership, or
-    /// by the settings before it has one.
-    pub(crate) fn peers(&self) -> Vec<Peer> {
-        let me = self.endpoint.local.me();
-        let known = self.endpoint.local.peers();
-        if known.is_empty() {
-            let listed = self.config.members.iter().filter(|member| member.id != me);
-            let peer = |member: &MemberConfig| Peer {
-                id: member.id,
-                node: member.node.clone(),
-                raft_address: member.raft_address.clone(),
-            };
-            return listed.map(peer).collect();
-        }
-        let peer =
-            |(id, known): (NodeId, Known)| Peer { id, node: known.node, raft_address: known.raft_address };
-        known.into_iter().map(peer).collect()
-    }
-
-    pub(crate) fn stopped(&self) -> bool {
-        self.stopping.load(Ordering::Acquire) || self.fatal.get().is_some()
     }
 }
 
@@ -225,30 +144,35 @@ impl RaftGroup {
         }));
         endpoint.local.set_members(known);
         let uncommitted = Uncommitted::new(config.limits.uncommitted_bytes as u64);
-        let inner = Arc::new(Inner {
+        let cx = Context {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),
             config,
-            deps,
+            fs: deps.fs.clone(),
+            runtime: transport.handle().clone(),
             endpoint: endpoint.clone(),
-            clock,
             leadership: watch::channel(Leadership::default()).0,
-            leader_restore,
-            retention: RetentionFloor::default(),
             files,
-            make_apply,
-            uncommitted,
-            closed: Arc::default(),
+            proposal_blocks: Arc::default(),
             stopping: AtomicBool::new(false),
             running: RwLock::new(None),
-            lifecycle: tokio::sync::Mutex::default(),
             installing: tokio::sync::Mutex::default(),
             transfers: Transfers::default(),
+        };
+        let inner = Arc::new(Inner {
+            deps,
+            transport,
+            cx,
+            clock,
+            leader_restore,
+            retention: RetentionFloor::default(),
+            make_apply,
+            uncommitted,
+            lifecycle: tokio::sync::Mutex::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
             running_tasks: Mutex::default(),
-            transport,
         });
-        endpoint.set_owner(&inner);
+        endpoint.set_owner(Arc::<Inner>::downgrade(&inner));
         inner.transport.register(endpoint)?;
         let group = Self { inner };
         group.begin(meta.joined).await?;
@@ -257,8 +181,9 @@ impl RaftGroup {
 
     async fn begin(&self, joined: bool) -> Result<(), StartError> {
         self.inner.spawn(stop::end_on_fatal(self.inner.clone()));
-        self.inner.spawn(watchdog::watch(self.inner.clone()));
-        self.inner.spawn(health::monitor(self.inner.clone()));
+        self.inner.spawn(watchdog::watch(self.inner.clone(), self.inner.transport.clone()));
+        let inner = self.inner.clone();
+        self.inner.spawn(async move { health::monitor(&inner.cx, &inner.health).await });
         if !joined {
             self.inner.spawn(form_and_start(self.inner.clone()));
             return Ok(());
@@ -267,14 +192,14 @@ impl RaftGroup {
         if started.is_err() {
             self.inner.tasks.lock().abort_all();
             self.inner.running_tasks.lock().abort_all();
-            self.inner.transport.deregister(&self.inner.endpoint);
+            self.inner.transport.deregister(&self.inner.cx.endpoint);
         }
         started
     }
 
     /// Asks `room` from now on before anything is proposed or appended here. Once only: a second one changes nothing.
     pub fn watch_room(&self, room: Arc<dyn Room>) {
-        self.inner.endpoint.room.set(room).ok();
+        self.inner.cx.endpoint.room.set(room).ok();
     }
 
     /// How far the log may be shortened here. Only what is committed may raise it.
@@ -286,36 +211,42 @@ impl RaftGroup {
     /// Who leads; changes are seen in order, some may be skipped.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.inner.leadership.subscribe()
+        self.inner.cx.leadership.subscribe()
     }
 
     /// Everything that a status output needs.
     #[must_use]
     pub fn status(&self) -> GroupStatusView {
         let inner = &self.inner;
-        let running = inner.running();
+        let running = inner.cx.running();
         let mut view = match &running {
             Some(running) => {
-                let leadership = inner.leadership.borrow().clone();
-                status::running(&inner.config, &inner.endpoint, &running.raft, &running.log, &leadership)
+                let leadership = inner.cx.leadership.borrow().clone();
+                status::running(
+                    &inner.cx.config,
+                    &inner.cx.endpoint,
+                    &running.raft,
+                    &running.log,
+                    &leadership,
+                )
             }
-            None => status::waiting(&inner.config, &inner.endpoint),
+            None => status::waiting(&inner.cx.config, &inner.cx.endpoint),
         };
-        if running.is_some() && !inner.stopped() {
-            health::annotate(inner, &mut view);
+        if running.is_some() && !inner.cx.stopped() {
+            health::annotate(&inner.cx, &inner.health, &mut view);
         }
         // A follower serves without the corrupt range.
         let follows = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
-        if let Some(reason) = inner.endpoint.damage.waiting_for().filter(|_| !follows) {
+        if let Some(reason) = inner.cx.endpoint.damage.waiting_for().filter(|_| !follows) {
             view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();
-        view.transfers = inner.transfers.views();
+        view.transfers = inner.cx.transfers.views();
         view.uncommitted_bytes_max = inner.uncommitted.window();
         view.unflushed_bytes = running.map_or(0, |running| running.log.unflushed_bytes());
-        if let Some(fatal) = inner.fatal.get() {
+        if let Some(fatal) = inner.cx.fatal.get() {
             (view.state, view.stopped_by) = (GroupState::Stopped, fatal.to_string());
-        } else if inner.stopping.load(Ordering::Acquire) {
+        } else if inner.cx.stopping.load(Ordering::Acquire) {
             view.state = GroupState::Stopped;
         }
         view
@@ -338,25 +269,25 @@ impl RaftGroup {
     /// The group's log, once it is formed.
     #[must_use]
     pub fn log(&self) -> Option<CommitLog> {
-        self.inner.log()
+        self.inner.cx.log()
     }
 
     /// This member.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.inner.endpoint.local.me()
+        self.inner.cx.endpoint.local.me()
     }
 
     /// The group's UUID; empty while it has none.
     #[must_use]
     pub fn uuid(&self) -> String {
-        self.inner.endpoint.local.uuid().to_string()
+        self.inner.cx.endpoint.local.uuid().to_string()
     }
 
     /// The group's name.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.inner.config.group
+        &self.inner.cx.config.group
     }
 
     /// Hands leadership to `target`, or to the best member, and waits until another one leads. Nothing is proposed
@@ -369,6 +300,15 @@ impl RaftGroup {
         target: Option<NodeId>,
         deadline: Instant,
     ) -> Result<(), TransferError> {
-        self.inner.transfer(target, deadline.into()).await
+        transfer_leadership(&self.inner.cx, target, deadline.into()).await
+    }
+
+    /// Waits until every write acknowledged before this call is applied locally (ReadIndex). A follower
+    /// gets the read index from the leader.
+    ///
+    /// # Errors
+    /// There is no leader or no quorum, or the deadline passed.
+    pub async fn read_barrier(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        read::read_barrier(&self.inner.cx, deadline).await
     }
 }

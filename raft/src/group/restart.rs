@@ -7,12 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mq_store::{GroupFiles, StateStore, StoreError};
 
+use super::start::start_raft;
+use super::{Inner, RaftGroup, STOP_TIMEOUT};
 use crate::bootstrap::Start;
+use crate::context::{Context, FileChange, Owner};
 use crate::error::StartError;
-use crate::group::start::{raise, start_raft};
-use crate::group::{Inner, RaftGroup, STOP_TIMEOUT};
 
 /// The writer has this long for what is queued: longer is a hanging disk, which ends the process (D11).
 const WRITER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,16 +38,26 @@ impl RaftGroup {
     }
 }
 
-pub(crate) async fn restart(
+impl Owner for Inner {
+    fn context(&self) -> &Context {
+        &self.cx
+    }
+
+    fn restart(self: Arc<Self>, change: FileChange) -> BoxFuture<'static, Result<(), StartError>> {
+        Box::pin(restart(self, change))
+    }
+}
+
+async fn restart(
     inner: Arc<Inner>,
     change: impl FnOnce(&GroupFiles) -> Result<(), StoreError> + Send + 'static,
 ) -> Result<(), StartError> {
     let _lifecycle = inner.lifecycle.lock().await;
-    if inner.stopped() {
+    if inner.cx.stopped() {
         return Err(StartError::Store(StoreError::Stopped));
     }
     stop(&inner).await?;
-    let files = inner.files.clone();
+    let files = inner.cx.files.clone();
     let changed = tokio::task::spawn_blocking(move || change(&files)).await;
     let changed = changed.map_err(|e| StartError::Raft(e.to_string())).and_then(|done| Ok(done?));
     let started = match changed {
@@ -53,26 +65,26 @@ pub(crate) async fn restart(
         Err(error) => Err(error),
     };
     if let Err(error) = &started {
-        raise(&inner, error);
+        inner.cx.raise(error);
     }
     started
 }
 
 async fn stop(inner: &Inner) -> Result<(), StartError> {
-    let Some(running) = inner.take_running() else {
-        return Err(StartError::Raft(format!("group {} is not formed", inner.config.group)));
+    let Some(running) = inner.cx.take_running() else {
+        return Err(StartError::Raft(format!("group {} is not formed", inner.cx.config.group)));
     };
-    let held = inner.endpoint.checkpoints();
-    inner.endpoint.take_raft();
+    let held = inner.cx.endpoint.checkpoints();
+    inner.cx.endpoint.take_raft();
     inner.running_tasks.lock().abort_all();
-    inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
+    inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
     if tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await.is_err() {
         let error = StartError::Raft(format!("raft did not stop within {STOP_TIMEOUT:?}"));
-        raise(inner, &error);
+        inner.cx.raise(&error);
         return Err(error);
     }
     if let Err(error) = running.apply.lock().await.stop(false).await {
-        inner.fatal.raise_apply(&error);
+        inner.cx.fatal.raise_apply(&error);
         return Err(StartError::Apply(error));
     }
     let log = running.log.clone();
@@ -80,18 +92,18 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     if tokio::time::timeout(WRITER_TIMEOUT, stopped).await.is_err() {
         let text = format!("the log writer did not end within {WRITER_TIMEOUT:?}");
         let source = std::io::Error::new(std::io::ErrorKind::TimedOut, text);
-        let error = StoreError::io("fdatasync", &inner.config.dir, source);
-        inner.fatal.raise_store(&error);
+        let error = StoreError::io("fdatasync", &inner.cx.config.dir, source);
+        inner.cx.fatal.raise_store(&error);
         return Err(error.into());
     }
     if let Some(error) = running.log.failed() {
-        inner.fatal.raise_store(&error);
+        inner.cx.fatal.raise_store(&error);
         return Err(error.into());
     }
     drop(running);
     if tokio::time::timeout(STATE_TIMEOUT, close_state(held)).await.is_err() {
         let error = StartError::Raft(format!("the state is still in use after {STATE_TIMEOUT:?}"));
-        raise(inner, &error);
+        inner.cx.raise(&error);
         return Err(error);
     }
     Ok(())

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_store::commit_log::{CommitLog, CommitLogConfig};
-use mq_store::{GroupMeta, LogIndex, StateStore, StoreError};
+use mq_store::{CommitLog, GroupMeta, LogIndex, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot};
 
+use super::Inner;
 use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
+use crate::context::Running;
 use crate::election::{fast_failover, leadership, vote_guard};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
-use crate::group::{Inner, Running};
 use crate::log::storage::LogStorage;
-use crate::log::{corruption, repair, vote};
+use crate::log::{open_log, repair, vote};
 use crate::membership::feature_level::{AppliedLevel, check_supported};
 use crate::network::client::Network;
 use crate::network::{heartbeat, presence};
@@ -41,12 +41,12 @@ pub(crate) async fn start_joined(inner: &Arc<Inner>) -> Result<(), StartError> {
     inner.transport.handle().spawn(async move {
         let _lifecycle = starting.lifecycle.lock().await;
         if let Err(Err(error)) = sender.send(start_raft(&starting, Start::Join).await) {
-            raise(&starting, &error);
+            starting.cx.raise(&error);
         }
     });
     tokio::select! {
         started = &mut result => started.map_err(raft_error)?,
-        () = inner.endpoint.damage.until_blocked() => {
+        () = inner.cx.endpoint.damage.until_blocked() => {
             result.close();
             result.try_recv().unwrap_or(Ok(()))
         }
@@ -55,100 +55,102 @@ pub(crate) async fn start_joined(inner: &Arc<Inner>) -> Result<(), StartError> {
 
 /// Forms the group first, if it is not yet, then starts Raft. Failures are fatal for the group.
 pub(crate) async fn form_and_start(inner: Arc<Inner>) {
-    let formed = form(&inner.endpoint, &inner.config, &inner.deps.random).await;
+    let formed = form(&inner.cx.endpoint, &inner.cx.config, &inner.deps.random).await;
     let start = match formed {
         Ok(start) => start,
-        Err(mismatch) => return inner.fatal.raise_identity(mismatch),
+        Err(mismatch) => return inner.cx.fatal.raise_identity(mismatch),
     };
-    let me = inner.endpoint.local.me();
+    let me = inner.cx.endpoint.local.me();
     let waiting = match &start {
         Start::Join if me > LATER_IDS => format!("the leader (to make it member {me})"),
         Start::Join => {
-            let first = inner.config.members.first();
+            let first = inner.cx.config.members.first();
             first.map_or_else(String::new, |member| format!("{} (to form the group)", member.node))
         }
         Start::Initialise(..) => String::new(),
     };
-    inner.endpoint.formation.set_waiting_for(waiting);
+    inner.cx.endpoint.formation.set_waiting_for(waiting);
     if let Err(error) = start_raft(&inner, start).await {
-        raise(&inner, &error);
-    }
-}
-
-/// A start that failed behind a running group ends it.
-pub(crate) fn raise(inner: &Inner, error: &StartError) {
-    match error {
-        StartError::Store(StoreError::Stopped) if inner.stopped() => {}
-        StartError::Identity(mismatch) => inner.fatal.raise_identity(mismatch),
-        StartError::Store(error) => inner.fatal.raise_store(error),
-        StartError::Apply(error) => inner.fatal.raise_apply(error),
-        error => inner.fatal.raise_internal(error),
+        inner.cx.raise(&error);
     }
 }
 
 /// Opens everything and starts Raft; returns when it runs.
 pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), StartError> {
     let Opened { log, storage, apply, machine } = open_repaired(inner).await?;
-    let me = inner.endpoint.local.me();
-    inner.endpoint.vote_guard.load(inner.files.meta().and_then(|meta| meta.lost_tail));
+    let me = inner.cx.endpoint.local.me();
+    inner.cx.endpoint.vote_guard.load(inner.cx.files.meta().and_then(|meta| meta.lost_tail));
     let config = Config {
-        enable_elect: inner.endpoint.log_is_intact(),
-        ..raft_config(&inner.config, inner.leader_restore)
+        enable_elect: inner.cx.endpoint.log_is_intact(),
+        ..raft_config(&inner.cx.config, inner.leader_restore)
     };
     let config = Arc::new(config.validate().map_err(raft_error)?);
     let checkpoints = machine.checkpoints();
     let state = checkpoints.as_ref().map(Arc::downgrade).unwrap_or_default();
-    let network = Network { endpoint: inner.endpoint.clone() };
+    let network = Network { endpoint: inner.cx.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
-    let damage = inner.endpoint.damage.clone();
+    let damage = inner.cx.endpoint.damage.clone();
     log.on_damage(Box::new(move |_| damage.tell()));
     // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;
-        () = corruption::mend(inner.clone(), None) => return Err(StoreError::Stopped.into()),
+        () = repair::run(&inner.cx, None) => return Err(StoreError::Stopped.into()),
         raft = async { inner.transport.handle().spawn(new).await } => raft.map_err(raft_error)?.map_err(raft_error)?,
     };
     await_first_metrics(&raft).await?;
-    inner.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
+    inner.cx.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
     if let Start::Initialise(stores, level) = start {
-        let nodes = initial_nodes(&inner.config, &stores, level);
+        let nodes = initial_nodes(&inner.cx.config, &stores, level);
         match raft.initialize(nodes).await {
             // It was already: a restart in the middle of forming.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(raft_error(error)),
         }
     }
-    let (calls, receiver) = mpsc::channel(inner.config.limits.waiting_calls);
-    let meta = inner.endpoint.formation.meta();
+    let (calls, receiver) = mpsc::channel(inner.cx.config.limits.waiting_calls);
+    let meta = inner.cx.endpoint.formation.meta();
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
     let proposer = Proposer {
         raft: raft.clone(),
         clock: inner.clock.clone(),
-        limits: inner.config.limits.clone(),
+        limits: inner.cx.config.limits.clone(),
         uncommitted: inner.uncommitted.clone(),
         body_limit,
-        lease: inner.config.timers.election_max,
-        patience: inner.config.timers.heartbeat,
+        lease: inner.cx.config.timers.election_max,
+        patience: inner.cx.config.timers.heartbeat,
     };
     inner.spawn_running(proposer.run(receiver));
     inner.spawn_running(leadership::follow(
         raft.clone(),
         me,
         inner.clock.clone(),
-        inner.endpoint.clone(),
-        inner.leadership.clone(),
+        inner.cx.endpoint.clone(),
+        inner.cx.leadership.clone(),
     ));
     if let Some(checkpoints) = checkpoints {
-        inner.spawn_running(purge::follow(inner.clone(), raft.clone(), log.clone(), checkpoints));
+        let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
+        inner.clone().spawn_running(async move {
+            purge::follow(&inner.cx, &inner.retention, raft, log, checkpoints).await
+        });
     }
-    inner.spawn_running(corruption::mend(inner.clone(), Some(raft.clone())));
-    let interval = inner.config.timers.heartbeat;
-    inner.spawn_running(heartbeat::send_periodically(raft.clone(), inner.leadership.subscribe(), interval));
-    inner.spawn_running(vote_guard::resolve(inner.clone(), raft.clone(), log.clone()));
-    inner.spawn_running(fast_failover::watch(inner.endpoint.clone(), raft.clone()));
-    inner.spawn_running(presence::follow(inner.endpoint.clone(), raft.clone()));
+    inner.spawn_running({
+        let (inner, raft) = (inner.clone(), raft.clone());
+        async move { repair::run(&inner.cx, Some(raft)).await }
+    });
+    let interval = inner.cx.config.timers.heartbeat;
+    inner.spawn_running(heartbeat::send_periodically(
+        raft.clone(),
+        inner.cx.leadership.subscribe(),
+        interval,
+    ));
+    inner.spawn_running({
+        let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
+        async move { vote_guard::resolve(&inner.cx, raft, log).await }
+    });
+    inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));
+    inner.spawn_running(presence::follow(inner.cx.endpoint.clone(), raft.clone()));
     let required_level = apply.required_level;
-    inner.run(Running {
+    inner.cx.set_running(Running {
         raft,
         log,
         calls,
@@ -171,8 +173,8 @@ async fn await_first_metrics(raft: &Raft) -> Result<(), StartError> {
 /// Opens; ranges of the log that are damaged come from another member first.
 async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     // Before anything is opened: a newer format could be mistaken for corruption.
-    check_supported(inner.endpoint.local.feature_level(), inner.config.limits.max_feature_level)?;
-    repair::repair_noted(inner).await?;
+    check_supported(inner.cx.endpoint.local.feature_level(), inner.cx.config.limits.max_feature_level)?;
+    repair::repair_noted(&inner.cx).await?;
     for _ in 0..repair::REPAIRS_MAX {
         let opening = inner.clone();
         let opened = inner.transport.handle().spawn_blocking(move || open(&opening));
@@ -181,10 +183,10 @@ async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
                 StartError::Store(damage @ StoreError::Damaged { .. })
                 | StartError::Apply(ApplyError::Store(damage @ StoreError::Damaged { .. })),
             ) => {
-                repair::repair(inner, &damage).await?;
+                repair::repair(&inner.cx, &damage).await?;
             }
             Err(StartError::Apply(ApplyError::Store(damage @ StoreError::StateDamaged { .. }))) => {
-                recover::recover(inner, &damage).await?;
+                recover::recover(inner.clone(), &damage).await?;
             }
             opened => return opened,
         }
@@ -200,40 +202,21 @@ struct Opened {
     machine: StateMachine,
 }
 
-/// The group's log alone, an install finished that a crash interrupted.
-pub(crate) fn open_log(inner: &Inner) -> Result<CommitLog, StartError> {
-    let files = &inner.files;
-    mq_store::snapshot::finish_install(files)?;
-    let meta = files.meta().unwrap_or_default();
-    let limits = &inner.config.limits;
-    let config = CommitLogConfig {
-        ring_bytes: limits.ring_bytes,
-        open_segments: limits.open_segments,
-        write_batch_bytes: limits.write_batch_bytes.max(meta.frame_limit as usize),
-        ..CommitLogConfig::for_group(&meta)
-    };
-    // What a checkpoint covers must be in the log: an end below it is damage, not a torn tail.
-    let covered = StateStore::covered_log(inner.deps.fs.as_ref(), &inner.config.dir.join("state"))?;
-    let (log, report) = CommitLog::open_covered(files.clone(), config, covered)?;
-    tracing::info!(group = %inner.config.group, ?report, "log recovered");
-    Ok(log)
-}
-
 fn open(inner: &Inner) -> Result<Opened, StartError> {
-    let files = &inner.files;
-    let log = open_log(inner)?;
-    let (meta, limits) = (files.meta().unwrap_or_default(), &inner.config.limits);
+    let files = &inner.cx.files;
+    let log = open_log(&inner.cx)?;
+    let (meta, limits) = (files.meta().unwrap_or_default(), &inner.cx.config.limits);
     check_unjoined(inner, &meta, &log)?;
     // Raft reads this entry when it starts, and recovery does not check bodies that a checkpoint covers.
     if let Some(first) = log.first() {
         log.read(first.index, LogIndex(first.index.0 + 1), 1)?;
     }
     let fixed = [
-        ("log.segment_size", inner.config.segment_size, meta.segment_size),
-        ("log.frame_limit", inner.config.frame_limit.into(), meta.frame_limit.into()),
+        ("log.segment_size", inner.cx.config.segment_size, meta.segment_size),
+        ("log.frame_limit", inner.cx.config.frame_limit.into(), meta.frame_limit.into()),
     ];
     for (key, configured, used) in fixed.into_iter().filter(|(_, configured, used)| configured != used) {
-        tracing::warn!(group = %inner.config.group, configured, used, "{key} has no effect: it is fixed when a group is created");
+        tracing::warn!(group = %inner.cx.config.group, configured, used, "{key} has no effect: it is fixed when a group is created");
     }
     if files.vote().is_none() {
         // From now on a missing vote file means a wiped folder.
@@ -243,23 +226,23 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
     }
     let deps = ApplyDeps {
         log: log.clone(),
-        dir: inner.config.dir.clone(),
+        dir: inner.cx.config.dir.clone(),
         meta,
         fs: inner.deps.fs.clone(),
         files: files.clone(),
         retention: inner.retention.clone(),
     };
     let state = (inner.make_apply)(deps)?;
-    let group = &inner.config.group;
+    let group = &inner.cx.config.group;
     let level = AppliedLevel::load(&*state, limits.max_feature_level)?;
-    let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.fatal.clone())
+    let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.cx.fatal.clone())
         .map_err(|e| StartError::Raft(format!("apply thread: {e}")))?;
     let storage = LogStorage::new(
         log.clone(),
         files.clone(),
         inner.clock.clone(),
-        inner.fatal.clone(),
-        inner.endpoint.damage.clone(),
+        inner.cx.fatal.clone(),
+        inner.cx.endpoint.damage.clone(),
         limits,
     );
     storage.restore_clock()?;
@@ -270,7 +253,7 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
 fn check_unjoined(inner: &Inner, meta: &GroupMeta, log: &CommitLog) -> Result<(), IdentityMismatch> {
     match log.last() {
         Some(last) if !meta.joined => Err(IdentityMismatch {
-            place: inner.config.dir.display().to_string(),
+            place: inner.cx.config.dir.display().to_string(),
             what: "content",
             expected: "no log before the member joined".to_owned(),
             found: format!("entries up to {last}"),

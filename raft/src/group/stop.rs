@@ -7,8 +7,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Inner, RaftGroup, Running, STOP_TIMEOUT};
-use crate::group::restart::close_state;
+use super::restart::close_state;
+use super::{Inner, RaftGroup, STOP_TIMEOUT};
+use crate::context::Running;
+use crate::election::transfer::transfer_leadership;
 use crate::types::Raft;
 
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -16,11 +18,11 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 impl RaftGroup {
     /// Hands over leadership, then stops Raft, the state (with a last checkpoint) and the log writer.
     pub async fn shutdown(&self) {
-        let voters = self.inner.running().map_or(0, |running| running.raft.voter_ids().count());
-        if self.inner.leadership.borrow().me && voters > 1 {
+        let voters = self.inner.cx.running().map_or(0, |running| running.raft.voter_ids().count());
+        if self.inner.cx.leadership.borrow().me && voters > 1 {
             let deadline = tokio::time::Instant::now() + HAND_OVER_TIMEOUT;
-            if let Err(error) = self.inner.transfer(None, deadline).await {
-                tracing::warn!(group = %self.inner.config.group, "leadership is not handed over: {error}");
+            if let Err(error) = transfer_leadership(&self.inner.cx, None, deadline).await {
+                tracing::warn!(group = %self.inner.cx.config.group, "leadership is not handed over: {error}");
             }
         }
         self.end(true).await;
@@ -29,43 +31,43 @@ impl RaftGroup {
     /// Stops as a killed process would, as far as that is possible inside one: no hand-over, no last checkpoint.
     #[cfg(feature = "testkit")]
     pub async fn kill(&self) {
-        self.inner.transport.deregister(&self.inner.endpoint);
+        self.inner.transport.deregister(&self.inner.cx.endpoint);
         self.end(false).await;
     }
 
     /// Lets Raft's core panic, as a broken promise of its own does.
     #[cfg(feature = "testkit")]
     pub async fn panic_core(&self) {
-        if let Some(running) = self.inner.running() {
+        if let Some(running) = self.inner.cx.running() {
             drop(running.raft.external_request(|_| panic!("made to fail")).await);
         }
     }
 
     async fn end(&self, checkpoint: bool) {
         let inner = &self.inner;
-        if inner.stopping.swap(true, Ordering::AcqRel) {
+        if inner.cx.stopping.swap(true, Ordering::AcqRel) {
             return;
         }
         // A restart in place is finished first: what it starts is ended here.
         let _lifecycle = inner.lifecycle.lock().await;
-        let running = inner.take_running();
+        let running = inner.cx.take_running();
         let held = running.as_ref().and_then(|running| running.state.upgrade());
         inner.tasks.lock().abort_all();
         inner.running_tasks.lock().abort_all();
         if let Some(running) = running {
             if tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await.is_err() {
-                tracing::error!(group = %inner.config.group, "raft did not stop within {STOP_TIMEOUT:?}");
+                tracing::error!(group = %inner.cx.config.group, "raft did not stop within {STOP_TIMEOUT:?}");
             }
             if let Err(error) = running.apply.lock().await.stop(checkpoint).await {
-                inner.fatal.raise_apply(&error);
+                inner.cx.fatal.raise_apply(&error);
             }
             let log = running.log.clone();
             drop(tokio::task::spawn_blocking(move || log.stop()).await);
         }
-        inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
-        inner.transport.deregister(&inner.endpoint);
+        inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
+        inner.transport.deregister(&inner.cx.endpoint);
         if tokio::time::timeout(STOP_TIMEOUT, close_state(held)).await.is_err() {
-            tracing::warn!(group = %inner.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
+            tracing::warn!(group = %inner.cx.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
         }
     }
 }
@@ -73,31 +75,31 @@ impl RaftGroup {
 /// A group that cannot go on leaves the network at once, so that the others elect.
 pub(super) async fn end_on_fatal(inner: Arc<Inner>) {
     loop {
-        let Some(running) = inner.running() else {
+        let Some(running) = inner.cx.running() else {
             tokio::select! {
-                () = inner.fatal.wait() => break,
+                () = inner.cx.fatal.wait() => break,
                 () = tokio::time::sleep(Duration::from_millis(100)) => continue,
             }
         };
         tokio::select! {
-            () = inner.fatal.wait() => {}
+            () = inner.cx.fatal.wait() => {}
             error = raft_ended(&running.raft) => {
                 // Another one runs, or is about to: a restart in place.
                 let same = |now: Arc<Running>| Arc::ptr_eq(&now, &running);
-                if inner.fatal.get().is_none() && !inner.running().is_some_and(same) {
+                if inner.cx.fatal.get().is_none() && !inner.cx.running().is_some_and(same) {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 }
-                if !inner.stopping.load(Ordering::Acquire) {
-                    inner.fatal.raise_internal(error);
+                if !inner.cx.stopping.load(Ordering::Acquire) {
+                    inner.cx.fatal.raise_internal(error);
                 }
             }
         }
         break;
     }
-    inner.endpoint.close();
-    inner.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
-    if let Some(running) = inner.running() {
+    inner.cx.endpoint.close();
+    inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
+    if let Some(running) = inner.cx.running() {
         drop(tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await);
     }
 }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use mq_store::StoreError;
 use tokio::task::JoinHandle;
 
-use crate::group::Inner;
+use crate::context::Owner;
+use crate::election::transfer::transfer_leadership;
+use crate::network::transport::Transport;
 
 const LOOK: Duration = Duration::from_millis(250);
 /// The oldest unflushed write is this old: somebody else shall lead, and a follower says nothing before it is flushed.
@@ -34,38 +36,39 @@ impl Hang {
 }
 
 /// Runs for the group's whole life.
-pub(crate) async fn watch(inner: Arc<Inner>) {
+pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
+    let cx = owner.context();
     let (mut hang, mut looked) = (Hang::default(), Instant::now());
     let mut silenced = false;
     let mut handing_over: Option<JoinHandle<()>> = None;
     loop {
         tokio::time::sleep(LOOK).await;
-        let Some(log) = inner.log() else { continue };
+        let Some(log) = cx.log() else { continue };
         let passed = looked.elapsed();
         looked = Instant::now();
         let age = hang.look(log.oldest_unflushed(), passed);
-        inner.endpoint.set_disk_hangs(age > HAND_OVER);
+        cx.endpoint.set_disk_hangs(age > HAND_OVER);
         // Once out of the network there is no way back but a restart, also when the disk answers again.
         if age > END || (silenced && age < SILENCE) {
             let text = format!("a write was not flushed for {} s", age.max(SILENCE).as_secs());
             let source = std::io::Error::new(std::io::ErrorKind::TimedOut, text);
-            inner.fatal.raise_store(&StoreError::io("fdatasync", &inner.config.dir, source));
+            cx.fatal.raise_store(&StoreError::io("fdatasync", &cx.config.dir, source));
             return;
         }
         if age > SILENCE && !silenced {
             silenced = true;
-            tracing::error!(group = %inner.config.group, "disk hangs for {age:?}: leaving the network");
-            inner.endpoint.close();
-            inner.transport.leave();
+            tracing::error!(group = %cx.config.group, "disk hangs for {age:?}: leaving the network");
+            cx.endpoint.close();
+            transport.leave();
         } else if age > HAND_OVER
-            && inner.leadership.borrow().me
+            && cx.leadership.borrow().me
             && handing_over.as_ref().is_none_or(JoinHandle::is_finished)
         {
-            tracing::warn!(group = %inner.config.group, "disk hangs for {age:?}: handing over leadership");
+            tracing::warn!(group = %cx.config.group, "disk hangs for {age:?}: handing over leadership");
             // Beside the looks: it waits for a core that may hang, too, and they count the time.
-            let inner = inner.clone();
-            handing_over = Some(inner.transport.handle().clone().spawn(async move {
-                inner.transfer(None, tokio::time::Instant::now() + LOOK * 4).await.ok();
+            let owner = owner.clone();
+            handing_over = Some(cx.runtime.spawn(async move {
+                transfer_leadership(owner.context(), None, tokio::time::Instant::now() + LOOK * 4).await.ok();
             }));
         }
     }

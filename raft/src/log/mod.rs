@@ -5,3 +5,27 @@ mod hot_window;
 pub(crate) mod repair;
 pub(crate) mod storage;
 pub(crate) mod vote;
+
+use mq_store::{CommitLog, CommitLogConfig, StateStore};
+
+use crate::context::Context;
+use crate::error::StartError;
+
+/// Opens the log without the state, first completing a snapshot install that a crash interrupted.
+pub(crate) fn open_log(cx: &Context) -> Result<CommitLog, StartError> {
+    let files = &cx.files;
+    mq_store::snapshot::finish_install(files)?;
+    let meta = files.meta().unwrap_or_default();
+    let limits = &cx.config.limits;
+    let config = CommitLogConfig {
+        ring_bytes: limits.ring_bytes,
+        open_segments: limits.open_segments,
+        write_batch_bytes: limits.write_batch_bytes.max(meta.frame_limit as usize),
+        ..CommitLogConfig::for_group(&meta)
+    };
+    // The log must contain every checkpointed entry. A shorter log is corrupt, not torn.
+    let covered = StateStore::covered_log(cx.fs.as_ref(), &cx.config.dir.join("state"))?;
+    let (log, report) = CommitLog::open_covered(files.clone(), config, covered)?;
+    tracing::info!(group = %cx.config.group, ?report, "log recovered");
+    Ok(log)
+}

@@ -12,10 +12,9 @@ use mq_protocol::cluster as wire;
 use mq_protocol::feature_level::from_wire;
 use mq_store::LogIndex;
 
-use super::{Leading, Step};
+use super::{Leading, Reconfiguration, Step};
 use crate::config::{LATER_IDS, NodeId, Role};
 use crate::error::MemberError;
-use crate::group::RaftGroup;
 use crate::network::local::Uuid;
 use crate::types::Node;
 
@@ -31,13 +30,8 @@ pub struct Added {
     pub index: LogIndex,
 }
 
-impl RaftGroup {
-    /// Adds the node `name`, which waits for it at `raft_address`, as a learner. Its other addresses are those of its own
-    /// settings.
-    ///
-    /// # Errors
-    /// See [`MemberError`]. Repeated after an unknown outcome it goes on where it was, or says that the node is a member.
-    pub async fn add_learner(
+impl Reconfiguration<'_> {
+    pub(crate) async fn add_learner(
         &self,
         name: &str,
         raft_address: &str,
@@ -77,7 +71,7 @@ impl RaftGroup {
         level: u32,
         deadline: Instant,
     ) -> Result<wire::Member, MemberError> {
-        let endpoint = &self.inner.endpoint;
+        let endpoint = &self.cx.endpoint;
         let refused =
             |why: String| MemberError::NotInvited { node: name.to_owned(), address: address.to_owned(), why };
         let request = wire::InviteRequest {

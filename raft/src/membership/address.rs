@@ -8,22 +8,16 @@ use mq_store::LogIndex;
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 
-use super::Leading;
+use super::{Leading, Reconfiguration};
 use crate::config::NodeId;
 use crate::error::MemberError;
-use crate::group::RaftGroup;
 use crate::network::local::Uuid;
 use crate::types::Node;
 
 const ANSWER: Duration = Duration::from_secs(2);
 
-impl RaftGroup {
-    /// From now on member `id` is reached at `raft_address`, where it must answer with its id and its store; its other
-    /// addresses are those of its own settings.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
-    pub async fn update_address(
+impl Reconfiguration<'_> {
+    pub(crate) async fn update_address(
         &self,
         id: NodeId,
         raft_address: &str,
@@ -43,7 +37,7 @@ impl RaftGroup {
         if node == known {
             return Ok(LogIndex(looked_at.map_or(0, |id| id.index)));
         }
-        tracing::info!(group = %self.name(), id, raft_address = node.raft_address, "a member moves");
+        tracing::info!(group = %self.cx.config.group, id, raft_address = node.raft_address, "a member moves");
         let condition = Precondition::LastMembershipLogId { last_membership_log_id: looked_at };
         // The voters stay the same, so that this is one entry.
         let change = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
@@ -57,7 +51,7 @@ impl RaftGroup {
         address: &str,
         deadline: Instant,
     ) -> Result<wire::Member, MemberError> {
-        let endpoint = &self.inner.endpoint;
+        let endpoint = &self.cx.endpoint;
         let differs = |why: String| MemberError::NotThatMember { id, address: address.to_owned(), why };
         let header = Some(endpoint.local.header(id));
         let request = wire::ProbeRequest { header, members: endpoint.formation.listed() };

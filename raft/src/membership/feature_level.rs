@@ -8,9 +8,8 @@ use mq_store::commit_log::FrameKind;
 use mq_store::item::EncodedItem;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::apply::{Apply, CommittedFrame};
+use crate::apply::{Apply, CommittedFrame, RequiredLevel};
 use crate::error::{ApplyError, ProposeError};
-use crate::group::Running;
 use crate::membership::codec;
 use crate::snapshot::pin::stored_members;
 use crate::types::{Members, Raft};
@@ -31,13 +30,16 @@ pub(crate) fn check_supported(level: u32, supported: u32) -> Result<(), ApplyErr
 }
 
 /// Rejects commands that the group's level does not allow.
-pub(crate) fn check_proposal(running: &Running, items: &[EncodedItem]) -> Result<(), ProposeError> {
+pub(crate) fn check_proposal(
+    raft: &Raft,
+    required_level: RequiredLevel,
+    items: &[EncodedItem],
+) -> Result<(), ProposeError> {
     for item in items {
         let (kind, version) = (item.kind(), item.version());
-        let required =
-            (running.required_level)(kind, version).ok_or(ProposeError::UnknownCommand { kind, version })?;
+        let required = required_level(kind, version).ok_or(ProposeError::UnknownCommand { kind, version })?;
         if required > BASE {
-            let level = committed(&running.raft);
+            let level = committed(raft);
             if required > level {
                 return Err(ProposeError::FeatureLevel { required, level });
             }

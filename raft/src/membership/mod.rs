@@ -27,9 +27,8 @@ use openraft::raft::Precondition;
 use crate::config::NodeId;
 use crate::error::{Lost, MemberError};
 
-use crate::group::{RaftGroup, Running};
+use crate::context::{Context, Running};
 use crate::types::{Members, Node, Payload, Raft};
-use crate::view::MemberView;
 
 pub use add::Added;
 
@@ -38,7 +37,7 @@ pub(crate) const MEMBERS_MAX: usize = 16;
 
 /// One step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+pub(crate) enum Step {
     /// A node becomes a learner.
     Add(NodeId, Node),
     /// A learner gets a vote.
@@ -157,61 +156,37 @@ impl Sight {
     }
 }
 
-impl RaftGroup {
-    /// All members by id, learners included, as this node knows them.
-    #[must_use]
-    pub fn members(&self) -> Vec<MemberView> {
-        self.status().members
-    }
+/// Performs membership changes on the leader.
+pub(crate) struct Reconfiguration<'a> {
+    pub cx: &'a Context,
+}
 
-    /// Gives a learner a vote. The index of the entry that does it, once it is committed and applied here.
-    ///
-    /// # Errors
-    /// See [`MemberError`]; `certainly_not_changed` tells what may be repeated blindly.
-    pub async fn promote(&self, id: NodeId, deadline: Instant) -> Result<LogIndex, MemberError> {
-        self.step(Step::Promote(id), deadline).await
-    }
-
-    /// Takes a voter's vote away; it goes on receiving the log.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
-    pub async fn demote(&self, id: NodeId, deadline: Instant) -> Result<LogIndex, MemberError> {
-        self.step(Step::Demote(id), deadline).await
-    }
-
-    /// Takes a member out of the group: from now on it confirms nothing.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
-    pub async fn remove(&self, id: NodeId, deadline: Instant) -> Result<LogIndex, MemberError> {
-        self.step(Step::Remove(id), deadline).await
-    }
-
+impl Reconfiguration<'_> {
     /// What this node runs and sees, if it leads and is ready.
     fn leading(&self) -> Result<Leading, MemberError> {
-        if self.inner.stopped() {
+        if self.cx.stopped() {
             return Err(MemberError::Stopped);
         }
-        let Some(running) = self.inner.running() else { return Err(MemberError::NotLeader { leader: None }) };
+        let Some(running) = self.cx.running() else { return Err(MemberError::NotLeader { leader: None }) };
         {
-            let leadership = self.inner.leadership.borrow();
+            let leadership = self.cx.leadership.borrow();
             if !leadership.me || !leadership.ready {
                 return Err(MemberError::NotLeader { leader: leadership.leader.clone() });
             }
         }
-        let (timers, limits) = (&self.inner.config.timers, &self.inner.config.limits);
+        let (timers, limits) = (&self.cx.config.timers, &self.cx.config.limits);
         let (sight, looked_at) =
-            look(&running.raft, self.node_id(), timers.election_max * 2, limits.apply_lag).ok_or_else(
-                || MemberError::NotLeader { leader: self.inner.leadership.borrow().leader.clone() },
-            )?;
+            look(&running.raft, self.cx.endpoint.local.me(), timers.election_max * 2, limits.apply_lag)
+                .ok_or_else(|| MemberError::NotLeader {
+                    leader: self.cx.leadership.borrow().leader.clone(),
+                })?;
         Ok(Leading { running, sight, looked_at })
     }
 
-    async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
+    pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
         let Leading { running, sight, looked_at } = self.leading()?;
         let members = sight.after(step.clone())?;
-        tracing::info!(group = %self.name(), ?step, %members, "membership changes");
+        tracing::info!(group = %self.cx.config.group, ?step, %members, "membership changes");
         let condition = Precondition::LastMembershipLogId { last_membership_log_id: looked_at };
         let change = running.raft.append_membership(members, Payload::blank(), [condition]);
         self.written(deadline, change).await
@@ -226,7 +201,7 @@ impl RaftGroup {
         match tokio::time::timeout_at(deadline.into(), write).await {
             Ok(Ok(done)) => {
                 // The next step is decided on the metrics, which the core may publish after this response.
-                if let Some(running) = self.inner.running() {
+                if let Some(running) = self.cx.running() {
                     let wait = running.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
                     wait.applied_index_at_least(Some(done.log_id.index), "membership change").await.ok();
                 }
@@ -241,7 +216,7 @@ impl RaftGroup {
     fn refusal(&self, error: ClientWriteError<crate::types::TypeConfig>) -> MemberError {
         match error {
             ClientWriteError::ForwardToLeader(_) => {
-                MemberError::NotLeader { leader: self.inner.leadership.borrow().leader.clone() }
+                MemberError::NotLeader { leader: self.cx.leadership.borrow().leader.clone() }
             }
             ClientWriteError::LogEntryDiscarded(_) => MemberError::Unknown(Lost::Discarded),
             ClientWriteError::PreconditionFailed(_)

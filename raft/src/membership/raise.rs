@@ -7,20 +7,19 @@ use mq_store::LogIndex;
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 
-use super::Leading;
+use super::{Leading, Reconfiguration};
 use crate::config::NodeId;
 use crate::error::MemberError;
-use crate::group::RaftGroup;
 use crate::membership::feature_level;
 use crate::network::probe::probe;
 use crate::types::Node;
 
-impl RaftGroup {
-    /// Raises the group's feature level and returns the index of the membership that records it. Idempotent.
-    ///
-    /// # Errors
-    /// A voter or learner does not respond or does not support `level`, or the group is already above it.
-    pub async fn raise_feature_level(&self, level: u32, deadline: Instant) -> Result<LogIndex, MemberError> {
+impl Reconfiguration<'_> {
+    pub(crate) async fn raise_feature_level(
+        &self,
+        level: u32,
+        deadline: Instant,
+    ) -> Result<LogIndex, MemberError> {
         let Leading { running, sight, looked_at } = self.leading()?;
         if !sight.settled {
             return Err(MemberError::ChangeInProgress);
@@ -43,7 +42,7 @@ impl RaftGroup {
                 "cannot raise the feature level to {level}: {blockers}"
             )));
         }
-        tracing::info!(group = %self.name(), from = current, to = level, "raising the feature level");
+        tracing::info!(group = %self.cx.config.group, from = current, to = level, "raising the feature level");
         let nodes =
             sight.members.nodes().map(|(id, node)| (*id, Node { feature_level: level, ..node.clone() }));
         let condition = Precondition::LastMembershipLogId { last_membership_log_id: looked_at };
@@ -53,10 +52,10 @@ impl RaftGroup {
 
     /// Asks the member now: it may have been rolled back since its last message.
     async fn check_support(&self, id: NodeId, node: &Node, level: u32) -> Result<(), String> {
-        let supported = if id == self.node_id() {
-            self.inner.config.limits.max_feature_level
+        let supported = if id == self.cx.endpoint.local.me() {
+            self.cx.config.limits.max_feature_level
         } else {
-            let response = probe(&self.inner.endpoint, id, &node.raft_address).await;
+            let response = probe(&self.cx.endpoint, id, &node.raft_address).await;
             let response = response.map_err(|error| format!("{} is unreachable ({error})", node.node))?;
             from_wire(response.header.unwrap_or_default().max_feature_level)
         };

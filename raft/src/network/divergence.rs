@@ -17,12 +17,13 @@ pub(super) async fn check(
     request: &AppendRequest,
     previous_head_crc: Option<u32>,
 ) -> Result<(), Status> {
-    let (Some(inner), Some(raft), Some(log)) = (endpoint.owner(), endpoint.raft(), endpoint.log()) else {
+    let (Some(owner), Some(raft), Some(log)) = (endpoint.owner(), endpoint.raft(), endpoint.log()) else {
         return Ok(());
     };
+    let cx = owner.context();
     // Read in this order, the vote is at least that of the leader which committed the applied entry.
     let applied = raft.data_metrics().borrow_watched().last_applied.as_ref().map(entry_id);
-    let Some(vote) = inner.files.vote() else { return Ok(()) };
+    let Some(vote) = cx.files.vote() else { return Ok(()) };
     let mut found = contradiction(request, vote, applied, |index| log.entry_id(index));
     if found.is_none() && request.vote.leader_id.term >= vote.term {
         found = reused_id(request, previous_head_crc, &log).await;
@@ -32,7 +33,7 @@ pub(super) async fn check(
         "{found}. The other members were restored from an older copy or lost data, and this member may hold acknowledged \
          entries that they lack. Save its data directory, then replace the member"
     );
-    inner.fatal.raise(Fatal::Divergence { group: inner.config.group.clone(), error });
+    cx.fatal.raise(Fatal::Divergence { group: cx.config.group.clone(), error });
     Err(Status::unavailable(found))
 }
 

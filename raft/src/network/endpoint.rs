@@ -21,8 +21,8 @@ use crate::bootstrap::Formation;
 use crate::capacity::{NoRoom, Room};
 use crate::clock::GroupClock;
 use crate::config::NodeId;
+use crate::context::Owner;
 use crate::election::vote_guard::VoteGuard;
-use crate::group::Inner;
 use crate::log::corruption::Damage;
 use crate::read::TermCheck;
 use crate::snapshot::offers::Offers;
@@ -47,7 +47,7 @@ pub(crate) struct Endpoint {
     pub in_flight: Mutex<BTreeMap<NodeId, Arc<AtomicU64>>>,
     /// Snapshots that are shipped now.
     pub offers: Offers,
-    owner: OnceLock<Weak<Inner>>,
+    owner: OnceLock<Weak<dyn Owner>>,
     raft: RwLock<Option<Served>>,
     /// Room on this node, where somebody watches it.
     pub room: OnceLock<Arc<dyn Room>>,
@@ -113,13 +113,12 @@ impl Endpoint {
         }
     }
 
-    /// The group that this is the end of.
-    pub(crate) fn set_owner(&self, owner: &Arc<Inner>) {
-        self.owner.set(Arc::downgrade(owner)).ok();
+    pub(crate) fn set_owner(&self, owner: Weak<dyn Owner>) {
+        self.owner.set(owner).ok();
     }
 
-    /// The group, while it lives.
-    pub(crate) fn owner(&self) -> Option<Arc<Inner>> {
+    /// Returns the group, unless it has been dropped.
+    pub(crate) fn owner(&self) -> Option<Arc<dyn Owner>> {
         self.owner.get()?.upgrade()
     }
 

@@ -21,9 +21,9 @@ use super::local::{Uuid, refusal};
 use super::stopped;
 use super::transport::Groups;
 use crate::config::NodeId;
+use crate::context::Owner;
 use crate::election::fast_failover;
 use crate::error::ReadError;
-use crate::group::Inner;
 use crate::membership::codec::Malformed;
 use crate::read;
 use crate::snapshot::{receive, serve};
@@ -67,7 +67,7 @@ impl Handlers {
         if let Err(error) =
             crate::membership::feature_level::check_supported(level, endpoint.local.max_feature_level)
         {
-            owner(&endpoint)?.fatal.raise_apply(&error);
+            owner(&endpoint)?.context().fatal.raise_apply(&error);
             return Err(stopped(error));
         }
         Ok((endpoint, from))
@@ -103,7 +103,7 @@ impl RaftBulk for Handlers {
     ) -> Answer<wire::FetchFramesResponse> {
         let wire::FetchFramesRequest { header, from: offset, max_bytes } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        let (log, files) = (endpoint.log(), owner(&endpoint)?.files.clone());
+        let (log, files) = (endpoint.log(), owner(&endpoint)?.context().files.clone());
         if log.is_none() && endpoint.damage.waiting_for().is_none() {
             return Err(Status::unavailable("the group does not run here"));
         }
@@ -131,14 +131,14 @@ impl RaftBulk for Handlers {
     ) -> Answer<Self::OpenSnapshotStream> {
         let wire::OpenSnapshotRequest { header, offer } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        let inner = owner(&endpoint)?;
+        let group = owner(&endpoint)?;
         let gone = || Status::failed_precondition(format!("snapshot offer {offer} is over"));
         let offer = match offer {
-            0 => serve::offer_newest(&inner, from).await?,
+            0 => serve::offer_newest(group.context(), from).await?,
             number => endpoint.offers.get(number).ok_or_else(gone)?,
         };
         endpoint.faults.pass(from).await;
-        Ok(Response::new(Box::pin(serve::manifest(&inner, offer, endpoint.local.header(from)))))
+        Ok(Response::new(Box::pin(serve::manifest(&group, offer, endpoint.local.header(from)))))
     }
 
     async fn fetch_snapshot(
@@ -147,7 +147,7 @@ impl RaftBulk for Handlers {
     ) -> Answer<wire::FetchSnapshotResponse> {
         let wire::FetchSnapshotRequest { header, offer, part, offset } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        let data = serve::chunk(&owner(&endpoint)?, offer, part, offset).await?;
+        let data = serve::chunk(owner(&endpoint)?.context(), offer, part, offset).await?;
         endpoint.faults.pass(from).await;
         let (header, crc) = (Some(endpoint.local.header(from)), crc32c::crc32c(&data));
         Ok(Response::new(wire::FetchSnapshotResponse { header, data, crc }))
@@ -162,12 +162,12 @@ impl RaftBulk for Handlers {
     ) -> Answer<Self::InstallSnapshotStream> {
         let request = request.into_inner();
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
-        let inner = owner(&endpoint)?;
-        Ok(Response::new(receive::events(inner, from, request)))
+        let group = owner(&endpoint)?;
+        Ok(Response::new(receive::events(group, from, request)))
     }
 }
 
-fn owner(endpoint: &Endpoint) -> Result<Arc<Inner>, Status> {
+fn owner(endpoint: &Endpoint) -> Result<Arc<dyn Owner>, Status> {
     endpoint.owner().ok_or_else(|| stopped("the group is gone"))
 }
 
@@ -219,8 +219,8 @@ impl RaftControl for Handlers {
         let wire::ReadIndexRequest { header } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
-        let inner = owner(&endpoint)?;
-        let (outcome, read) = match read::read_index(&inner, &raft).await {
+        let group = owner(&endpoint)?;
+        let (outcome, read) = match read::read_index(group.context(), &raft).await {
             Ok(read) => (Outcome::Confirmed, Some(read)),
             Err(ReadError::NotLeader { .. }) => (Outcome::NotLeader, None),
             Err(ReadError::NoQuorum | ReadError::Deadline) => (Outcome::NoQuorum, None),
@@ -265,7 +265,7 @@ impl RaftControl for Handlers {
         let wire::ProbeRequest { header, members: _ } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
         endpoint.faults.pass(from).await;
-        let health = Some(crate::health::report(&*owner(&endpoint)?, from));
+        let health = Some(crate::health::report(owner(&endpoint)?.context(), from));
         let response = endpoint.formation.answer_probe(endpoint.local.header(from));
         Ok(Response::new(wire::ProbeResponse { health, ..response }))
     }

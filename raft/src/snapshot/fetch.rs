@@ -14,7 +14,7 @@ use mq_store::{EntryId, StoreError};
 use super::manifest::Incoming;
 use super::progress::Progress;
 use crate::config::NodeId;
-use crate::group::Inner;
+use crate::context::Context;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
 
@@ -60,44 +60,44 @@ impl Drop for Cancel {
 /// Fetches until everything is here and synced. `wanted` says whether that snapshot is of use. Cancelled by being dropped;
 /// goes on where it stopped.
 pub(crate) async fn fetch(
-    inner: &Arc<Inner>,
+    cx: &Context,
     sender: &Sender,
     own: &CommitLog,
     progress: &Progress,
     wanted: impl FnOnce(EntryId) -> Result<(), String>,
 ) -> Result<Staging, FetchError> {
-    let (offer, manifest) = open(inner, sender).await?;
+    let (offer, manifest) = open(cx, sender).await?;
     wanted(manifest.snapshot).map_err(FetchError::Peer)?;
     let (snapshot, bytes) = (manifest.snapshot, manifest.bytes());
     let cancel = Cancel::default();
-    let (files, own, cancelled) = (inner.files.clone(), own.clone(), cancel.0.clone());
+    let (files, own, cancelled) = (cx.files.clone(), own.clone(), cancel.0.clone());
     // It reads all that is here already, which takes as long as the log is.
     let prepared = tokio::select! {
         prepared = blocking(move || Staging::prepare(&files, manifest, &own, &cancelled)) => prepared,
-        never = keep_offered(inner, sender, offer) => match never {},
+        never = keep_offered(cx, sender, offer) => match never {},
     };
-    let staging = clean_if_failed(inner, prepared)?;
+    let staging = clean_if_failed(cx, prepared)?;
     let missing = staging.missing().to_vec();
     let lacking = missing.iter().map(|part| bytes_of(staging.manifest(), *part)).sum();
     progress.expect(lacking);
     tracing::info!(
-        group = %inner.config.group, from = sender.id, %snapshot, bytes, lacking, parts = missing.len(), "fetching a snapshot"
+        group = %cx.config.group, from = sender.id, %snapshot, bytes, lacking, parts = missing.len(), "fetching a snapshot"
     );
     let staging = Arc::new(staging);
     for missing in missing {
-        let done = part(inner, sender, offer, &staging, missing, progress).await;
-        clean_if_failed(inner, done)?;
+        let done = part(cx, sender, offer, &staging, missing, progress).await;
+        clean_if_failed(cx, done)?;
     }
     Arc::into_inner(staging).ok_or_else(|| peer_error("a chunk is still being written"))
 }
 
 /// A failed write or sync leaves pages that may not be on the disk: what was staged is never looked at again. Nor does it
 /// stay on a disk that is full.
-fn clean_if_failed<T>(inner: &Inner, result: Result<T, FetchError>) -> Result<T, FetchError> {
+fn clean_if_failed<T>(cx: &Context, result: Result<T, FetchError>) -> Result<T, FetchError> {
     if let Err(FetchError::Here(_) | FetchError::Room(_)) = &result
-        && let Err(error) = remove_staging(&inner.files)
+        && let Err(error) = remove_staging(&cx.files)
     {
-        tracing::error!(group = %inner.config.group, "staged snapshot not removed: {error}");
+        tracing::error!(group = %cx.config.group, "staged snapshot not removed: {error}");
     }
     result
 }
@@ -115,8 +115,8 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-async fn open(inner: &Arc<Inner>, sender: &Sender) -> Result<(u64, Manifest), FetchError> {
-    let endpoint = &inner.endpoint;
+async fn open(cx: &Context, sender: &Sender) -> Result<(u64, Manifest), FetchError> {
+    let endpoint = &cx.endpoint;
     let header = Some(endpoint.local.header(sender.id));
     let request = wire::OpenSnapshotRequest { header, offer: sender.offer };
     let mut bulk = sender.peer.bulk();
@@ -124,7 +124,7 @@ async fn open(inner: &Arc<Inner>, sender: &Sender) -> Result<(u64, Manifest), Fe
         endpoint.faults.pass(sender.id).await;
         bulk.open_snapshot(request).await
     };
-    let silence = inner.config.timers.transfer_silence;
+    let silence = cx.config.timers.transfer_silence;
     let silent = |_| peer_error(format!("no manifest within {silence:?}"));
     let opened = tokio::time::timeout(silence, opened).await.map_err(silent)?;
     let mut parts = opened.map_err(peer_error)?.into_inner();
@@ -140,26 +140,26 @@ async fn open(inner: &Arc<Inner>, sender: &Sender) -> Result<(u64, Manifest), Fe
             break;
         }
     }
-    let meta = inner.files.meta().unwrap_or_default();
+    let meta = cx.files.meta().unwrap_or_default();
     incoming.finish(meta.segment_size, meta.frame_limit).map_err(peer_error)
 }
 
 /// Tells the sender again and again that its offer is still needed. One that is gone is noticed by the first chunk.
-async fn keep_offered(inner: &Inner, sender: &Sender, offer: u64) -> std::convert::Infallible {
+async fn keep_offered(cx: &Context, sender: &Sender, offer: u64) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(inner.config.timers.offer_unused / 10).await;
-        ask(inner, sender, offer, None, 0).await.ok();
+        tokio::time::sleep(cx.config.timers.offer_unused / 10).await;
+        ask(cx, sender, offer, None, 0).await.ok();
     }
 }
 
 async fn ask(
-    inner: &Inner,
+    cx: &Context,
     sender: &Sender,
     offer: u64,
     part: Option<WirePart>,
     offset: u64,
 ) -> Result<Bytes, FetchError> {
-    let endpoint = &inner.endpoint;
+    let endpoint = &cx.endpoint;
     let header = Some(endpoint.local.header(sender.id));
     let request = wire::FetchSnapshotRequest { header, offer, part, offset };
     let mut bulk = sender.peer.bulk();
@@ -167,7 +167,7 @@ async fn ask(
         endpoint.faults.pass(sender.id).await;
         bulk.fetch_snapshot(request).await
     };
-    let silence = inner.config.timers.transfer_silence;
+    let silence = cx.config.timers.transfer_silence;
     let answer = tokio::time::timeout(silence, call).await;
     let answer = answer.map_err(|_| peer_error(format!("no byte for {silence:?}")))?;
     let wire::FetchSnapshotResponse { header, data, crc } = answer.map_err(peer_error)?.into_inner();
@@ -180,14 +180,14 @@ async fn ask(
 }
 
 async fn chunk(
-    inner: &Inner,
+    cx: &Context,
     sender: &Sender,
     offer: u64,
     part: WirePart,
     offset: u64,
 ) -> Result<Bytes, FetchError> {
-    inner.endpoint.check_room().map_err(|status| FetchError::Room(status.message().to_owned()))?;
-    let data = ask(inner, sender, offer, Some(part), offset).await?;
+    cx.endpoint.check_room().map_err(|status| FetchError::Room(status.message().to_owned()))?;
+    let data = ask(cx, sender, offer, Some(part), offset).await?;
     if data.is_empty() || data.len() > CHUNK_MAX {
         return Err(peer_error(format!("a chunk of {} bytes, the limit is {CHUNK_MAX}", data.len())));
     }
@@ -203,7 +203,7 @@ fn bytes_of(manifest: &Manifest, part: Part) -> u64 {
 
 /// What is still lacking of one part, appended to what is here.
 async fn complete<W: PartWriter>(
-    inner: &Inner,
+    cx: &Context,
     sender: &Sender,
     (offer, wire): (u64, WirePart),
     progress: &Progress,
@@ -211,7 +211,7 @@ async fn complete<W: PartWriter>(
     end: u64,
 ) -> Result<W, FetchError> {
     while writer.at() < end {
-        let data = chunk(inner, sender, offer, wire, writer.at()).await?;
+        let data = chunk(cx, sender, offer, wire, writer.at()).await?;
         if data.len() as u64 > end - writer.at() {
             return Err(peer_error(format!("a chunk of {} bytes behind the end of its part", data.len())));
         }
@@ -222,7 +222,7 @@ async fn complete<W: PartWriter>(
 }
 
 async fn part(
-    inner: &Inner,
+    cx: &Context,
     sender: &Sender,
     offer: u64,
     staging: &Arc<Staging>,
@@ -235,14 +235,14 @@ async fn part(
             let end = staging.manifest().segments[at].end.0;
             let writer = blocking(move || opening.segment(at)).await?;
             let wire = (offer, WirePart::Segment(at as u32));
-            let writer = complete(inner, sender, wire, progress, writer, end).await?;
+            let writer = complete(cx, sender, wire, progress, writer, end).await?;
             blocking(move || staged.finish_segment(at, &writer)).await
         }
         Part::File(at) => {
             let end = staging.manifest().files[at].len;
             let writer = blocking(move || opening.file(at)).await?;
             let wire = (offer, WirePart::File(at as u32));
-            let writer = complete(inner, sender, wire, progress, writer, end).await?;
+            let writer = complete(cx, sender, wire, progress, writer, end).await?;
             blocking(move || staged.finish_file(at, &writer)).await
         }
     }

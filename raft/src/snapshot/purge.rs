@@ -14,8 +14,8 @@ use mq_store::commit_log::CommitLog;
 use mq_store::{LogIndex, StateStore, StoreError};
 
 use super::offers::NOTHING_SHIPPED;
-use crate::apply::Floor;
-use crate::group::Inner;
+use crate::apply::{Floor, RetentionFloor};
+use crate::context::Context;
 use crate::types::Raft;
 use tokio::time::Instant;
 
@@ -25,21 +25,27 @@ const PACE: Duration = Duration::from_secs(1);
 const STAGED_FOR: Duration = Duration::from_secs(600);
 
 /// Runs as long as this Raft does.
-pub(crate) async fn follow(inner: Arc<Inner>, raft: Raft, log: CommitLog, checkpoints: Arc<StateStore>) {
-    let mut noted = inner.retention.watch();
+pub(crate) async fn follow(
+    cx: &Context,
+    retention: &RetentionFloor,
+    raft: Raft,
+    log: CommitLog,
+    checkpoints: Arc<StateStore>,
+) {
+    let mut noted = retention.watch();
     let mut quiet_since = Instant::now();
     loop {
-        if let Err(error) = forget_staged(&inner, &mut quiet_since).await {
-            tracing::warn!(group = %inner.config.group, "an old transfer's files are not removed: {error}");
+        if let Err(error) = forget_staged(cx, &mut quiet_since).await {
+            tracing::warn!(group = %cx.config.group, "an old transfer's files are not removed: {error}");
         }
         let floor = *noted.borrow_and_update();
         if let Some(floor) = floor
-            && let Err(error) = lower(&inner, &raft, &log, &checkpoints, floor).await
+            && let Err(error) = lower(cx, &raft, &log, &checkpoints, floor).await
         {
             match error {
-                StoreError::Io { .. } => inner.fatal.raise_store(&error),
+                StoreError::Io { .. } => cx.fatal.raise_store(&error),
                 StoreError::Stopped => {}
-                error => tracing::error!(group = %inner.config.group, "the log is not shortened: {error}"),
+                error => tracing::error!(group = %cx.config.group, "the log is not shortened: {error}"),
             }
         }
         tokio::select! {
@@ -50,8 +56,8 @@ pub(crate) async fn follow(inner: Arc<Inner>, raft: Raft, log: CommitLog, checkp
 }
 
 /// What a transfer has left that nobody goes on with: this member came by the entries in another way.
-async fn forget_staged(inner: &Arc<Inner>, quiet_since: &mut Instant) -> Result<(), StoreError> {
-    let Ok(_one) = inner.installing.try_lock() else {
+async fn forget_staged(cx: &Context, quiet_since: &mut Instant) -> Result<(), StoreError> {
+    let Ok(_one) = cx.installing.try_lock() else {
         *quiet_since = Instant::now();
         return Ok(());
     };
@@ -59,20 +65,20 @@ async fn forget_staged(inner: &Arc<Inner>, quiet_since: &mut Instant) -> Result<
         return Ok(());
     }
     *quiet_since = Instant::now();
-    let files = inner.files.clone();
+    let files = cx.files.clone();
     let removed = tokio::task::spawn_blocking(move || mq_store::snapshot::remove_staging(&files)).await;
     removed.unwrap_or(Err(StoreError::Stopped))
 }
 
 async fn lower(
-    inner: &Inner,
+    cx: &Context,
     raft: &Raft,
     log: &CommitLog,
     checkpoints: &StateStore,
     floor: Floor,
 ) -> Result<(), StoreError> {
     let Some(oldest) = checkpoints.oldest_kept() else { return Ok(()) };
-    let shipped = inner.endpoint.offers.needed().unwrap_or(NOTHING_SHIPPED);
+    let shipped = cx.endpoint.offers.needed().unwrap_or(NOTHING_SHIPPED);
     let upto = floor.upto.min(oldest.index).min(shipped.upto);
     if log.purged().is_none_or(|purged| purged.index < upto) {
         purge(raft, upto).await;

@@ -20,8 +20,7 @@ use tonic::Status;
 use super::fetch::{FetchError, Sender, fetch};
 use super::progress::Progress;
 use crate::config::NodeId;
-use crate::group::restart::restart;
-use crate::group::{Inner, Running};
+use crate::context::{Owner, Running};
 use crate::network::convert;
 use crate::types::{Vote, entry_id};
 
@@ -41,10 +40,11 @@ enum Received {
 type Events = Pin<Box<dyn Stream<Item = Result<wire::InstallSnapshotEvent, Status>> + Send>>;
 
 /// The events of one call: progress, then the end. Dropping them ends the fetch, never an install that has begun.
-pub(crate) fn events(inner: Arc<Inner>, from: NodeId, request: wire::InstallSnapshotRequest) -> Events {
-    let progress = inner.transfers.begin(true, from);
-    let (header, group) = (inner.endpoint.local.header(from), inner.config.group.clone());
-    let work = Box::pin(receive(inner, from, request, progress.clone()));
+pub(crate) fn events(owner: Arc<dyn Owner>, from: NodeId, request: wire::InstallSnapshotRequest) -> Events {
+    let cx = owner.context();
+    let progress = cx.transfers.begin(true, from);
+    let (header, group) = (cx.endpoint.local.header(from), cx.config.group.clone());
+    let work = Box::pin(receive(owner, from, request, progress.clone()));
     let told = Arc::new(Mutex::new(Instant::now()));
     Box::pin(futures::stream::unfold(Some(work), move |work| {
         let (progress, header, told, group) = (progress.clone(), header.clone(), told.clone(), group.clone());
@@ -80,50 +80,51 @@ fn unavailable(why: impl std::fmt::Display) -> Status {
 }
 
 async fn receive(
-    inner: Arc<Inner>,
+    owner: Arc<dyn Owner>,
     from: NodeId,
     request: wire::InstallSnapshotRequest,
     progress: Arc<Progress>,
 ) -> Result<Received, Status> {
+    let cx = owner.context();
     let wire::InstallSnapshotRequest { header: _, vote, last, offer, raft_address } = request;
     let malformed = |error: crate::membership::codec::Malformed| Status::invalid_argument(error.to_string());
     let leader = convert::vote_from_wire(vote).map_err(malformed)?;
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without a last entry"))?;
     let last = entry_id(&convert::log_id_from_wire(&last));
-    let running = inner.running().ok_or_else(|| unavailable("the group does not run here"))?;
+    let running = cx.running().ok_or_else(|| unavailable("the group does not run here"))?;
     if let Some(higher) = heard(&running, leader).await? {
         return Ok(Received::HigherVote(higher));
     }
     if applied(&running).is_some_and(|applied| applied.index >= last.index) {
         return Ok(Received::Installed(leader));
     }
-    let Ok(mut no_room_until) = inner.installing.try_lock() else {
+    let Ok(mut no_room_until) = cx.installing.try_lock() else {
         return Err(unavailable("another snapshot is on its way to this member"));
     };
     if no_room_until.is_some_and(|until| until > Instant::now()) {
         return Err(Status::resource_exhausted("a snapshot found no room here a moment ago"));
     }
-    let peer = inner.endpoint.peers.get(&raft_address).map_err(Status::invalid_argument)?;
+    let peer = cx.endpoint.peers.get(&raft_address).map_err(Status::invalid_argument)?;
     let sender = Sender { id: from, peer, offer };
     let same = move |found: EntryId| match found == last {
         true => Ok(()),
         false => Err(format!("the snapshot at {found} was sent, the one at {last} was announced")),
     };
-    let staging = match fetch(&inner, &sender, &running.log, &progress, same).await {
+    let staging = match fetch(cx, &sender, &running.log, &progress, same).await {
         Ok(staging) => staging,
         Err(FetchError::Peer(why)) => return Err(unavailable(why)),
         Err(FetchError::Room(why)) => {
-            tracing::error!(group = %inner.config.group, "no room for a snapshot: {why}");
+            tracing::error!(group = %cx.config.group, "no room for a snapshot: {why}");
             // Each try would fill the disk again.
-            *no_room_until = Some(Instant::now() + inner.config.timers.transfer_silence * 2);
+            *no_room_until = Some(Instant::now() + cx.config.timers.transfer_silence * 2);
             return Err(Status::resource_exhausted(why));
         }
         Err(FetchError::Here(error)) => {
-            inner.fatal.raise_store(&error);
+            cx.fatal.raise_store(&error);
             return Err(unavailable(error));
         }
     };
-    install(&inner, running, staging, leader).await
+    install(&owner, running, staging, leader).await
 }
 
 fn applied(running: &Running) -> Option<EntryId> {
@@ -161,7 +162,7 @@ enum Change {
 }
 
 async fn install(
-    inner: &Arc<Inner>,
+    owner: &Arc<dyn Owner>,
     running: Arc<Running>,
     staging: Staging,
     leader: Vote,
@@ -192,7 +193,7 @@ async fn install(
         Ok(())
     };
     // Not ended by the caller's going away: nothing is left half.
-    let restarted = inner.transport.handle().spawn(restart(inner.clone(), replace)).await;
+    let restarted = owner.context().runtime.spawn(owner.clone().restart(Box::new(replace))).await;
     restarted.map_err(unavailable)?.map_err(unavailable)?;
     let outcome = change.lock().take();
     match outcome {

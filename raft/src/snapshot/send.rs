@@ -14,7 +14,7 @@ use super::offers::Offer;
 use super::pin::Pinned;
 use super::serve;
 use crate::config::NodeId;
-use crate::group::Inner;
+use crate::context::Context;
 use crate::network::convert;
 use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
@@ -77,9 +77,10 @@ async fn try_ship(
     Pinned(pin): Pinned,
 ) -> Result<Vote, Failed> {
     let peer = peer.map_err(Failed::Unreachable)?;
-    let inner = endpoint.owner().ok_or_else(|| Failed::Broken("the group ends".into()))?;
-    let offer = serve::offer(&inner, target, pin).await?;
-    let installed = install(&inner, target, &peer, vote, &offer).await;
+    let owner = endpoint.owner().ok_or_else(|| Failed::Broken("the group is stopping".into()))?;
+    let cx = owner.context();
+    let offer = serve::offer(cx, target, pin).await?;
+    let installed = install(cx, target, &peer, vote, &offer).await;
     match &installed {
         Ok(_) => offer.done(),
         Err(_) => offer.give_up(),
@@ -88,14 +89,14 @@ async fn try_ship(
 }
 
 async fn install(
-    inner: &Arc<Inner>,
+    cx: &Context,
     target: NodeId,
     peer: &Peer,
     vote: Vote,
     offer: &Offer,
 ) -> Result<Vote, Failed> {
-    let endpoint = &inner.endpoint;
-    let me = inner.config.me().map_err(|error| Failed::Broken(error.to_string()))?;
+    let endpoint = &cx.endpoint;
+    let me = cx.config.me().map_err(|error| Failed::Broken(error.to_string()))?;
     let snapshot = offer.manifest.snapshot;
     let request = wire::InstallSnapshotRequest {
         header: Some(endpoint.local.header(target)),
@@ -104,13 +105,13 @@ async fn install(
         offer: offer.number,
         raft_address: me.raft_address.clone(),
     };
-    tracing::info!(group = %inner.config.group, target, %snapshot, "shipping a snapshot");
+    tracing::info!(group = %cx.config.group, target, %snapshot, "shipping a snapshot");
     let mut bulk = peer.bulk();
     let opened = async {
         endpoint.faults.pass(target).await;
         bulk.install_snapshot(request).await
     };
-    let (silence, progress) = (inner.config.timers.transfer_silence, inner.transfers.begin(false, target));
+    let (silence, progress) = (cx.config.timers.transfer_silence, cx.transfers.begin(false, target));
     let silent = |_| Failed::Broken(format!("node {target} was silent for {silence:?}"));
     let mut events = tokio::time::timeout(silence, opened).await.map_err(silent)??.into_inner();
     while let Some(event) = tokio::time::timeout(silence, events.next()).await.map_err(silent)? {
@@ -121,7 +122,7 @@ async fn install(
         let vote = match end {
             None => continue,
             Some(End::Installed(vote)) => {
-                tracing::info!(group = %inner.config.group, target, %snapshot, "snapshot installed there");
+                tracing::info!(group = %cx.config.group, target, %snapshot, "snapshot installed there");
                 vote
             }
             Some(End::HigherVote(vote)) => vote,

@@ -12,7 +12,7 @@ use tonic::Status;
 use super::manifest::{PART, VERSION, file_to_wire, segment_to_wire};
 use super::offers::{Offer, Source};
 use crate::config::NodeId;
-use crate::group::Inner;
+use crate::context::{Context, Owner};
 use crate::membership::codec::role_to_wire;
 use crate::network::convert;
 use crate::types::log_id;
@@ -34,31 +34,31 @@ fn ended(error: impl std::fmt::Display) -> Status {
 }
 
 /// The newest checkpoint of this member, offered to another one.
-pub(crate) async fn offer_newest(inner: &Arc<Inner>, receiver: NodeId) -> Result<Arc<Offer>, Status> {
-    let none = || Status::unavailable(format!("group {} has no checkpoint here yet", inner.config.group));
-    let checkpoints = inner.endpoint.checkpoints().ok_or_else(none)?;
+pub(crate) async fn offer_newest(cx: &Context, receiver: NodeId) -> Result<Arc<Offer>, Status> {
+    let none = || Status::unavailable(format!("group {} has no checkpoint here yet", cx.config.group));
+    let checkpoints = cx.endpoint.checkpoints().ok_or_else(none)?;
     let pin = checkpoints.pin().ok_or_else(none)?;
     drop(checkpoints);
-    offer(inner, receiver, Arc::new(pin)).await
+    offer(cx, receiver, Arc::new(pin)).await
 }
 
 pub(crate) async fn offer(
-    inner: &Arc<Inner>,
+    cx: &Context,
     receiver: NodeId,
     pin: Arc<mq_store::CheckpointPin>,
 ) -> Result<Arc<Offer>, Status> {
-    let log = inner.endpoint.log().ok_or_else(|| Status::unavailable("the group does not run here"))?;
-    let (fs, dir) = (inner.deps.fs.clone(), inner.config.dir.clone());
-    let endpoint = inner.endpoint.clone();
+    let log = cx.endpoint.log().ok_or_else(|| Status::unavailable("the group does not run here"))?;
+    let (fs, dir) = (cx.fs.clone(), cx.config.dir.clone());
+    let endpoint = cx.endpoint.clone();
     let offered =
         tokio::task::spawn_blocking(move || endpoint.offers.offer(receiver, pin, Source { log, fs, dir }))
             .await;
     offered.map_err(ended)?.map_err(|error| refused(&error))
 }
 
-fn head(inner: &Inner, offer: &Offer) -> wire::SnapshotHead {
-    let meta = inner.files.meta().unwrap_or_default();
-    let role = inner.config.me().map_or_else(|_| crate::config::Role::default(), |me| me.role);
+fn head(cx: &Context, offer: &Offer) -> wire::SnapshotHead {
+    let meta = cx.files.meta().unwrap_or_default();
+    let role = cx.config.me().map_or_else(|_| crate::config::Role::default(), |me| me.role);
     wire::SnapshotHead {
         offer: offer.number,
         last: Some(convert::log_id_to_wire(&log_id(offer.manifest.snapshot))),
@@ -73,27 +73,31 @@ fn head(inner: &Inner, offer: &Offer) -> wire::SnapshotHead {
 
 /// The manifest in parts; files are read for their checksums, so parts come as that goes on.
 pub(crate) fn manifest(
-    inner: &Arc<Inner>,
+    owner: &Arc<dyn Owner>,
     offer: Arc<Offer>,
     header: wire::RaftHeader,
 ) -> impl Stream<Item = Result<wire::SnapshotPart, Status>> + Send + 'static {
     let (parts, receiver) = mpsc::channel(PARTS_QUEUED);
     let first = wire::SnapshotPart {
         header: Some(header),
-        head: Some(head(inner, &offer)),
+        head: Some(head(owner.context(), &offer)),
         ..wire::SnapshotPart::default()
     };
-    let inner = inner.clone();
+    let owner = owner.clone();
     tokio::task::spawn_blocking(move || {
         // An error here means that the receiver is gone.
         if parts.blocking_send(Ok(first)).is_ok() {
-            send_parts(&inner, &offer, &parts);
+            send_parts(&owner, &offer, &parts);
         }
     });
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
-fn send_parts(inner: &Arc<Inner>, offer: &Offer, parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>) {
+fn send_parts(
+    owner: &Arc<dyn Owner>,
+    offer: &Offer,
+    parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>,
+) {
     for some in offer.manifest.segments.chunks(PART) {
         let segments = some.iter().map(segment_to_wire).collect();
         let part = wire::SnapshotPart { segments, ..wire::SnapshotPart::default() };
@@ -104,7 +108,7 @@ fn send_parts(inner: &Arc<Inner>, offer: &Offer, parts: &mpsc::Sender<Result<wir
     let (mut part, mut sent) = (wire::SnapshotPart::default(), Instant::now());
     for file in offer.files() {
         if let Err(damage @ StoreError::StateDamaged { .. }) = &file {
-            super::recover::while_running(inner, damage);
+            super::recover::while_running(owner, damage);
         }
         let file = file.map_err(|error| refused(&error)).and_then(|file| {
             file_to_wire(&file).ok_or_else(|| Status::internal(format!("path {}", file.path.display())))
@@ -114,7 +118,7 @@ fn send_parts(inner: &Arc<Inner>, offer: &Offer, parts: &mpsc::Sender<Result<wir
             Err(status) => return drop(parts.blocking_send(Err(status))),
         }
         if part.files.len() >= PART || sent.elapsed() >= PART_EVERY {
-            let offered = inner.endpoint.offers.get(offer.number).is_some();
+            let offered = owner.context().endpoint.offers.get(offer.number).is_some();
             if !offered || parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
                 return;
             }
@@ -127,20 +131,20 @@ fn send_parts(inner: &Arc<Inner>, offer: &Offer, parts: &mpsc::Sender<Result<wir
 
 /// One chunk of an offer; without a part nothing, but the offer stays.
 pub(crate) async fn chunk(
-    inner: &Arc<Inner>,
+    cx: &Context,
     number: u64,
     part: Option<wire::fetch_snapshot_request::Part>,
     offset: u64,
 ) -> Result<bytes::Bytes, Status> {
     use wire::fetch_snapshot_request::Part;
     let gone = || Status::failed_precondition(format!("snapshot offer {number} is over"));
-    let offer = inner.endpoint.offers.get(number).ok_or_else(gone)?;
+    let offer = cx.endpoint.offers.get(number).ok_or_else(gone)?;
     let Some(part) = part else { return Ok(bytes::Bytes::new()) };
     let read = tokio::task::spawn_blocking(move || match part {
         Part::Segment(at) => offer.segment(at as usize, offset),
         Part::File(at) => offer.file(at as usize, offset),
     });
     let bytes = read.await.map_err(ended)?.map_err(|error| refused(&error))?;
-    inner.endpoint.offers.pace(bytes.len()).await;
+    cx.endpoint.offers.pace(bytes.len()).await;
     Ok(bytes)
 }
