@@ -1,4 +1,4 @@
-//! The one inversion of this crate: what each server does with committed frames.
+//! The state machine interface that each server implements.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use tokio::sync::watch;
 
 pub use crate::error::ApplyError;
 
-/// A frame that is committed and flushed here.
+/// A frame that is committed and flushed locally.
 #[derive(Clone, Debug)]
 pub struct CommittedFrame {
     /// Items, membership or blank.
     pub kind: FrameKind,
-    /// Its place in the log.
+    /// Its term and index.
     pub id: EntryId,
     /// Physical offset of its first byte.
     pub offset: LogOffset,
@@ -25,11 +25,11 @@ pub struct CommittedFrame {
     pub store_time: u64,
     /// The group's lease time in ms; 0 for membership and blank.
     pub lease_time: u64,
-    /// Items in it.
+    /// Number of items.
     pub count: u32,
-    /// Its items, or the encoded membership (keep [`encode_membership`] of the frame).
+    /// The items, or the encoded membership (see [`encode_membership`]).
     pub body: Bytes,
-    /// Its value in the chain.
+    /// Its checksum chain value.
     pub head_crc: u32,
     /// The group's feature level at this position in the log.
     pub feature_level: u32,
@@ -38,15 +38,15 @@ pub struct CommittedFrame {
 /// Maps a command's kind and version to the feature level that introduced it; `None` for an unknown command.
 pub type RequiredLevel = fn(u8, u16) -> Option<u32>;
 
-/// Answers of one frame, one per item, in order. They go to the proposer; on other replicas they are dropped.
+/// The result of each item of a frame, in order. Only the proposer receives them; other replicas drop them.
 pub type FrameResults = Vec<Bytes>;
 
-/// State behind the log. Runs on a thread of its own, so that it may block.
+/// The replicated state machine. Runs on its own thread and may block.
 ///
 /// Deterministic: equal frames give equal state on every replica. No clock, no randomness, no local settings.
 pub trait Apply: Send + 'static {
-    /// What the state holds after a restart; everything above it is applied again. Unless it says otherwise: what its
-    /// checkpoints' state says, nothing without them.
+    /// Returns the last entry that the state contains after a restart; later entries are applied again.
+    /// Defaults to the value in [`Self::checkpoints`], or `None` without checkpoints.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -54,7 +54,8 @@ pub trait Apply: Send + 'static {
         Ok(self.checkpoints().map(|store| store.applied()).transpose()?.flatten())
     }
 
-    /// The body of the newest applied membership frame, as [`encode_membership`] made it from the frame; from the same place.
+    /// Returns the stored [`encode_membership`] of the newest applied membership frame, by default from
+    /// [`Self::checkpoints`].
     ///
     /// # Errors
     /// The state cannot be read.
@@ -68,65 +69,65 @@ pub trait Apply: Send + 'static {
     /// membership frame together with the applied id.
     ///
     /// # Errors
-    /// The state cannot go on; the group stops. A command that is rejected is a result, not an error.
+    /// The state has failed and the group stops. A rejected command is a result, not an error.
     fn apply(&mut self, frames: &[CommittedFrame], results: &mut Vec<FrameResults>)
     -> Result<(), ApplyError>;
 
-    /// Which commands may be proposed at which feature level. By default all of them, at any level.
+    /// Returns the feature level that each command requires. By default, all commands are allowed at any
+    /// level.
     fn required_level(&self) -> RequiredLevel {
         |_, _| Some(mq_protocol::feature_level::BASE)
     }
 
-    /// Called about once a second, for what is done by time.
+    /// Performs periodic work. Called about once a second.
     ///
     /// # Errors
-    /// The state cannot go on; the group stops.
+    /// The state has failed and the group stops.
     fn idle(&mut self) -> Result<(), ApplyError>;
 
-    /// The checkpoints of this state: a member that is behind gets its state from them, and the log may be purged up to
-    /// them. `None`: it keeps none, and the log stays whole.
+    /// Returns the checkpoint store, which supplies snapshots and bounds log purging. With `None`, the log is
+    /// never purged.
     fn checkpoints(&self) -> Option<Arc<StateStore>> {
         None
     }
 
-    /// The last call: make durable what there is.
+    /// Persists the state at shutdown. No call follows.
     ///
     /// # Errors
-    /// It could not.
+    /// The state cannot be written.
     fn stop(&mut self) -> Result<(), ApplyError>;
 }
 
-/// What the state is opened with.
+/// Resources for opening the state.
 #[derive(Clone, Debug)]
 pub struct ApplyDeps {
     /// The group's log.
     pub log: CommitLog,
     /// Vote and meta of the group; a checkpoint records the vote.
     pub files: Arc<GroupFiles>,
-    /// The group's folder.
+    /// The group's directory.
     pub dir: PathBuf,
     /// Its identity.
     pub meta: GroupMeta,
-    /// All file access.
+    /// The file system.
     pub fs: Arc<dyn FileSystem>,
-    /// What the state no longer needs of the log.
+    /// Where the state reports which part of the log it no longer needs.
     pub retention: RetentionFloor,
 }
 
-/// A lower bound of the log, as the state has decided it.
+/// The lower bound of the log that the state still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Floor {
-    /// Entries up to here may leave the Raft log.
+    /// Entries up to this index may be purged.
     pub upto: LogIndex,
-    /// Bytes below this offset may leave the disk.
+    /// Bytes below this offset may be deleted.
     pub offset: LogOffset,
 }
 
-/// Where [`Apply`] notes what it no longer needs of the log. It never falls. Clones share it; it outlives a restart of
-/// the group in place.
+/// The monotonic [`Floor`] set by [`Apply`]. Clones share it, and it survives a restart in place.
 ///
-/// The log follows within a second or so, as far as it may: never above the older of the kept checkpoints, and not past
-/// what a running transfer of a snapshot needs (`snapshot/floor.rs`).
+/// The log is purged within about a second, but never past the oldest retained checkpoint or past data that a
+/// snapshot transfer needs.
 #[derive(Clone, Debug)]
 pub struct RetentionFloor {
     noted: Arc<watch::Sender<Option<Floor>>>,
@@ -139,7 +140,7 @@ impl Default for RetentionFloor {
 }
 
 impl RetentionFloor {
-    /// Entries up to `upto` and bytes below `offset` are not needed any more. Each of the two only rises.
+    /// Releases entries up to `upto` and bytes below `offset`. Neither bound ever decreases.
     pub fn raise(&self, upto: LogIndex, offset: LogOffset) {
         self.noted.send_if_modified(|noted| {
             let before = noted.unwrap_or(Floor { upto: LogIndex(0), offset: LogOffset(0) });
@@ -148,13 +149,13 @@ impl RetentionFloor {
         });
     }
 
-    /// The greatest floor so far.
+    /// Returns the highest floor so far.
     #[must_use]
     pub fn noted(&self) -> Option<Floor> {
         *self.noted.borrow()
     }
 
-    /// Where the log was given up to, if it was.
+    /// Returns the physical offset of the floor, if one is set.
     #[must_use]
     pub fn offset(&self) -> Option<LogOffset> {
         self.watch().borrow().map(|floor| floor.offset)
@@ -165,7 +166,8 @@ impl RetentionFloor {
     }
 }
 
-/// What [`Apply`] keeps of a membership frame: `{term u64, index u64}` little-endian, then the frame's body.
+/// Encodes a membership frame for storage by [`Apply`]: `{term u64, index u64}` little-endian, then the
+/// frame's body.
 #[must_use]
 pub fn encode_membership(frame: &CommittedFrame) -> Bytes {
     store_membership(frame.id, &frame.body)
@@ -179,15 +181,15 @@ pub(crate) fn store_membership(id: EntryId, body: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Takes apart what [`encode_membership`] made.
+/// Reverses [`encode_membership`].
 pub(crate) fn decode_membership(stored: &Bytes) -> Option<(EntryId, Bytes)> {
     let term = u64::from_le_bytes(stored.get(0..8)?.try_into().ok()?);
     let index = u64::from_le_bytes(stored.get(8..16)?.try_into().ok()?);
     Some((EntryId::new(term, index), stored.slice(16..)))
 }
 
-/// Opens the state once the log is there, and again after each restart of the group in place; the state opened before was
-/// dropped by then.
+/// Opens the state after the log is open, and again after each restart in place, once the previous state is
+/// dropped.
 pub type MakeApply = Arc<dyn Fn(ApplyDeps) -> Result<Box<dyn Apply>, ApplyError> + Send + Sync>;
 
 #[cfg(test)]
@@ -195,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_floor_never_falls() {
+    fn floor_never_decreases() {
         let floor = RetentionFloor::default();
         assert_eq!(floor.noted(), None);
         floor.raise(LogIndex(7), LogOffset(100));

@@ -1,51 +1,51 @@
-//! Room for what a node is to take in: asked before anything is proposed or appended, so that a full disk is an answer and
-//! not a failed write.
+//! Capacity checks before proposals and appends, so that a full disk causes a rejection instead of a failed
+//! write.
 
 use crate::error::ProposeError;
 
-/// What is short.
+/// A resource limit was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NoRoom {
-    /// What there is too much, or too little, of.
+pub struct CapacityExceeded {
+    /// Name of the resource.
     pub what: &'static str,
-    /// How much.
+    /// Its current value.
     pub value: u64,
-    /// How much there may be.
+    /// Its limit.
     pub limit: u64,
 }
 
-impl NoRoom {
-    /// Whether so many bytes are free on a disk.
+impl CapacityExceeded {
+    /// Checks that `needed` bytes fit into the `available` free space.
     ///
     /// # Errors
-    /// How many are missing.
+    /// Reports the shortfall in bytes.
     pub fn unless_free(needed: u64, available: u64) -> Result<(), Self> {
         let missing = needed.saturating_sub(available);
         match missing {
             0 => Ok(()),
-            value => Err(Self { what: "bytes that are missing on the disk", value, limit: 0 }),
+            value => Err(Self { what: "disk space shortfall in bytes", value, limit: 0 }),
         }
     }
 }
 
-impl From<NoRoom> for ProposeError {
-    fn from(NoRoom { what, value, limit }: NoRoom) -> Self {
+impl From<CapacityExceeded> for ProposeError {
+    fn from(CapacityExceeded { what, value, limit }: CapacityExceeded) -> Self {
         Self::Busy { what, value, limit }
     }
 }
 
-/// Asked often: an implementation must answer from memory.
-pub trait Room: Send + Sync + 'static {
-    /// Whether this node, as the leader, may propose.
+/// Reports whether this node can accept more data. Called on the hot path, so it must not do I/O.
+pub trait CapacityCheck: Send + Sync + 'static {
+    /// Checks whether this node may propose as the leader.
     ///
     /// # Errors
-    /// What is short; nothing is proposed then.
-    fn propose(&self) -> Result<(), NoRoom>;
+    /// A limit is exceeded; nothing is proposed.
+    fn propose(&self) -> Result<(), CapacityExceeded>;
 
-    /// Whether this node may append what its leader sends. Should hold longer than [`Room::propose`]: what makes room comes
-    /// through the log, too.
+    /// Checks whether this node may append the leader's entries. Should be more lenient than
+    /// [`CapacityCheck::propose`], because commands that free space are replicated too.
     ///
     /// # Errors
-    /// What is short; the leader tries again later, this node goes on voting and following.
-    fn append(&self) -> Result<(), NoRoom>;
+    /// A limit is exceeded. The leader retries later, and this node continues to vote and follow.
+    fn append(&self) -> Result<(), CapacityExceeded>;
 }

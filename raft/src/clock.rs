@@ -1,15 +1,16 @@
-//! The three times of a group (D17): two that a leader writes into frames, and the due time.
+//! A group's three clocks. The leader writes the first two into frames.
 //!
-//! *Store time*: the proposer's wall clock, never below that of a frame already in the log, nor below the due time:
-//! ages are differences of the two, and a leader whose clock is behind must not store messages that are old already.
-//! *Lease time*: 0 at the group's birth; advances by the leader's monotonic clock. A node keeps the greatest value
-//! that it received together with its own monotonic time of the receipt; what it says is that value plus the time
-//! since. So a new leader goes on where the old one was, and only time that no running member saw is a gap.
-//! *Due time*: for absolute times (delays, retention). Every answer to an append or heartbeat carries the answering
-//! member's wall clock; the leader carries each on by its monotonic clock and takes the lower median of the voters'. So
-//! one clock that steps, in either direction, moves nothing, and a tie is decided for *late*, never for *early*. Nothing
-//! moves before a majority of the voters was heard in this leadership. Requests carry the greatest due time so far:
-//! it does not fall over a change of leaders either.
+//! - *Store time* is the proposer's wall clock, but never below an earlier frame's or the due time. Message
+//!   age is due time minus store time, so a leader with a slow clock must not store messages that are already
+//!   old.
+//! - *Lease time* starts at 0 and advances with the leader's monotonic clock. Each node extrapolates the
+//!   highest value it received with its own monotonic clock, so a new leader continues where the old one
+//!   stopped. It pauses only while no member is running.
+//! - *Due time* is for absolute deadlines (delays, retention). Append and heartbeat responses carry the
+//!   member's wall clock; the leader extrapolates each and takes the lower median of the voters. One stepping
+//!   clock therefore has no effect, and ties err late, never early. It does not advance until a quorum has
+//!   responded to this leader. Requests carry the highest value so far, so it does not decrease across leader
+//!   changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +20,10 @@ use parking_lot::Mutex;
 
 use crate::config::NodeId;
 
-/// A follower's clock is set back by at most one part in this many: what two quartzes may differ by, and never what a
-/// slow link took.
+/// A follower's lease time is slewed back by at most one part in this many: enough for clock drift, not for
+/// network delay.
 const SLEW: u64 = 1_000;
 
-/// Times of one group on one node.
 #[derive(Clone)]
 pub(crate) struct GroupClock {
     clock: Arc<dyn Clock>,
@@ -35,14 +35,13 @@ struct Times {
     /// Greatest lease time received, and when by the monotonic clock.
     lease: u64,
     lease_at: u64,
-    /// This node's own clock is the group's at the moment.
+    /// This node leads, so its clock is authoritative.
     leading: bool,
     /// Greatest times of any frame appended or assigned here.
     frame_store: u64,
     frame_lease: u64,
-    /// Greatest due time told here or received.
+    /// Greatest due time returned or received.
     due: u64,
-    /// Whose wall clocks count, and which of them is this node.
     voters: BTreeSet<NodeId>,
     me: NodeId,
     /// Wall clocks of other members, and when they were received by the monotonic clock. Only while leading.
@@ -55,19 +54,18 @@ impl GroupClock {
         Self { clock, state: Arc::new(Mutex::new(Times { lease_at, ..Times::default() })) }
     }
 
-    /// Lease time as this node knows it now.
     pub(crate) fn lease_now(&self) -> u64 {
         let now = self.clock.monotonic_ms();
         self.state.lock().lease_now(now)
     }
 
-    /// A voter said that it is `lease` now: never sets this node's clock back, which may have gone on longer.
+    /// Records a voter's lease time. Never moves the local value back.
     pub(crate) fn observe_voter(&self, lease: u64) {
         let now = self.clock.monotonic_ms();
         self.state.lock().raise(lease, now);
     }
 
-    /// The leader of the term, accepted as such, said that it is `lease` now, and told `due`.
+    /// Records the lease time and due time from a leader that Raft has accepted.
     pub(crate) fn observe_leader(&self, (lease, due): (u64, u64)) {
         let now = self.clock.monotonic_ms();
         let mut times = self.state.lock();
@@ -79,18 +77,17 @@ impl GroupClock {
         }
     }
 
-    /// (lease time, due time) for a request to a member.
+    /// Returns (lease time, due time) for a request.
     pub(crate) fn times_to_send(&self) -> (u64, u64) {
         let due = self.due_now();
         (self.lease_now(), due)
     }
 
-    /// This node's wall clock, for an answer.
     pub(crate) fn wall_now(&self) -> u64 {
         self.clock.wall_ms()
     }
 
-    /// Member `from` answered that its wall clock shows `wall`. It was on the way since: late, never early.
+    /// Records the wall clock of member `from`. Network delay makes the reading late, never early.
     pub(crate) fn observe_wall(&self, from: NodeId, wall: u64) {
         let now = self.clock.monotonic_ms();
         let mut times = self.state.lock();
@@ -99,14 +96,13 @@ impl GroupClock {
         }
     }
 
-    /// Whose wall clocks count.
     pub(crate) fn set_voters(&self, voters: BTreeSet<NodeId>, me: NodeId) {
         let mut times = self.state.lock();
         times.walls.retain(|id, _| voters.contains(id));
         (times.voters, times.me) = (voters, me);
     }
 
-    /// The due time, which never falls.
+    /// Returns the due time, which never decreases.
     pub(crate) fn due_now(&self) -> u64 {
         let (wall, now) = (self.clock.wall_ms(), self.clock.monotonic_ms());
         let mut times = self.state.lock();
@@ -116,7 +112,6 @@ impl GroupClock {
         times.due
     }
 
-    /// This node became, or ceased to be, the leader.
     pub(crate) fn set_leading(&self, leading: bool) {
         let mut times = self.state.lock();
         if times.leading != leading {
@@ -125,7 +120,7 @@ impl GroupClock {
         }
     }
 
-    /// A frame with these times is in the log.
+    /// Records the times of a frame in the log.
     pub(crate) fn observe_frame(&self, store_time: u64, lease_time: u64) {
         let now = self.clock.monotonic_ms();
         let mut times = self.state.lock();
@@ -134,7 +129,7 @@ impl GroupClock {
         times.raise(lease_time, now);
     }
 
-    /// (store time, lease time) of the next frame of this leader: neither ever falls along the log.
+    /// Returns (store time, lease time) for this leader's next frame. Neither decreases along the log.
     pub(crate) fn next_frame(&self) -> (u64, u64) {
         let due = self.due_now();
         let (wall, now) = (self.clock.wall_ms(), self.clock.monotonic_ms());
@@ -150,8 +145,8 @@ impl Times {
         self.lease + now.saturating_sub(self.lease_at)
     }
 
-    /// The leader's lease time here. A request that was long on the way says an old one, which is not followed; a
-    /// quartz that is faster than the leader's is corrected little by little.
+    /// Adopts the leader's lease time. Ignores stale values from delayed requests, and gradually corrects a
+    /// fast local clock.
     fn follow(&mut self, lease: u64, now: u64) {
         let slack = now.saturating_sub(self.lease_at) / SLEW;
         if lease >= self.lease_now(now).saturating_sub(slack) {
@@ -159,16 +154,17 @@ impl Times {
         }
     }
 
-    /// Lower median of the voters' wall clocks, `wall` being this node's; None until a majority is known.
+    /// Returns the lower median of the voters' wall clocks, or `None` until a quorum is known. `wall` is this
+    /// node's.
     fn median(&self, wall: u64, now: u64) -> Option<u64> {
         if !self.leading {
             return None;
         }
         // A difference of two times in whole ms may be 1 ms too long, which would be early.
-        let carried =
+        let extrapolate =
             |(wall, at): &(u64, u64)| wall.saturating_add(now.saturating_sub(*at).saturating_sub(1));
         let others = self.walls.iter().filter(|(id, _)| **id != self.me && self.voters.contains(id));
-        let mut walls: Vec<u64> = others.map(|(_, reading)| carried(reading)).collect();
+        let mut walls: Vec<u64> = others.map(|(_, reading)| extrapolate(reading)).collect();
         if self.voters.contains(&self.me) {
             walls.push(wall);
         }
@@ -179,7 +175,7 @@ impl Times {
         walls.get((walls.len() - 1) / 2).copied()
     }
 
-    /// Never slows the clock down: the leader sees its own frames later than it made them.
+    /// Only moves the clock forward: the leader observes its own frames some time after creating them.
     fn raise(&mut self, lease: u64, now: u64) {
         if lease > self.lease_now(now) {
             (self.lease, self.lease_at) = (lease, now);
@@ -199,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_it_received() {
+    fn new_leader_continues_from_received_lease_time() {
         let (manual, clock) = clock();
         clock.observe_leader((5_000, 0));
         manual.advance(40);
@@ -240,9 +236,8 @@ mod tests {
         assert_eq!(clock.next_frame().0, first + 9_000);
     }
 
-    /// RB-10, RB-137: durations go on over a change of leaders, whatever the wall clocks and the links did.
     #[test]
-    fn lease_time_goes_on_over_leader_changes() {
+    fn lease_time_continues_across_leader_changes() {
         let (old, new) = (Arc::new(ManualClock::new(50_000_000)), Arc::new(ManualClock::new(50_000_000)));
         let leader = GroupClock::new(old.clone());
         let follower = GroupClock::new(new.clone());
@@ -258,7 +253,7 @@ mod tests {
         }
         assert_eq!(leader.lease_now(), 50_000);
         assert_eq!(follower.lease_now(), 50_000);
-        // A request that was 50 s on the way does not set the clock back.
+        // A request delayed by 50 s does not set the clock back.
         follower.observe_leader(stalled.expect("sent"));
         assert_eq!(follower.lease_now(), 50_000);
         // The leader dies; the follower is elected 700 ms later, with its wall clock an hour back.
@@ -271,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_with_a_fast_quartz_is_corrected_little_by_little() {
+    fn fast_follower_clock_is_corrected_gradually() {
         let (manual, clock) = clock();
         let mut leader = 0;
         for _ in 0..100_000 {
@@ -297,7 +292,6 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    /// RB-137: one stepping clock, the leader's or another one's, moves nothing early.
     #[test]
     fn due_time_follows_the_majority_when_one_clock_jumps_or_strobes() {
         for jumping in 1..=3_u64 {
@@ -313,7 +307,7 @@ mod tests {
                 clock.observe_wall(3, wall(3));
                 let due = clock.due_now();
                 assert!(due <= right, "voter {jumping} jumps: {} ms early", due - right);
-                assert!(due >= last, "it fell");
+                assert!(due >= last, "due time decreased");
                 assert!(right - due <= 50, "voter {jumping} jumps: {} ms late", right - due);
                 last = due;
             }
@@ -321,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn due_time_stands_still_until_a_majority_is_heard_and_is_carried_on_after_it() {
+    fn due_time_waits_for_quorum_then_extrapolates() {
         let (manual, clock) = leading(5);
         clock.observe_leader((0, 90_000_000));
         clock.observe_wall(2, 100_000_000);
@@ -332,22 +326,22 @@ mod tests {
         assert_eq!(clock.due_now(), 100_000_000);
         manual.advance(10_000);
         manual.set_wall(1);
-        assert_eq!(clock.due_now(), 100_009_999, "carried on without new answers");
+        assert_eq!(clock.due_now(), 100_009_999, "extrapolated without new responses");
         clock.set_leading(false);
         clock.set_leading(true);
         manual.advance(10_000);
-        assert_eq!(clock.due_now(), 100_009_999, "what was heard in another leadership does not count");
+        assert_eq!(clock.due_now(), 100_009_999, "readings from an earlier leadership do not count");
     }
 
     #[test]
     fn due_time_does_not_fall_when_the_leader_changes() {
         let (_, old) = leading(3);
         old.observe_wall(2, 100_000_000);
-        let told = old.times_to_send();
+        let sent = old.times_to_send();
         let (manual, new) = leading(3);
         new.set_leading(false);
-        new.observe_leader(told);
-        assert_eq!(new.due_now(), 100_000_000, "a follower tells what it received");
+        new.observe_leader(sent);
+        assert_eq!(new.due_now(), 100_000_000, "a follower returns the received value");
         new.set_leading(true);
         manual.set_wall(99_000_000);
         new.observe_wall(2, 99_500_000);
@@ -357,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_clock_is_behind_stores_nothing_that_is_old_already() {
+    fn store_time_is_never_below_due_time() {
         let leader = GroupClock::new(Arc::new(ManualClock::new(1_000_000)));
         leader.set_voters([1, 2, 3].into(), 1);
         leader.set_leading(true);

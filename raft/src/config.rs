@@ -10,13 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Fatal, StartError};
 
-/// Number of a member in its group; 1…n in list order at bootstrap, later ones [`LATER_IDS`] + a log index.
+/// A member's id: 1 to n in list order at bootstrap, and [`LATER_IDS`] plus a log index for members added
+/// later.
 pub type NodeId = u64;
 
-/// Ids above this one are those of members that were added later.
+/// Members added after bootstrap have ids above this value.
 pub const LATER_IDS: NodeId = 1_000;
 
-/// What a member does in its group.
+/// A member's role in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Votes, stores and serves.
@@ -29,7 +30,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Its name in status outputs.
+    /// Returns the name used in status output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -53,32 +54,32 @@ pub struct MemberConfig {
     pub api_address: String,
     /// `host:port` for clients; empty where there is none.
     pub client_address: String,
-    /// What it does.
+    /// Its role.
     pub role: Role,
 }
 
 /// Election and replication timers. Equal on all members of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// Pause between two heartbeats of a leader.
+    /// Interval between heartbeats.
     pub heartbeat: Duration,
     /// Shortest election timeout, also the timeout of heartbeat and vote requests: it must exceed the round trip.
     pub election_min: Duration,
     /// Longest election timeout, also the follower's lease.
     pub election_max: Duration,
-    /// A leader without a quorum probes at this pace.
+    /// Probe interval of a leader without a quorum.
     pub quorum_loss_probe: Duration,
-    /// Pauses before an unreachable member is tried again.
+    /// Backoff schedule for an unreachable member.
     pub backoff: &'static str,
-    /// A transfer of a snapshot without a byte, or a sign of life, for this long has failed. Where there was no room for one,
-    /// none is taken for twice as long.
+    /// A snapshot transfer fails after this long without data or a progress event. After the disk ran full,
+    /// snapshots are rejected for twice as long.
     pub transfer_silence: Duration,
-    /// A snapshot that its receiver has not asked for in this time is given up: what it pins holds back retention.
+    /// A snapshot offer expires after this long without a request, because it blocks retention.
     pub offer_unused: Duration,
 }
 
 impl Timers {
-    /// Local network, dedicated machines: the shipped values.
+    /// Returns the defaults, for dedicated machines on a local network.
     #[must_use]
     pub fn lan() -> Self {
         Self {
@@ -92,7 +93,7 @@ impl Timers {
         }
     }
 
-    /// Loaded two-core test machines.
+    /// Returns timers for loaded two-core test machines.
     #[must_use]
     pub fn test() -> Self {
         Self {
@@ -104,7 +105,7 @@ impl Timers {
         }
     }
 
-    /// Members in different regions, with round trips of up to 250 ms.
+    /// Returns timers for members in different regions, with round trips of up to 250 ms.
     #[must_use]
     pub fn wan() -> Self {
         Self {
@@ -117,7 +118,7 @@ impl Timers {
         }
     }
 
-    /// Without an acknowledgement for this long, with a request on the way, an append stream is given up.
+    /// Returns how long an append stream waits for an acknowledgement before it is closed.
     pub(crate) fn append_stall(&self) -> Duration {
         (self.heartbeat * 4).max(Duration::from_millis(500))
     }
@@ -133,7 +134,7 @@ pub struct TimersSection {
 }
 
 impl TimersSection {
-    /// The timers that it stands for.
+    /// Returns the timers of the selected profile.
     #[must_use]
     pub fn timers(&self) -> Timers {
         match self.profile {
@@ -144,32 +145,32 @@ impl TimersSection {
     }
 }
 
-/// Which column of timers Raft groups run with.
+/// A preset of Raft timers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TimerProfile {
     /// Heartbeat 50 ms, election 150–300 ms.
     #[default]
     Lan,
-    /// Slower timers for machines that run a whole cluster beside the tests.
+    /// Slower timers for machines that run a whole cluster and its tests.
     Test,
     /// Heartbeat 250 ms, election 1–1.5 s.
     Wan,
 }
 
-/// What bounds a group's memory and batches.
+/// Limits on a group's memory use and batch sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes proposed and not yet applied; above it, or above what the group gets through in about a second, `propose`
-    /// answers Busy. Default 64 MiB.
+    /// Bytes proposed and not yet applied. Above this, or above about one second of throughput, `propose`
+    /// returns `Busy`. Default 64 MiB.
     pub uncommitted_bytes: usize,
     /// Bytes appended here and not yet flushed; above it Busy. Default 32 MiB.
     pub unflushed_bytes: u64,
     /// Committed entries that may wait for apply; above it Busy. Default 256.
     pub apply_lag: u64,
-    /// Calls that may wait for the proposer. Default 16,384.
+    /// Proposals that may be queued. Default 16,384.
     pub waiting_calls: usize,
-    /// A batch is proposed at this size even while two are on the way. Default 256 KiB.
+    /// A batch of this size is proposed even while two frames are in flight. Default 256 KiB.
     pub batch_bytes: usize,
     /// Likewise by number of items. Default 512.
     pub batch_items: u32,
@@ -183,12 +184,12 @@ pub struct Limits {
     pub ring_bytes: usize,
     /// Segments of the log that are held open; others are opened when they are read. Default 256.
     pub open_segments: usize,
-    /// Largest write batch of the log writer: a disk that has become slow must have it before it looks like one that hangs.
+    /// Largest write batch of the log writer. A slow disk must finish one before it is considered hung.
     /// Default 4 MiB.
     pub write_batch_bytes: usize,
-    /// Bytes a second that snapshots may take, all of the group together: they compete with replication. Default 64 MiB.
+    /// Combined rate limit of the group's outgoing snapshots, which compete with replication. Default 64 MiB.
     pub snapshot_bytes_per_second: u64,
-    /// A damaged range of the log that is longer comes from another member in pieces of about this size. Default 64 MiB.
+    /// Longer corrupt log ranges are repaired in chunks of about this size. Default 64 MiB.
     pub repair_bytes: u64,
     /// Highest feature level this member supports. Tests change it to act as an older or newer release.
     pub max_feature_level: u32,
@@ -216,7 +217,7 @@ impl Default for Limits {
     }
 }
 
-/// One group as this process takes part in it.
+/// Settings of one group on this node.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     /// Cluster name.
@@ -228,9 +229,9 @@ pub struct GroupConfig {
     /// All members at bootstrap, ids 1…n in list order, equal on all of them. On a node that is added later: at least the
     /// node itself, with its addresses.
     pub members: Vec<MemberConfig>,
-    /// A fresh folder takes no part in a bootstrap: it waits to be added to a group that exists.
+    /// With an empty directory, skip bootstrap and wait to be added to an existing group.
     pub join: bool,
-    /// Folder of the group.
+    /// Directory of the group.
     pub dir: PathBuf,
     /// Bytes of a log segment; a constant of the group once it is formed.
     pub segment_size: u64,
@@ -238,12 +239,12 @@ pub struct GroupConfig {
     pub frame_limit: u32,
     /// Timers.
     pub timers: Timers,
-    /// Bounds.
+    /// Limits.
     pub limits: Limits,
 }
 
 impl GroupConfig {
-    /// This node's entry.
+    /// Returns this node's entry in the member list.
     pub(crate) fn me(&self) -> Result<&MemberConfig, StartError> {
         self.members.iter().find(|m| m.node == self.node_name).ok_or_else(|| {
             StartError::Config(format!(
@@ -259,24 +260,28 @@ impl GroupConfig {
         self.members.iter().map(|m| m.node.clone()).collect()
     }
 
-    /// Refuses what cannot work, naming value and limit.
     pub(crate) fn validate(&self) -> Result<(), StartError> {
         let bad = |text: String| Err(StartError::Config(format!("group {}: {text}", self.group)));
         if self.group.is_empty() || self.group.contains(['/', '\0']) || self.group.starts_with('.') {
-            return bad(format!("{:?} is no group name", self.group));
+            return bad(format!("invalid group name {:?}", self.group));
         }
         if self.members.is_empty() {
             return bad("the member list is empty".into());
         }
-        for (place, member) in self.members.iter().enumerate() {
-            if member.id != place as u64 + 1 {
-                return bad(format!("member {} has id {}, expected {}", member.node, member.id, place + 1));
+        for (position, member) in self.members.iter().enumerate() {
+            if member.id != position as u64 + 1 {
+                return bad(format!(
+                    "member {} has id {}, expected {}",
+                    member.node,
+                    member.id,
+                    position + 1
+                ));
             }
             if member.role != Role::Data {
                 let (node, role) = (&member.node, member.role.as_str());
                 return bad(format!("member {node}: role {role:?} is not supported yet, only \"data\" is"));
             }
-            if self.members[..place].iter().any(|m| m.node == member.node) {
+            if self.members[..position].iter().any(|m| m.node == member.node) {
                 return bad(format!("member {} is listed twice", member.node));
             }
         }
@@ -293,18 +298,18 @@ impl GroupConfig {
     }
 }
 
-/// Largest frame that any group may allow: the budget of one message between nodes.
+/// Largest configurable frame, bounded by the size of a message between nodes.
 pub const MAX_FRAME: u32 = 8 << 20;
 
-/// What a group gets from its process.
+/// Dependencies that the process supplies to a group.
 #[derive(Clone)]
 pub struct Deps {
-    /// All file access.
+    /// The file system.
     pub fs: Arc<dyn FileSystem>,
     /// Wall and monotonic time.
     pub clock: Arc<dyn Clock>,
     /// Source of UUIDs and store ids.
     pub random: mq_runtime::random::Random,
-    /// Called once when the group cannot go on.
+    /// Called once when the group stops with a fatal error.
     pub on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
 }

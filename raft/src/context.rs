@@ -18,8 +18,8 @@ use crate::config::{GroupConfig, MemberConfig, NodeId};
 use crate::error::StartError;
 use crate::fatal::FatalCell;
 use crate::network::endpoint::Endpoint;
-use crate::network::local::Known;
-use crate::proposer::Call;
+use crate::network::local::KnownMember;
+use crate::proposer::ProposalRequest;
 use crate::snapshot::progress::Transfers;
 use crate::state_machine::ApplyThread;
 use crate::types::Raft;
@@ -65,7 +65,7 @@ pub(crate) struct Peer {
 pub(crate) struct Running {
     pub raft: Raft,
     pub log: CommitLog,
-    pub calls: mpsc::Sender<Call>,
+    pub requests: mpsc::Sender<ProposalRequest>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
     /// For closing the state at shutdown, when the endpoint may already have dropped it.
@@ -103,8 +103,11 @@ impl Context {
             };
             return listed.map(peer).collect();
         }
-        let peer =
-            |(id, known): (NodeId, Known)| Peer { id, node: known.node, raft_address: known.raft_address };
+        let peer = |(id, known): (NodeId, KnownMember)| Peer {
+            id,
+            node: known.node,
+            raft_address: known.raft_address,
+        };
         known.into_iter().map(peer).collect()
     }
 

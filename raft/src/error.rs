@@ -1,53 +1,50 @@
-//! What can go wrong, as far as a caller acts on it.
-
-mod member;
+//! Error types.
 
 use mq_runtime::exit::Exit;
 use mq_store::StoreError;
 use thiserror::Error;
 
-pub use self::member::MemberError;
 use crate::view::LeaderInfo;
 
-/// A data folder or a peer is not what the settings say.
+/// A data directory or a peer has an unexpected identity.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{place}: {what} is {found:?}, expected {expected:?}")]
 pub struct IdentityMismatch {
-    /// Folder or peer.
+    /// The directory or peer.
     pub place: String,
-    /// cluster, group, group UUID, node id, store id, members.
+    /// The field that differs: cluster, group, group UUID, node id, store id or members.
     pub what: &'static str,
-    /// By settings or by own identity.
+    /// The value from the settings or the local identity.
     pub expected: String,
-    /// There.
+    /// The actual value.
     pub found: String,
 }
 
 /// A group did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The settings cannot work.
+    /// The settings are invalid.
     #[error("{0}")]
     Config(String),
-    /// Data folder of another cluster, group or node, or a wiped one.
+    /// The data directory belongs to another cluster, group or node, or was wiped.
     #[error("{0}")]
     Identity(#[from] IdentityMismatch),
-    /// Files cannot be read or written, or are damaged.
+    /// Files cannot be read or written, or are corrupt.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The state behind the log did not open.
+    /// The state machine failed to open.
     #[error(transparent)]
     Apply(#[from] ApplyError),
     /// The transport does not listen, or already serves this group.
     #[error("{0}")]
     Transport(String),
-    /// Raft itself refused.
+    /// Raft failed to start.
     #[error("raft: {0}")]
     Raft(String),
 }
 
 impl StartError {
-    /// How the process ends because of it.
+    /// Returns the process exit status for this error.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -62,7 +59,7 @@ impl StartError {
     }
 }
 
-/// How a process ends because of what its files say.
+/// Returns the process exit status for a store error.
 #[must_use]
 pub fn exit_of_store(error: &StoreError) -> Exit {
     match error {
@@ -76,10 +73,10 @@ pub fn exit_of_store(error: &StoreError) -> Exit {
     }
 }
 
-/// The state machine cannot go on.
+/// The state machine failed.
 #[derive(Clone, Debug, Error)]
 pub enum ApplyError {
-    /// Its files.
+    /// A storage error.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The group is at a feature level that this build does not support.
@@ -92,12 +89,12 @@ pub enum ApplyError {
         /// The highest level this build supports.
         supported: u32,
     },
-    /// Anything else; always a defect or damage, never a rejected command.
+    /// A bug or corruption; never a rejected command.
     #[error("{0}")]
     Other(String),
 }
 
-/// The group stopped for good; the process decides what that means for it.
+/// The group stopped permanently. The process decides whether to exit.
 #[derive(Clone, Debug, Error)]
 pub enum Fatal {
     /// A write or fsync failed; only a restart with recovery from disk is sound.
@@ -105,15 +102,15 @@ pub enum Fatal {
     Disk {
         /// Name of the group.
         group: String,
-        /// What failed.
+        /// The failed operation.
         error: StoreError,
     },
-    /// Recovery or apply found damaged files.
-    #[error("group {group}: damage: {error}")]
+    /// Recovery or apply found corrupt files.
+    #[error("group {group}: corruption: {error}")]
     Damage {
         /// Name of the group.
         group: String,
-        /// What was found.
+        /// Description of the corruption.
         error: String,
     },
     /// This replica's log differs from the leader's where they must be equal.
@@ -121,15 +118,15 @@ pub enum Fatal {
     Divergence {
         /// Name of the group.
         group: String,
-        /// Where and how.
+        /// Description of the difference.
         error: String,
     },
-    /// Not the node that its peers know.
+    /// This node's identity differs from the one its peers know.
     #[error("group {group}: {error}")]
     Identity {
         /// Name of the group.
         group: String,
-        /// What differs.
+        /// Description of the mismatch.
         error: String,
     },
     /// This build is too old for the group. The data is intact.
@@ -140,18 +137,18 @@ pub enum Fatal {
         /// The required and the supported level.
         error: String,
     },
-    /// A defect: something that cannot happen did.
+    /// An internal invariant was violated.
     #[error("group {group}: {error}")]
     Internal {
         /// Name of the group.
         group: String,
-        /// What.
+        /// Description of the failure.
         error: String,
     },
 }
 
 impl Fatal {
-    /// How the process ends when it has no other group.
+    /// Returns the exit status for a process that has no other group.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -162,7 +159,7 @@ impl Fatal {
         }
     }
 
-    /// The group that stopped.
+    /// Returns the name of the group that stopped.
     #[must_use]
     pub fn group(&self) -> &str {
         match self {
@@ -175,8 +172,7 @@ impl Fatal {
         }
     }
 
-    /// What a store error means for the group.
-    pub(crate) fn of_store(group: &str, error: &StoreError) -> Self {
+    pub(crate) fn from_store(group: &str, error: &StoreError) -> Self {
         let group = group.to_owned();
         match error {
             StoreError::Corrupt { .. } | StoreError::Damaged { .. } | StoreError::StateDamaged { .. } => {
@@ -188,10 +184,9 @@ impl Fatal {
         }
     }
 
-    /// What a failed apply means for the group.
-    pub(crate) fn of_apply(group: &str, error: &ApplyError) -> Self {
+    pub(crate) fn from_apply(group: &str, error: &ApplyError) -> Self {
         match error {
-            ApplyError::Store(e) => Self::of_store(group, e),
+            ApplyError::Store(e) => Self::from_store(group, e),
             ApplyError::FeatureLevel { .. } => {
                 Self::Unsupported { group: group.to_owned(), error: error.to_string() }
             }
@@ -200,13 +195,13 @@ impl Fatal {
     }
 }
 
-/// How the outcome of something that was proposed got lost.
+/// The reason that a proposal's outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Lost {
-    /// No outcome in time.
+    /// The deadline passed.
     #[error("deadline passed")]
     Deadline,
-    /// The leader lost its office with this on the way.
+    /// The leader was deposed while the proposal was in flight.
     #[error("leadership was lost")]
     Discarded,
     /// The group stopped meanwhile.
@@ -214,29 +209,29 @@ pub enum Lost {
     Stopped,
 }
 
-/// A proposal was not confirmed. `certainly_not_stored` tells the two kinds apart.
+/// A proposal was not acknowledged. Only after [`Self::Unknown`] may it still be stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// Not this node, or not for that term: nothing was proposed.
+    /// This node is not the leader of that term: nothing was proposed.
     #[error("not the leader of that term")]
     NotLeader {
-        /// Who is, as far as known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// The leader has no majority at the moment: nothing was proposed.
+    /// The leader has no quorum: nothing was proposed.
     #[error("no majority")]
     NoQuorum,
-    /// Too much is on the way: nothing was proposed.
+    /// A load limit is exceeded: nothing was proposed.
     #[error("busy: {what} {value} is above {limit}")]
     Busy {
-        /// What is full.
+        /// Name of the resource.
         what: &'static str,
-        /// How much there is.
+        /// Its current value.
         value: u64,
-        /// How much there may be.
+        /// Its limit.
         limit: u64,
     },
-    /// The items of one call do not fit into one frame: nothing was proposed.
+    /// The items do not fit into one frame: nothing was proposed.
     #[error("{value} bytes do not fit into a frame of {limit}")]
     TooLarge {
         /// Bytes of the frame body.
@@ -271,7 +266,7 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// True when nothing of the call can ever appear in the log.
+    /// Returns whether the proposal can never appear in the log.
     #[must_use]
     pub fn certainly_not_stored(&self) -> bool {
         match self {
@@ -293,13 +288,13 @@ pub enum ReadError {
     /// No leader is known, or it changed meanwhile.
     #[error("no leader")]
     NotLeader {
-        /// Who leads, as far as known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// The leader could not confirm its office.
+    /// No quorum confirmed the leader.
     #[error("no majority")]
     NoQuorum,
-    /// Not in time.
+    /// The deadline passed.
     #[error("deadline passed")]
     Deadline,
     /// The group stopped.
@@ -307,22 +302,149 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Leadership was not handed over.
+/// A leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// Only the leader can.
+    /// This node is not the leader.
     #[error("not the leader")]
     NotLeader {
-        /// Who is.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// Nobody, or not the one asked for, has the whole log.
-    #[error("no member is current: {0}")]
+    /// No eligible target has the whole log.
+    #[error("no member is caught up: {0}")]
     NoTarget(String),
-    /// No new leader in time.
+    /// No new leader was elected before the deadline.
     #[error("deadline passed")]
     Deadline,
     /// The group stopped.
     #[error("stopped")]
     Stopped,
+}
+
+/// A membership change failed or has an unknown outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MemberError {
+    /// This node is not a ready leader.
+    #[error("not the leader")]
+    NotLeader {
+        /// The current leader, if known.
+        leader: Option<LeaderInfo>,
+    },
+    /// The previous change has not finished.
+    #[error("another membership change is in progress")]
+    ChangeInProgress,
+    /// No member has that id.
+    #[error("node {id} is not a member")]
+    NotMember {
+        /// The id asked for.
+        id: u64,
+    },
+    /// The node is already a member.
+    #[error("{node} is already a member, with id {id}")]
+    IsMember {
+        /// Name of the node.
+        node: String,
+        /// Its id.
+        id: u64,
+    },
+    /// A member of that name is alive.
+    #[error("the name {node} belongs to node {id} at {address}, which is alive")]
+    NameInUse {
+        /// Name of the node.
+        node: String,
+        /// The member.
+        id: u64,
+        /// Its address.
+        address: String,
+    },
+    /// The group is full.
+    #[error("{members} members, at most {limit} are allowed")]
+    TooMany {
+        /// Members now.
+        members: usize,
+        /// Members allowed.
+        limit: usize,
+    },
+    /// The node to add is unreachable, has another identity or rejected the invitation.
+    #[error("cannot add {node} at {address}: {why}")]
+    NotInvited {
+        /// Name of the node.
+        node: String,
+        /// Its Raft address.
+        address: String,
+        /// The reason.
+        why: String,
+    },
+    /// The new address is unreachable or belongs to another node.
+    #[error("cannot verify node {id} at {address}: {why}")]
+    NotThatMember {
+        /// The member.
+        id: u64,
+        /// The new address.
+        address: String,
+        /// The reason.
+        why: String,
+    },
+    /// The member is already a voter.
+    #[error("node {id} is already a voter")]
+    IsVoter {
+        /// The member.
+        id: u64,
+    },
+    /// The member is already a learner.
+    #[error("node {id} is a learner")]
+    IsLearner {
+        /// The member.
+        id: u64,
+    },
+    /// The leader cannot demote or remove itself.
+    #[error("node {id} is the leader: transfer leadership first")]
+    Leads {
+        /// The leader.
+        id: u64,
+    },
+    /// The learner lags too far to be promoted.
+    #[error("node {id} is {behind} entries behind, at most {limit} are allowed")]
+    TargetBehind {
+        /// The member.
+        id: u64,
+        /// Its lag in entries.
+        behind: u64,
+        /// The maximum lag.
+        limit: u64,
+    },
+    /// The learner does not respond to heartbeats.
+    #[error("node {id} is unresponsive")]
+    TargetSilent {
+        /// The member.
+        id: u64,
+    },
+    /// The new voters would not have a responsive, caught-up quorum.
+    #[error("membership change would lose quorum: {current} of {voters} voters caught up, need {needed}")]
+    MajorityAtRisk {
+        /// Voters that are responsive and caught up.
+        current: usize,
+        /// Voters after the step.
+        voters: usize,
+        /// Their quorum size.
+        needed: usize,
+    },
+    /// The change was rejected for the given reason.
+    #[error("{0}")]
+    Refused(String),
+    /// It was proposed, and the change may still be made.
+    #[error("{0}, outcome unknown")]
+    Unknown(Lost),
+    /// The group stopped: nothing was proposed.
+    #[error("stopped")]
+    Stopped,
+}
+
+impl MemberError {
+    /// Returns whether the failed request can never change the membership.
+    #[must_use]
+    pub fn certainly_not_changed(&self) -> bool {
+        !matches!(self, Self::Unknown(_))
+    }
 }

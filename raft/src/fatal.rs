@@ -1,4 +1,4 @@
-//! The first reason why a group cannot go on, reported once.
+//! Records and reports a group's first fatal error.
 
 use std::sync::Arc;
 
@@ -10,14 +10,13 @@ use crate::error::{ApplyError, Fatal};
 
 type OnFatal = Arc<dyn Fn(Fatal) + Send + Sync>;
 
-/// Shared by everything that may find the group unable to go on.
 #[derive(Clone)]
 pub(crate) struct FatalCell {
     group: Arc<str>,
-    inner: Arc<Inner>,
+    shared: Arc<Shared>,
 }
 
-struct Inner {
+struct Shared {
     first: Mutex<Option<Fatal>>,
     raised: Notify,
     on_fatal: OnFatal,
@@ -25,32 +24,32 @@ struct Inner {
 
 impl FatalCell {
     pub(crate) fn new(group: &str, on_fatal: OnFatal) -> Self {
-        let inner = Inner { first: Mutex::new(None), raised: Notify::new(), on_fatal };
-        Self { group: group.into(), inner: Arc::new(inner) }
+        let shared = Shared { first: Mutex::new(None), raised: Notify::new(), on_fatal };
+        Self { group: group.into(), shared: Arc::new(shared) }
     }
 
     /// Reports `fatal` if it is the first one.
     pub(crate) fn raise(&self, fatal: Fatal) {
         {
-            let mut first = self.inner.first.lock();
+            let mut first = self.shared.first.lock();
             if first.is_some() {
                 return;
             }
             *first = Some(fatal.clone());
         }
         tracing::error!(group = %self.group, "stopped: {fatal}");
-        self.inner.raised.notify_waiters();
-        (self.inner.on_fatal)(fatal);
+        self.shared.raised.notify_waiters();
+        (self.shared.on_fatal)(fatal);
     }
 
     pub(crate) fn raise_store(&self, error: &StoreError) {
         if !matches!(error, StoreError::Stopped) {
-            self.raise(Fatal::of_store(&self.group, error));
+            self.raise(Fatal::from_store(&self.group, error));
         }
     }
 
     pub(crate) fn raise_apply(&self, error: &ApplyError) {
-        self.raise(Fatal::of_apply(&self.group, error));
+        self.raise(Fatal::from_apply(&self.group, error));
     }
 
     pub(crate) fn raise_identity(&self, error: impl ToString) {
@@ -62,12 +61,12 @@ impl FatalCell {
     }
 
     pub(crate) fn get(&self) -> Option<Fatal> {
-        self.inner.first.lock().clone()
+        self.shared.first.lock().clone()
     }
 
-    /// Returns when something was raised.
+    /// Waits for a fatal error.
     pub(crate) async fn wait(&self) {
-        let raised = self.inner.raised.notified();
+        let raised = self.shared.raised.notified();
         tokio::pin!(raised);
         raised.as_mut().enable();
         if self.get().is_none() {

@@ -52,7 +52,7 @@ impl Quorum {
     }
 }
 
-/// What the probes have found.
+/// Results of the probes.
 #[derive(Default)]
 pub(crate) struct Health {
     quorum: Quorum,
@@ -70,12 +70,13 @@ struct PeerState {
     unreachable: Option<String>,
 }
 
-/// Longer than it takes to replace a silent leader: its lease, an election timeout and one split vote.
+/// Returns a timeout longer than replacing a silent leader takes: its lease, an election timeout and one
+/// split vote.
 fn timeout(cx: &Context) -> Duration {
     MIN_TIMEOUT.max(cx.config.timers.election_max * 3)
 }
 
-/// What this node tells `peer`, which may be itself, in a probe response.
+/// Returns the health report for `peer`, which may be this node.
 pub(crate) fn report(cx: &Context, peer: NodeId) -> wire::PeerHealth {
     let mut report = wire::PeerHealth { stopped: cx.stopped(), ..wire::PeerHealth::default() };
     let Some(running) = cx.running() else { return report };

@@ -1,13 +1,13 @@
-//! Raft fitted to our log, network and state: one [`RaftGroup`] per group that a process takes part in, used by name
-//! servers and brokers alike.
+//! Raft on the CommitLog: one [`RaftGroup`] per group that a process is a member of, for name servers and brokers.
 //!
-//! Knows bodies, counts, clocks, members. Does not know topics, queues, messages or routes: what a committed frame
-//! means is behind [`Apply`]. The only crate that names openraft, none of whose types leave it.
+//! This crate handles frames, clocks and members; the meaning of a committed frame is behind [`Apply`]. It is the only
+//! crate that depends on openraft, and it exposes no openraft types.
 
 mod apply;
 mod bootstrap;
 mod capacity;
 mod clock;
+mod compat;
 mod config;
 mod context;
 mod election;
@@ -34,7 +34,11 @@ pub use apply::{
     Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RequiredLevel, RetentionFloor,
     encode_membership,
 };
-pub use capacity::{NoRoom, Room};
+#[doc(hidden)]
+pub use capacity::CapacityCheck as Room;
+pub use capacity::{CapacityCheck, CapacityExceeded};
+#[expect(deprecated, reason = "re-exports the alias")]
+pub use compat::NoRoom;
 pub use config::{
     Deps, GroupConfig, LATER_IDS, Limits, MAX_FRAME, MemberConfig, NodeId, Role, TimerProfile, Timers,
     TimersSection,

@@ -1,10 +1,10 @@
-//! One task per group that makes frames out of calls.
+//! Batches proposals into frames; one task per group.
 //!
-//! With fewer than two frames on the way a call is proposed at once, together with whatever else waits; with two or
-//! more, calls gather until the batch is full or a frame comes back. So an idle group answers after one round and a
-//! busy one works in large frames, without a timer. Once so many bytes are on the way as the disks take in a part of a second,
-//! full frames wait, too: what waits can still be refused. A frame is proposed for the term that its calls were made for,
-//! and nothing that was picked in term 5 enters term 7.
+//! With fewer than two frames in flight, queued requests are proposed immediately. Otherwise they accumulate
+//! until the batch is full or a frame completes. An idle group thus responds after one round trip and a busy
+//! one writes large frames, without a linger timer. Once the in-flight byte limit is reached, full batches
+//! wait too, because queued requests can still be rejected. A frame is proposed only in the term that its
+//! requests were made for.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use crate::clock::GroupClock;
 use crate::config::{Limits, NodeId};
 use crate::error::{Lost, ProposeError};
 use crate::responder::FrameResponder;
-use crate::types::{FrameAnswer, Node, Proposal, Raft, TypeConfig, entry_id};
+use crate::types::{FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
 use crate::uncommitted::{Admitted, Uncommitted};
 use crate::view::LeaderInfo;
 
-/// What a confirmed proposal came to.
+/// The result of a committed and applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
     /// The frame that holds the items.
@@ -38,128 +38,132 @@ pub struct Proposed {
     pub store_time: u64,
     /// Its lease time.
     pub lease_time: u64,
-    /// What apply answered, one per item, in order.
+    /// The apply result of each item, in order.
     pub results: Vec<Bytes>,
 }
 
 type Outcome = Result<Proposed, ProposeError>;
 
-/// One call of `propose`.
-pub(crate) struct Call {
+pub(crate) struct ProposalRequest {
     pub term: Term,
     pub items: Vec<EncodedItem>,
     pub bytes: usize,
     pub admitted: Admitted,
-    pub answer: oneshot::Sender<Outcome>,
+    pub response: oneshot::Sender<Outcome>,
     pub claim: Claim,
 }
 
-/// Whether a call goes into a frame or is given up: exactly one of the two.
+/// Ensures that a request is either batched or withdrawn, never both.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 
 impl Claim {
-    /// True for the first one that asks.
+    /// Returns true for the first caller only.
     pub(crate) fn take(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
 }
 
-/// Frames proposed and not yet answered.
+/// Frames that are proposed and not yet complete.
 #[derive(Debug, Default)]
-struct OnTheWay {
+struct InFlightFrames {
     frames: AtomicUsize,
     bytes: AtomicU64,
-    returned: Notify,
+    completed: Notify,
 }
 
-impl OnTheWay {
-    fn has_room(&self, uncommitted: &Uncommitted) -> bool {
-        self.bytes.load(Ordering::Acquire) < uncommitted.in_frames()
+impl InFlightFrames {
+    fn has_capacity(&self, uncommitted: &Uncommitted) -> bool {
+        self.bytes.load(Ordering::Acquire) < uncommitted.in_flight_limit()
     }
 }
 
-/// With this many frames on the way calls gather.
-const AT_ONCE: usize = 2;
+/// Number of in-flight frames from which requests accumulate.
+const PIPELINE_DEPTH: usize = 2;
 
 pub(crate) struct Proposer {
     pub raft: Raft,
     pub clock: GroupClock,
     pub limits: Limits,
-    /// How much may be on the way.
     pub uncommitted: Arc<Uncommitted>,
-    /// A majority answered within this time, or there is none.
+    /// The quorum counts as lost if it has not responded within this time.
     pub lease: Duration,
     /// Largest body of a frame.
     pub body_limit: usize,
-    /// Calls gather at most this long: when nothing comes back, Raft must say whether there is still a majority.
-    pub patience: Duration,
+    /// Longest batching delay. If no frame completes, Raft must decide whether there is still a quorum.
+    pub max_delay: Duration,
 }
 
 impl Proposer {
-    /// Runs until all senders of `calls` are gone.
-    pub(crate) async fn run(self, mut calls: mpsc::Receiver<Call>) {
-        let on_the_way = Arc::new(OnTheWay::default());
-        let mut waiting = Waiting::default();
+    /// Runs until all senders of `requests` are gone.
+    pub(crate) async fn run(self, mut requests: mpsc::Receiver<ProposalRequest>) {
+        let in_flight = Arc::new(InFlightFrames::default());
+        let mut queue = BatchQueue::default();
         loop {
-            if waiting.calls.is_empty() {
-                match calls.recv().await {
-                    Some(call) => waiting.push(call),
+            if queue.requests.is_empty() {
+                match requests.recv().await {
+                    Some(request) => queue.push(request),
                     None => return,
                 }
             }
-            self.gather(&mut waiting, &mut calls, &on_the_way).await;
-            if let Some(batch) = waiting.take(&self.limits, self.body_limit) {
-                self.propose(batch, &on_the_way).await;
+            self.fill_batch(&mut queue, &mut requests, &in_flight).await;
+            if let Some(batch) = queue.take(&self.limits, self.body_limit) {
+                self.propose(batch, &in_flight).await;
             }
         }
     }
 
-    async fn gather(&self, waiting: &mut Waiting, calls: &mut mpsc::Receiver<Call>, on_the_way: &OnTheWay) {
-        let patience = tokio::time::sleep(self.patience);
-        tokio::pin!(patience);
+    async fn fill_batch(
+        &self,
+        queue: &mut BatchQueue,
+        requests: &mut mpsc::Receiver<ProposalRequest>,
+        in_flight: &InFlightFrames,
+    ) {
+        let max_delay = tokio::time::sleep(self.max_delay);
+        tokio::pin!(max_delay);
         loop {
-            while !waiting.is_full(&self.limits) {
-                match calls.try_recv() {
-                    Ok(call) => waiting.push(call),
+            while !queue.is_full(&self.limits) {
+                match requests.try_recv() {
+                    Ok(request) => queue.push(request),
                     Err(_) => break,
                 }
             }
-            if self.may_go(waiting, on_the_way) {
+            if self.should_flush(queue, in_flight) {
                 return;
             }
             tokio::select! {
-                call = calls.recv(), if !waiting.is_full(&self.limits) => match call {
-                    Some(call) => waiting.push(call),
+                request = requests.recv(), if !queue.is_full(&self.limits) => match request {
+                    Some(request) => queue.push(request),
                     None => return,
                 },
-                () = on_the_way.returned.notified() => {}
-                // Slow disks are waited for; without a majority it is Raft that must say so.
-                () = &mut patience => if on_the_way.has_room(&self.uncommitted) || !has_quorum(&self.raft, self.lease) {
+                () = in_flight.completed.notified() => {}
+                // Keep waiting for slow disks. Without a quorum, let Raft reject the batch.
+                () = &mut max_delay => if in_flight.has_capacity(&self.uncommitted) || !has_quorum(&self.raft, self.lease) {
                     return;
                 } else {
-                    patience.as_mut().reset(tokio::time::Instant::now() + self.patience);
+                    max_delay.as_mut().reset(tokio::time::Instant::now() + self.max_delay);
                 },
             }
         }
     }
 
-    fn may_go(&self, waiting: &Waiting, on_the_way: &OnTheWay) -> bool {
-        let frames = on_the_way.frames.load(Ordering::Acquire);
+    fn should_flush(&self, queue: &BatchQueue, in_flight: &InFlightFrames) -> bool {
+        let frames = in_flight.frames.load(Ordering::Acquire);
         frames == 0
-            || (frames < AT_ONCE || waiting.is_full(&self.limits)) && on_the_way.has_room(&self.uncommitted)
+            || (frames < PIPELINE_DEPTH || queue.is_full(&self.limits))
+                && in_flight.has_capacity(&self.uncommitted)
     }
 
-    async fn propose(&self, batch: Vec<Call>, on_the_way: &Arc<OnTheWay>) {
-        let Some(term) = batch.first().map(|call| call.term) else { return };
+    async fn propose(&self, batch: Vec<ProposalRequest>, in_flight: &Arc<InFlightFrames>) {
+        let Some(term) = batch.first().map(|request| request.term) else { return };
         let mut builder = BodyBuilder::new();
-        let mut answers = Vec::with_capacity(batch.len());
-        for call in batch {
-            let Call { term: _, items, bytes: _, admitted, answer, claim: _ } = call;
+        let mut waiters = Vec::with_capacity(batch.len());
+        for request in batch {
+            let ProposalRequest { term: _, items, bytes: _, admitted, response, claim: _ } = request;
             for item in &items {
                 builder.push(item);
             }
-            answers.push(Share { items: items.len(), answer, admitted });
+            waiters.push(Waiter { items: items.len(), response, admitted });
         }
         let body = builder.finish();
         let (store_time, lease_time) = self.clock.next_frame();
@@ -173,59 +177,59 @@ impl Proposer {
             body_crc: body.crc,
         };
         let bytes = proposal.body.len() as u64;
-        on_the_way.frames.fetch_add(1, Ordering::AcqRel);
-        on_the_way.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let returning = on_the_way.clone();
+        in_flight.frames.fetch_add(1, Ordering::AcqRel);
+        in_flight.bytes.fetch_add(bytes, Ordering::AcqRel);
+        let completion = in_flight.clone();
         let responder = FrameResponder::new(move |outcome| {
-            returning.bytes.fetch_sub(bytes, Ordering::AcqRel);
-            returning.frames.fetch_sub(1, Ordering::AcqRel);
-            returning.returned.notify_one();
-            fan_out(answers, outcome);
+            completion.bytes.fetch_sub(bytes, Ordering::AcqRel);
+            completion.frames.fetch_sub(1, Ordering::AcqRel);
+            completion.completed.notify_one();
+            fan_out(waiters, outcome);
         });
-        // When Raft has stopped, the responder is dropped, and says so.
+        // If Raft has stopped, it drops the responder, which reports an unknown outcome.
         self.raft.write(proposal).with_leader(term.0).responder(responder).await.ok();
     }
 }
 
-/// A quorum has acknowledged this leader within the lease.
+/// Returns whether a quorum has acknowledged this leader within the lease.
 pub(crate) fn has_quorum(raft: &Raft, lease: Duration) -> bool {
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     raft.voter_ids().count() == 1 || acked.is_some_and(|at| at.elapsed() < lease)
 }
 
-/// One call's part of a frame.
-struct Share {
+/// One request's part of a frame.
+struct Waiter {
     items: usize,
-    answer: oneshot::Sender<Outcome>,
+    response: oneshot::Sender<Outcome>,
     admitted: Admitted,
 }
 
-fn fan_out(shares: Vec<Share>, outcome: Option<ClientWriteResult<TypeConfig>>) {
-    let (id, answer) = match outcome {
+fn fan_out(waiters: Vec<Waiter>, outcome: Option<ClientWriteResult<TypeConfig>>) {
+    let (id, response) = match outcome {
         Some(Ok(written)) => {
             let openraft::raft::ClientWriteResponse { log_id, data, membership: _ } = written;
             (entry_id(&log_id), data)
         }
-        Some(Err(error)) => return refuse(shares, &refusal(error)),
-        None => return refuse(shares, &ProposeError::Unknown(Lost::Discarded)),
+        Some(Err(error)) => return fail_all(waiters, &map_write_error(error)),
+        None => return fail_all(waiters, &ProposeError::Unknown(Lost::Discarded)),
     };
-    let FrameAnswer { store_time, lease_time, items } = answer;
+    let FrameResponse { store_time, lease_time, items } = response;
     let mut items = items.into_iter();
-    for Share { items: count, answer, admitted } in shares {
+    for Waiter { items: count, response, admitted } in waiters {
         let results: Vec<_> = items.by_ref().take(count).collect();
-        admitted.confirmed();
-        // A receiver that is gone has given up waiting.
-        drop(answer.send(Ok(Proposed { id, store_time, lease_time, results })));
+        admitted.acknowledged();
+        // The caller may have timed out.
+        drop(response.send(Ok(Proposed { id, store_time, lease_time, results })));
     }
 }
 
-fn refuse(shares: Vec<Share>, error: &ProposeError) {
-    for share in shares {
-        drop(share.answer.send(Err(error.clone())));
+fn fail_all(waiters: Vec<Waiter>, error: &ProposeError) {
+    for waiter in waiters {
+        drop(waiter.response.send(Err(error.clone())));
     }
 }
 
-fn refusal(error: ClientWriteError<TypeConfig>) -> ProposeError {
+fn map_write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
         ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, leader_node, reason }) => match reason
         {
@@ -247,50 +251,50 @@ pub(crate) fn leader_info(id: NodeId, node: &Node) -> LeaderInfo {
     LeaderInfo { id, node, api_address, client_address }
 }
 
-/// Calls that are not in a frame yet.
+/// Requests that are not in a frame yet.
 #[derive(Default)]
-struct Waiting {
-    calls: VecDeque<Call>,
+struct BatchQueue {
+    requests: VecDeque<ProposalRequest>,
     bytes: usize,
     items: usize,
 }
 
-impl Waiting {
-    fn push(&mut self, call: Call) {
-        self.bytes += call.bytes;
-        self.items += call.items.len();
-        self.calls.push_back(call);
+impl BatchQueue {
+    fn push(&mut self, request: ProposalRequest) {
+        self.bytes += request.bytes;
+        self.items += request.items.len();
+        self.requests.push_back(request);
     }
 
-    fn pop(&mut self) -> Option<Call> {
-        let call = self.calls.pop_front()?;
-        self.bytes -= call.bytes;
-        self.items -= call.items.len();
-        Some(call)
+    fn pop(&mut self) -> Option<ProposalRequest> {
+        let request = self.requests.pop_front()?;
+        self.bytes -= request.bytes;
+        self.items -= request.items.len();
+        Some(request)
     }
 
     fn is_full(&self, limits: &Limits) -> bool {
         self.bytes >= limits.batch_bytes || self.items >= limits.batch_items as usize
     }
 
-    /// The next frame: calls of one term in order, up to the batch's size, at least one. Calls that nobody waits
-    /// for any more are left out.
-    fn take(&mut self, limits: &Limits, body_limit: usize) -> Option<Vec<Call>> {
-        let (mut batch, mut bytes, mut items) = (Vec::<Call>::new(), 0, 0);
-        while let Some(next) = self.calls.front() {
+    /// Takes the next batch: consecutive requests of one term up to the batch limits, at least one. Skips
+    /// withdrawn requests.
+    fn take(&mut self, limits: &Limits, body_limit: usize) -> Option<Vec<ProposalRequest>> {
+        let (mut batch, mut bytes, mut items) = (Vec::<ProposalRequest>::new(), 0, 0);
+        while let Some(next) = self.requests.front() {
             let first = batch.first();
             let fits = bytes + next.bytes <= body_limit && first.is_none_or(|f| f.term == next.term);
             let full = bytes >= limits.batch_bytes || items >= limits.batch_items as usize;
             if first.is_some() && (!fits || full) {
                 break;
             }
-            let Some(call) = self.pop() else { break };
-            if !call.claim.take() {
+            let Some(request) = self.pop() else { break };
+            if !request.claim.take() {
                 continue;
             }
-            bytes += call.bytes;
-            items += call.items.len();
-            batch.push(call);
+            bytes += request.bytes;
+            items += request.items.len();
+            batch.push(request);
         }
         (!batch.is_empty()).then_some(batch)
     }
@@ -300,40 +304,40 @@ impl Waiting {
 mod tests {
     use super::*;
 
-    fn call(term: u64, bytes: usize) -> (Call, oneshot::Receiver<Outcome>) {
-        let (answer, receiver) = oneshot::channel();
+    fn request(term: u64, bytes: usize) -> (ProposalRequest, oneshot::Receiver<Outcome>) {
+        let (response, receiver) = oneshot::channel();
         let account = crate::uncommitted::Uncommitted::new(u64::MAX);
         let admitted = account.admit(bytes as u64).expect("no limit");
         let items = vec![EncodedItem::new(1, 0, 1, &[b"x"])];
         let claim = Claim::default();
-        (Call { term: Term(term), items, bytes, admitted, answer, claim }, receiver)
+        (ProposalRequest { term: Term(term), items, bytes, admitted, response, claim }, receiver)
     }
 
     #[test]
-    fn a_frame_holds_calls_of_one_term_and_stops_at_its_limits() {
+    fn batch_respects_term_and_size_limits() {
         let limits = Limits { batch_bytes: 100, ..Limits::default() };
-        let mut waiting = Waiting::default();
+        let mut queue = BatchQueue::default();
         let mut receivers = Vec::new();
         for (term, bytes) in [(5, 10), (5, 10), (7, 60), (7, 60), (7, 60), (7, 500)] {
-            let (call, receiver) = call(term, bytes);
-            waiting.push(call);
+            let (request, receiver) = request(term, bytes);
+            queue.push(request);
             receivers.push(receiver);
         }
         let mut sizes = Vec::new();
-        while let Some(batch) = waiting.take(&limits, 400) {
+        while let Some(batch) = queue.take(&limits, 400) {
             sizes.push((batch[0].term.0, batch.iter().map(|c| c.bytes).collect::<Vec<_>>()));
         }
         let expected = vec![(5, vec![10, 10]), (7, vec![60, 60]), (7, vec![60]), (7, vec![500])];
         assert_eq!(sizes, expected);
-        assert_eq!((waiting.bytes, waiting.items), (0, 0));
+        assert_eq!((queue.bytes, queue.items), (0, 0));
     }
 
     #[test]
-    fn a_call_that_was_given_up_is_not_proposed() {
-        let mut waiting = Waiting::default();
-        let (given_up, _receiver) = call(5, 10);
-        assert!(given_up.claim.take(), "the caller is first");
-        waiting.push(given_up);
-        assert!(waiting.take(&Limits::default(), 400).is_none());
+    fn withdrawn_request_is_not_proposed() {
+        let mut queue = BatchQueue::default();
+        let (withdrawn, _receiver) = request(5, 10);
+        assert!(withdrawn.claim.take(), "the caller is first");
+        queue.push(withdrawn);
+        assert!(queue.take(&Limits::default(), 400).is_none());
     }
 }

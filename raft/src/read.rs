@@ -1,4 +1,4 @@
-//! Reads that decide on absence: a barrier that a quorum confirms (ReadIndex), on the leader and on followers.
+//! Linearizable reads (ReadIndex) on the leader and on followers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use openraft::raft::ReadPolicy;
 use crate::context::Context;
 use crate::error::ReadError;
 use crate::network::local::Uuid;
-use crate::network::vote_probe::probe;
+use crate::network::probe::probe_vote;
 use crate::types::{LogId, Raft};
 
 /// Waits until every write acknowledged before this call is applied locally.
@@ -55,10 +55,10 @@ async fn request_read_index(cx: &Context, raft: &Raft) -> Result<LogIndex, ReadE
     let request = wire::ReadIndexRequest { header: Some(endpoint.local.header(leader.id)) };
     let mut control = endpoint.peers.get(&address).map_err(|_| unknown())?.control();
     endpoint.faults.pass(leader.id).await;
-    let answer = control.read_index(request).await.map_err(|_| unknown())?.into_inner();
-    let outcome = answer.outcome();
-    let wire::ReadIndexResponse { header, outcome: _, read } = answer;
-    endpoint.local.check_answer(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| unknown())?;
+    let response = control.read_index(request).await.map_err(|_| unknown())?.into_inner();
+    let outcome = response.outcome();
+    let wire::ReadIndexResponse { header, outcome: _, read } = response;
+    endpoint.local.check_response(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| unknown())?;
     match (outcome, read) {
         (Outcome::Confirmed, Some(read)) => Ok(LogIndex(read.index)),
         (Outcome::NoQuorum, _) => Err(ReadError::NoQuorum),
@@ -111,7 +111,8 @@ impl TermCheck {
         let others = members.voter_ids().filter(|id| *id != me);
         let mut probes: FuturesUnordered<_> = others
             .map(|id| async move {
-                let response = probe(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
+                let response =
+                    probe_vote(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
                 (response.vote?.term <= term).then_some(id)
             })
             .collect();

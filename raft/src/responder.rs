@@ -1,4 +1,4 @@
-//! How the outcome of one frame comes back from openraft: exactly once, also when openraft drops it.
+//! Delivers a frame's outcome exactly once, even if openraft drops the responder.
 
 use openraft::OptionalSend;
 use openraft::raft::responder::Responder;
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_responder_reports_unknown_and_an_answered_one_reports_once() {
+    fn reports_once_when_completed_or_dropped() {
         let (sender, receiver) = channel();
         let again = sender.clone();
         drop(FrameResponder::<u8>::new(move |outcome| sender.send(outcome).expect("receiver lives")));

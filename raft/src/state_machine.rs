@@ -1,8 +1,8 @@
-//! Between openraft and [`Apply`]: a thread of its own per group.
+//! Adapts openraft's state machine interface to [`Apply`], with one apply thread per group.
 //!
-//! openraft may hand out entries that a quorum has but the local disk does not (yet). Applying those could leave
-//! state that points behind the end of the log after a crash. So the thread first waits until the writer's own
-//! flushed watermark covers them (D6).
+//! openraft may deliver entries that a quorum has stored but the local disk has not. Applying them could
+//! leave state that points past the end of the log after a crash, so the thread first waits for the local
+//! flushed watermark.
 
 use std::io;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use tokio::sync::oneshot;
 
-use crate::apply::{Apply, ApplyError, CommittedFrame, FrameResults, RequiredLevel};
+use crate::apply::{Apply, ApplyError, CommittedFrame, RequiredLevel};
 use crate::fatal::FatalCell;
 use crate::membership::feature_level::AppliedLevel;
 use crate::snapshot::pin::{self, Builder, Pinned};
 use crate::types::{
-    EncodedMembers, Entry, FrameAnswer, LogId, Payload, Place, Proposal, StoredMembers, TypeConfig, entry_id,
-    log_id,
+    EncodedMembers, Entry, FrameResponse, Location, LogId, Payload, Proposal, StoredMembers, TypeConfig,
+    entry_id, log_id,
 };
 
 /// Entries per call of [`Apply::apply`].
@@ -57,7 +57,7 @@ pub(crate) struct StateMachine {
     checkpoints: Option<Arc<StateStore>>,
 }
 
-/// The owner's side: ends the thread.
+/// The owner's handle, which stops the thread.
 pub(crate) struct ApplyThread {
     jobs: SyncSender<Job>,
     thread: Option<JoinHandle<()>>,
@@ -85,7 +85,7 @@ impl ApplyThread {
         ))
     }
 
-    /// Ends the thread; with `checkpoint` its last call is [`Apply::stop`].
+    /// Stops the thread. With `checkpoint`, it calls [`Apply::stop`] first.
     pub(crate) async fn stop(&mut self, checkpoint: bool) -> Result<(), ApplyError> {
         let Some(thread) = self.thread.take() else { return Ok(()) };
         let jobs = self.jobs.clone();
@@ -93,7 +93,7 @@ impl ApplyThread {
             let (done, outcome) = oneshot::channel();
             let sent = jobs.send(Job::Stop { checkpoint, done });
             let outcome = if sent.is_ok() { outcome.blocking_recv().unwrap_or(Ok(())) } else { Ok(()) };
-            // A panic of the thread was already reported as one of its callers' failed jobs.
+            // A panic has already been reported as a failed job.
             drop(thread.join());
             outcome
         });
@@ -119,7 +119,7 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             match job {
-                Some(Job::State(answer)) => drop(answer.send(self.state())),
+                Some(Job::State(response)) => drop(response.send(self.state())),
                 Some(Job::Apply { mut frames, responders, done }) => {
                     drop(done.send(self.apply(&mut frames, responders)));
                 }
@@ -134,14 +134,14 @@ impl Worker {
                 next_idle = Instant::now() + IDLE;
                 if self.failed.is_none() {
                     let idle = self.apply.idle();
-                    self.keep(idle).ok();
+                    self.record_failure(idle).ok();
                 }
             }
         }
     }
 
-    /// The first failure is final: later calls get it again, and the group stops.
-    fn keep<T>(&mut self, result: Result<T, ApplyError>) -> Result<T, ApplyError> {
+    /// Makes a failure permanent: the group stops, and later jobs get the same error.
+    fn record_failure<T>(&mut self, result: Result<T, ApplyError>) -> Result<T, ApplyError> {
         if let Err(error) = &result {
             self.fatal.raise_apply(error);
             self.failed = Some(error.clone());
@@ -160,26 +160,26 @@ impl Worker {
             return Err(failed.clone());
         }
         let Some(last) = frames.last() else { return Ok(()) };
-        // The writer's end is the reason in `fatal` already, or a shutdown: not a failure of apply.
+        // A stopped writer is a shutdown or has been reported already; it is not an apply failure.
         self.watermark.wait(last.id.index).map_err(ApplyError::Store)?;
         let mut results = Vec::with_capacity(frames.len());
         let applied = self.level.assign(frames).and_then(|()| self.apply.apply(frames, &mut results));
-        self.keep(applied)?;
+        self.record_failure(applied)?;
         if results.len() != frames.len() {
             let text = format!("{} results for {} frames", results.len(), frames.len());
-            return self.keep(Err(ApplyError::Other(text)));
+            return self.record_failure(Err(ApplyError::Other(text)));
         }
         for ((frame, items), responder) in frames.iter().zip(results).zip(responders) {
             if let Some(responder) = responder {
-                responder.send(answer(frame, items));
+                responder.send(FrameResponse {
+                    store_time: frame.store_time,
+                    lease_time: frame.lease_time,
+                    items,
+                });
             }
         }
         Ok(())
     }
-}
-
-fn answer(frame: &CommittedFrame, items: FrameResults) -> FrameAnswer {
-    FrameAnswer { store_time: frame.store_time, lease_time: frame.lease_time, items }
 }
 
 impl StateMachine {
@@ -188,12 +188,12 @@ impl StateMachine {
     }
 
     async fn send(&self, mut job: Job) -> Result<(), io::Error> {
-        // Bounded and almost always free: the caller waits for each batch's end.
+        // The queue is rarely full, because the caller waits for each batch.
         loop {
             match self.jobs.try_send(job) {
                 Ok(()) => return Ok(()),
-                Err(std::sync::mpsc::TrySendError::Full(back)) => {
-                    job = back;
+                Err(std::sync::mpsc::TrySendError::Full(returned)) => {
+                    job = returned;
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
                 Err(std::sync::mpsc::TrySendError::Disconnected(_)) => return Err(stopped()),
@@ -218,11 +218,11 @@ fn stopped() -> io::Error {
 
 fn committed_frame(entry: Entry) -> CommittedFrame {
     let id = entry_id(&entry.log_id);
-    // Entries that openraft's own suite applies without a log have no place.
-    let (offset, head_crc) = match entry.place {
-        Place::Local { offset, head_crc } => (offset, head_crc),
-        Place::Peer { head_crc } => (LogOffset(0), head_crc),
-        Place::New => (LogOffset(0), 0),
+    // openraft's storage suite applies entries that were never in a log.
+    let (offset, head_crc) = match entry.location {
+        Location::Local { offset, head_crc } => (offset, head_crc),
+        Location::Peer { head_crc } => (LogOffset(0), head_crc),
+        Location::New => (LogOffset(0), 0),
     };
     // Assigned on the apply thread.
     let feature_level = 0;
@@ -260,8 +260,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), io::Error> {
-        let (answer, state) = oneshot::channel();
-        self.send(Job::State(answer)).await?;
+        let (response, state) = oneshot::channel();
+        self.send(Job::State(response)).await?;
         state.await.map_err(|_| stopped())?.map_err(io::Error::other)
     }
 
@@ -296,15 +296,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Builder { checkpoints: self.checkpoints.clone() }
     }
 
-    /// openraft never has a snapshot to install: a member that is behind installs it under a stopped Raft
-    /// (`snapshot/receive.rs`).
+    /// Always fails: snapshots are installed while Raft is stopped (see `snapshot::receive`).
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMetaOf<TypeConfig>,
         _snapshot: Pinned,
     ) -> Result<(), io::Error> {
         let text =
-            format!("a snapshot at {:?} is installed by a restart of the group only", meta.last_log_id);
+            format!("snapshot at {:?} can only be installed by restarting the group", meta.last_log_id);
         Err(io::Error::new(io::ErrorKind::Unsupported, text))
     }
 

@@ -1,4 +1,4 @@
-//! The view that a status output shows, put together from Raft's metrics, the log and the bootstrap.
+//! Builds a group's status from Raft's metrics, the log and the bootstrap state.
 
 use mq_store::commit_log::CommitLog;
 use mq_store::{LogIndex, Term};
@@ -10,7 +10,7 @@ use crate::network::endpoint::Endpoint;
 use crate::types::{LogId, Node, Raft, entry_id};
 use crate::view::{GroupState, GroupStatusView, Leadership, MemberView};
 
-/// Before Raft runs: for whom this node waits.
+/// Returns the status while Raft is not running.
 pub(crate) fn waiting(config: &GroupConfig, endpoint: &Endpoint) -> GroupStatusView {
     let to_be_added = config.join || endpoint.local.me() > LATER_IDS;
     let listed = config.members.iter().filter(|_| !to_be_added);
@@ -30,7 +30,7 @@ pub(crate) fn waiting(config: &GroupConfig, endpoint: &Endpoint) -> GroupStatusV
         group_uuid: endpoint.local.uuid().to_string(),
         node_id: endpoint.local.me(),
         state: GroupState::Waiting,
-        waiting_for: endpoint.formation.waiting_for(),
+        waiting_for: endpoint.bootstrap.waiting_for(),
         members: members.collect(),
         feature_level: endpoint.local.feature_level(),
         max_feature_level: endpoint.local.max_feature_level,
@@ -38,7 +38,7 @@ pub(crate) fn waiting(config: &GroupConfig, endpoint: &Endpoint) -> GroupStatusV
     }
 }
 
-/// While Raft runs.
+/// Returns the status while Raft is running.
 pub(crate) fn running(
     config: &GroupConfig,
     endpoint: &Endpoint,
@@ -46,7 +46,7 @@ pub(crate) fn running(
     log: &CommitLog,
     leadership: &Leadership,
 ) -> GroupStatusView {
-    // One borrow, cloned at once: a held one would block Raft's core.
+    // Clone immediately: holding the borrow would block the Raft core.
     let metrics = raft.metrics().borrow_watched().clone();
     let index = |id: &LogId| LogIndex(id.index);
     let membership = metrics.membership_config.membership();

@@ -16,7 +16,7 @@ use crate::config::{NodeId, Role};
 use crate::membership::codec;
 use crate::responder::FrameResponder;
 
-/// What the membership records of a member.
+/// A member's record in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Node {
     pub node: String,
@@ -29,7 +29,7 @@ pub(crate) struct Node {
     pub feature_level: u32,
 }
 
-/// One batch of items as the leader's proposer made it.
+/// A batch of items built by the proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Proposal {
     pub kind: FrameKind,
@@ -47,9 +47,9 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// Answers of one frame, with the times that the frame carries.
+/// The apply results and timestamps of a frame.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FrameAnswer {
+pub(crate) struct FrameResponse {
     pub store_time: u64,
     pub lease_time: u64,
     pub items: Vec<Bytes>,
@@ -61,7 +61,7 @@ pub(crate) struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Proposal;
-    type R = FrameAnswer;
+    type R = FrameResponse;
     type NodeId = NodeId;
     type Node = Node;
     type Term = u64;
@@ -100,7 +100,7 @@ pub(crate) fn entry_id(id: &LogId) -> EntryId {
     EntryId { term: Term(id.leader_id.term), index: LogIndex(id.index) }
 }
 
-/// A membership with the bytes that stand for it in the log.
+/// A membership with its encoded form in the log.
 #[derive(Clone, Debug)]
 pub(crate) struct EncodedMembers {
     pub members: Arc<Members>,
@@ -121,7 +121,6 @@ impl EncodedMembers {
     }
 }
 
-/// What an entry says.
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {
     Blank,
@@ -164,18 +163,18 @@ impl RaftPayload for Payload {
     }
 }
 
-/// Where an entry stands in a log: known once it was appended, here or at the sender.
+/// An entry's location, known once it has been appended locally or at the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     /// Proposed here, not appended yet.
     New,
-    /// As a peer has it: the frame's head_crc there.
+    /// Received from a peer, with the peer's chain value.
     Peer { head_crc: u32 },
     /// In the local log.
     Local { offset: LogOffset, head_crc: u32 },
 }
 
-impl Place {
+impl Location {
     pub(crate) fn head_crc(self) -> Option<u32> {
         match self {
             Self::Peer { head_crc } | Self::Local { head_crc, .. } => Some(head_crc),
@@ -189,7 +188,7 @@ impl Place {
 pub(crate) struct Entry {
     pub log_id: LogId,
     pub payload: Payload,
-    pub place: Place,
+    pub location: Location,
 }
 
 impl fmt::Display for Entry {
@@ -203,7 +202,7 @@ impl RaftEntry for Entry {
     type Payload = Payload;
 
     fn new(log_id: LogId, payload: Payload) -> Self {
-        Self { log_id, payload, place: Place::New }
+        Self { log_id, payload, location: Location::New }
     }
 
     fn log_id_parts(&self) -> (&Self::CommittedLeaderId, u64) {
@@ -212,7 +211,7 @@ impl RaftEntry for Entry {
 
     fn set_log_id(&mut self, new: LogId) {
         self.log_id = new;
-        self.place = Place::New;
+        self.location = Location::New;
     }
 
     fn get_membership(&self) -> Option<Members> {
@@ -221,7 +220,7 @@ impl RaftEntry for Entry {
 }
 
 impl Entry {
-    /// The frame that the log shall store, and the chain value that it must get.
+    /// Converts to the frame to append, with its expected chain value.
     pub(crate) fn into_append(self) -> AppendEntry {
         let id = entry_id(&self.log_id);
         let (term, index) = (id.term, id.index);
@@ -245,16 +244,15 @@ impl Entry {
                 LogEntry { kind: FrameKind::Membership, body: bytes, body_crc: crc, ..blank }
             }
         };
-        AppendEntry { entry, expected_head_crc: self.place.head_crc() }
+        AppendEntry { entry, expected_head_crc: self.location.head_crc() }
     }
 
-    /// The entry that a stored frame is.
     pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, codec::Malformed> {
         let PlacedEntry { entry, offset, prev_crc: _, head_crc } = placed;
-        Self::from_log_entry(entry, Place::Local { offset, head_crc })
+        Self::from_log_entry(entry, Location::Local { offset, head_crc })
     }
 
-    pub(crate) fn from_log_entry(entry: LogEntry, place: Place) -> Result<Self, codec::Malformed> {
+    pub(crate) fn from_log_entry(entry: LogEntry, location: Location) -> Result<Self, codec::Malformed> {
         let LogEntry { kind, flags, term, index, store_time, lease_time, count, body, body_crc } = entry;
         let payload = match kind {
             FrameKind::Items => {
@@ -263,6 +261,6 @@ impl Entry {
             FrameKind::Membership => Payload::Membership(EncodedMembers::decode(body, body_crc)?),
             FrameKind::Blank => Payload::Blank,
         };
-        Ok(Self { log_id: log_id(EntryId { term, index }), payload, place })
+        Ok(Self { log_id: log_id(EntryId { term, index }), payload, location })
     }
 }

@@ -1,4 +1,4 @@
-//! What a group shows of itself.
+//! Status types.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use mq_store::{LogIndex, LogOffset, Term};
 use crate::config::{NodeId, Role};
 use crate::health::Quorum;
 
-/// Where a leader is.
+/// A leader and its addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderInfo {
     /// Its id.
@@ -21,39 +21,40 @@ pub struct LeaderInfo {
     pub client_address: String,
 }
 
-/// Who leads, in which term.
+/// The current term and its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The newest term seen.
     pub term: Term,
     /// Its leader, when known.
     pub leader: Option<LeaderInfo>,
-    /// It is this node.
+    /// Whether this node is the leader.
     pub me: bool,
-    /// And it has applied its own term's first entry: only then deliver and propose.
+    /// Whether this node leads and has applied the first entry of its term. Only then may it deliver and
+    /// propose.
     pub ready: bool,
 }
 
-/// What the group is doing.
+/// A member's Raft state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GroupState {
     /// Bootstrap is not finished.
     #[default]
     Waiting,
-    /// Follows, or looks for a leader to follow.
+    /// Follows a leader or waits for one.
     Follower,
-    /// Asks for votes.
+    /// Is campaigning.
     Candidate,
     /// Leads.
     Leader,
     /// Receives the log without a vote.
     Learner,
-    /// Does nothing any more.
+    /// Has stopped permanently.
     Stopped,
 }
 
 impl GroupState {
-    /// Its name in status outputs.
+    /// Returns the name used in status output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -67,7 +68,7 @@ impl GroupState {
     }
 }
 
-/// One member as the membership knows it.
+/// A member and its replication progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberView {
     /// Its id.
@@ -80,17 +81,17 @@ pub struct MemberView {
     pub api_address: String,
     /// `host:port` for clients.
     pub client_address: String,
-    /// What it does.
+    /// Its role.
     pub role: Role,
-    /// It has a vote.
+    /// Whether it is a voter.
     pub voter: bool,
-    /// Last entry known to be stored there; on the leader only.
+    /// Its match index; on the leader only.
     pub matched: Option<LogIndex>,
     /// Bytes sent there and not acknowledged yet; on the leader only.
     pub in_flight_bytes: u64,
 }
 
-/// Everything that a status output needs.
+/// The status of a group on this node.
 #[derive(Clone, Debug, Default)]
 pub struct GroupStatusView {
     /// Name of the group.
@@ -99,9 +100,9 @@ pub struct GroupStatusView {
     pub group_uuid: String,
     /// This member.
     pub node_id: NodeId,
-    /// What it is doing.
+    /// Its Raft state.
     pub state: GroupState,
-    /// For whom it waits, and why; empty unless waiting.
+    /// The condition that it waits for; empty unless waiting.
     pub waiting_for: String,
     /// Why it stopped; empty unless stopped.
     pub stopped_by: String,
@@ -121,17 +122,17 @@ pub struct GroupStatusView {
     pub flushed: Option<LogIndex>,
     /// Physical offset of the log's first byte.
     pub log_start: LogOffset,
-    /// Physical offset behind its last frame.
+    /// Physical offset of the end of the log.
     pub log_end: LogOffset,
     /// Members by id.
     pub members: Vec<MemberView>,
     /// Bytes proposed here and not applied yet.
     pub uncommitted_bytes: u64,
-    /// How many there may be now: what this group gets through in time, at most the limit.
+    /// The current adaptive limit on `uncommitted_bytes`.
     pub uncommitted_bytes_max: u64,
-    /// Snapshots on their way to or from this member.
+    /// Snapshot transfers to or from this member.
     pub transfers: Vec<TransferView>,
-    /// Bytes appended here that the disk does not have yet.
+    /// Bytes appended locally and not yet flushed.
     pub unflushed_bytes: u64,
     /// The group's committed feature level.
     pub feature_level: u32,
@@ -143,21 +144,21 @@ pub struct GroupStatusView {
     pub unreachable: BTreeMap<NodeId, String>,
 }
 
-/// A snapshot on its way.
+/// A snapshot transfer in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferView {
-    /// To this member.
+    /// Whether this member is the receiver.
     pub incoming: bool,
     /// The member at the other end.
     pub peer: NodeId,
-    /// Bytes that came in this try.
+    /// Bytes transferred in this attempt.
     pub done: u64,
-    /// Bytes that were missing when it began; 0 until that is known.
+    /// Total bytes to transfer in this attempt; 0 until known.
     pub of: u64,
 }
 
 impl MemberView {
-    /// As administrators and name servers get it.
+    /// Converts to the message for administrators and name servers.
     #[must_use]
     pub fn to_wire(&self) -> wire::MemberStatus {
         let Self {
@@ -201,7 +202,7 @@ impl GroupStatusView {
         ))
     }
 
-    /// Why this member is not ready to serve; `None` if it is.
+    /// Returns why this member is not ready to serve, or `None` if it is.
     #[must_use]
     pub fn not_ready(&self) -> Option<&str> {
         [self.stopped_by.as_str(), self.waiting_for.as_str()]
@@ -210,13 +211,13 @@ impl GroupStatusView {
             .or(self.quorum.problem())
     }
 
-    /// The leader's node name, while this member is in contact with a quorum.
+    /// Returns the leader's node name while this member is in contact with a quorum.
     #[must_use]
     pub fn confirmed_leader(&self) -> Option<String> {
         self.leader.as_ref().filter(|_| self.quorum == Quorum::Reached).map(|leader| leader.node.clone())
     }
 
-    /// As administrators get it.
+    /// Converts to the message for administrators.
     #[must_use]
     pub fn into_wire(self) -> wire::GroupStatus {
         let index = |index: Option<LogIndex>| index.map_or(0, |index| index.0);

@@ -1,4 +1,4 @@
-//! The rounds until this member has an identity: ask all, decide, wait or propose.
+//! The bootstrap loop: probe all members, then wait, join or propose an identity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use crate::error::IdentityMismatch;
 use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-const ROUND: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How Raft starts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Start {
-    /// With what the log has, or with what the first member will send.
+    /// From the existing log, or with the entries that the first member will send.
     Join,
     /// As the first member: with these store ids, at the highest feature level that all members support.
-    Initialise(BTreeMap<NodeId, String>, u32),
+    Initialize(BTreeMap<NodeId, String>, u32),
 }
 
-/// What the members said in one round.
-type Answers = BTreeMap<NodeId, Result<wire::ProbeResponse, String>>;
+/// The probe results of one round.
+type Responses = BTreeMap<NodeId, Result<wire::ProbeResponse, String>>;
 
 #[derive(Debug, PartialEq)]
 enum Decision {
@@ -36,37 +36,37 @@ enum Decision {
     Join,
     /// All members are empty: this one, the first, proposes that UUID, or a new one.
     Propose(Option<String>),
-    Refuse(&'static str, String, String),
+    Reject(&'static str, String, String),
 }
 
-/// The rule, without I/O: `own` is this member's identity, `first` whether it is the first of the list.
-fn decide(own: Option<&str>, first: bool, list: &[wire::Member], answers: &Answers) -> Decision {
+/// Decides the next step. `own` is this member's group UUID, `first` whether it is first in the list.
+fn decide(own: Option<&str>, first: bool, list: &[wire::Member], responses: &Responses) -> Decision {
     let mut missing = Vec::new();
     let mut known = None;
-    for (id, answer) in answers {
+    for (id, response) in responses {
         let name = list.iter().find(|m| m.id == *id).map_or("?", |m| &m.node);
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(error) => {
                 missing.push(format!("{name} ({error})"));
                 continue;
             }
         };
-        let uuid = answer.identity.as_ref().map(|i| i.group_uuid.as_str());
-        if answer.joined {
+        let uuid = response.identity.as_ref().map(|i| i.group_uuid.as_str());
+        if response.joined {
             let theirs = uuid.unwrap_or_default().to_owned();
             return match own {
                 Some(own) if own == theirs => Decision::Join,
-                Some(own) => Decision::Refuse("group UUID", own.to_owned(), theirs),
-                None => Decision::Refuse(
+                Some(own) => Decision::Reject("group UUID", own.to_owned(), theirs),
+                None => Decision::Reject(
                     "identity",
                     format!("the member of {theirs} that {name} knows"),
-                    "an emptied data folder".to_owned(),
+                    "an emptied data directory".to_owned(),
                 ),
             };
         }
-        if answer.members != list {
-            missing.push(format!("{name} (carries another member list)"));
+        if response.members != list {
+            missing.push(format!("{name} (has a different member list)"));
         }
         known = known.or(uuid);
     }
@@ -88,36 +88,36 @@ pub(crate) async fn form(
     config: &GroupConfig,
     random: &Random,
 ) -> Result<Start, IdentityMismatch> {
-    let formation = &endpoint.formation;
+    let bootstrap = &endpoint.bootstrap;
     let first = endpoint.local.me() == 1;
-    let mut formed = formation.formed.subscribe();
+    let mut formed = bootstrap.formed.subscribe();
     loop {
         if !first && *formed.borrow_and_update() {
             return Ok(Start::Join);
         }
-        if formation.waits_to_be_added() {
-            let own = formation.own_record();
+        if bootstrap.waits_to_be_added() {
+            let own = bootstrap.own_record();
             let waiting =
                 format!("the leader to add it (mqadmin addMember: {} at {})", own.node, own.raft_address);
-            formation.set_waiting_for(waiting);
+            bootstrap.set_waiting_for(waiting);
             formed.changed().await.ok();
             continue;
         }
-        let answers = probe_all(endpoint).await;
+        let responses = probe_all(endpoint).await;
         if seeded::has(Bug::WipedNodeReturns) {
-            let known = answers.values().flatten().filter(|answer| answer.joined);
-            for identity in known.filter_map(|answer| answer.identity.clone()) {
-                formation.accept(identity, &endpoint.local).await;
+            let known = responses.values().flatten().filter(|response| response.joined);
+            for identity in known.filter_map(|response| response.identity.clone()) {
+                bootstrap.accept(identity, &endpoint.local).await;
             }
         }
-        let own = formation.identity().map(|i| i.group_uuid);
-        let waiting = match decide(own.as_deref(), first, &formation.members, &answers) {
+        let own = bootstrap.identity().map(|i| i.group_uuid);
+        let waiting = match decide(own.as_deref(), first, &bootstrap.members, &responses) {
             Decision::Wait(waiting) => waiting,
             Decision::Join => return Ok(Start::Join),
-            Decision::Refuse(what, expected, found) => {
+            Decision::Reject(what, expected, found) => {
                 let place = config.dir.display().to_string();
-                let found = match living_namesake(endpoint).await {
-                    Some(living) if own.is_none() => format!("{found}; {living}"),
+                let found = match find_duplicate_node(endpoint).await {
+                    Some(duplicate) if own.is_none() => format!("{found}; {duplicate}"),
                     _ => found,
                 };
                 return Err(IdentityMismatch { place, what, expected, found });
@@ -130,55 +130,64 @@ pub(crate) async fn form(
                 }
             }
         };
-        formation.set_waiting_for(waiting);
-        tokio::time::timeout(ROUND, formed.changed()).await.ok();
+        bootstrap.set_waiting_for(waiting);
+        tokio::time::timeout(RETRY_INTERVAL, formed.changed()).await.ok();
     }
 }
 
-/// Another process that answers at this member's listed address as the same member.
-async fn living_namesake(endpoint: &Arc<Endpoint>) -> Option<String> {
+/// Describes another process that responds at this member's address with the same node id.
+async fn find_duplicate_node(endpoint: &Arc<Endpoint>) -> Option<String> {
     let me = endpoint.local.me();
-    let listed = endpoint.formation.members.iter().find(|member| member.id == me)?;
-    let answer = probe(endpoint, listed).await.ok()?;
-    let store = answer.header?.store_id;
+    let listed = endpoint.bootstrap.members.iter().find(|member| member.id == me)?;
+    let response = probe(endpoint, listed).await.ok()?;
+    let store = response.header?.store_id;
     let other = store != endpoint.local.store_id;
     other.then(|| {
         format!(
-            "the living node {me} ({}) answers at {} with store {store}",
+            "node {me} ({}) is already running at {} with store {store}",
             listed.node, listed.raft_address
         )
     })
 }
 
-async fn probe_all(endpoint: &Arc<Endpoint>) -> Answers {
-    let others = endpoint.formation.members.iter().filter(|m| m.id != endpoint.local.me());
+async fn probe_all(endpoint: &Arc<Endpoint>) -> Responses {
+    let others = endpoint.bootstrap.members.iter().filter(|m| m.id != endpoint.local.me());
     let probes = others.map(|member| async move { (member.id, probe(endpoint, member).await) });
     futures::future::join_all(probes).await.into_iter().collect()
 }
 
 async fn probe(endpoint: &Endpoint, member: &wire::Member) -> Result<wire::ProbeResponse, String> {
     let header = Some(endpoint.local.header(member.id));
-    let request = wire::ProbeRequest { header, members: endpoint.formation.members.clone() };
-    let call = async {
+    let request = wire::ProbeRequest { header, members: endpoint.bootstrap.members.clone() };
+    let rpc = async {
         endpoint.faults.pass(member.id).await;
-        endpoint.peers.get(&member.raft_address)?.control().probe(request).await.map_err(|e| no_answer(&e))
+        endpoint
+            .peers
+            .get(&member.raft_address)?
+            .control()
+            .probe(request)
+            .await
+            .map_err(|e| failure_reason(&e))
     };
-    let answer = tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| "no answer")??.into_inner();
-    endpoint.local.check_answer(answer.header.as_ref(), member.id, Uuid::Any).map_err(|e| e.to_string())?;
-    Ok(answer)
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, rpc).await.map_err(|_| "no response")??.into_inner();
+    endpoint
+        .local
+        .check_response(response.header.as_ref(), member.id, Uuid::Any)
+        .map_err(|e| e.to_string())?;
+    Ok(response)
 }
 
-fn no_answer(status: &tonic::Status) -> String {
+fn failure_reason(status: &tonic::Status) -> String {
     match status.code() {
         tonic::Code::Unavailable => "not reachable".to_owned(),
         _ => status.message().to_owned(),
     }
 }
 
-/// Own identity first, then everybody's. How to initialise the group, or for whom to wait.
+/// Persists the identity locally, then on every member. The error names the member to wait for.
 async fn propose(endpoint: &Arc<Endpoint>, config: &GroupConfig, uuid: String) -> Result<Start, String> {
-    let formation = &endpoint.formation;
-    let identity = formation.identity().unwrap_or_else(|| wire::GroupIdentity {
+    let bootstrap = &endpoint.bootstrap;
+    let identity = bootstrap.identity().unwrap_or_else(|| wire::GroupIdentity {
         cluster: config.cluster.clone(),
         group: config.group.clone(),
         group_uuid: uuid,
@@ -186,12 +195,12 @@ async fn propose(endpoint: &Arc<Endpoint>, config: &GroupConfig, uuid: String) -
         segment_size: config.segment_size,
         frame_limit: config.frame_limit,
     });
-    if let Some(refused) = formation.accept(identity.clone(), &endpoint.local).await {
+    if let Some(refused) = bootstrap.accept(identity.clone(), &endpoint.local).await {
         return Err(format!("itself ({refused})"));
     }
     let mut level = endpoint.local.max_feature_level;
     let mut stores = BTreeMap::from([(endpoint.local.me(), endpoint.local.store_id.clone())]);
-    for member in formation.members.iter().filter(|m| m.id != endpoint.local.me()) {
+    for member in bootstrap.members.iter().filter(|m| m.id != endpoint.local.me()) {
         match propose_to(endpoint, member, &identity).await {
             Ok(header) => {
                 level = level.min(from_wire(header.max_feature_level));
@@ -200,7 +209,7 @@ async fn propose(endpoint: &Arc<Endpoint>, config: &GroupConfig, uuid: String) -
             Err(error) => return Err(format!("{} ({error})", member.node)),
         };
     }
-    Ok(Start::Initialise(stores, level))
+    Ok(Start::Initialize(stores, level))
 }
 
 async fn propose_to(
@@ -210,14 +219,14 @@ async fn propose_to(
 ) -> Result<wire::RaftHeader, String> {
     let header = Some(endpoint.local.header(member.id));
     let request = wire::ProposeIdentityRequest { header, identity: Some(identity.clone()) };
-    let call = async {
+    let rpc = async {
         endpoint.faults.pass(member.id).await;
         let mut control = endpoint.peers.get(&member.raft_address)?.control();
-        control.propose_identity(request).await.map_err(|e| no_answer(&e))
+        control.propose_identity(request).await.map_err(|e| failure_reason(&e))
     };
-    let answer = tokio::time::timeout(CALL_TIMEOUT * 4, call).await.map_err(|_| "no answer")??;
-    let wire::ProposeIdentityResponse { header, ready, refused } = answer.into_inner();
-    endpoint.local.check_answer(header.as_ref(), member.id, Uuid::Any).map_err(|e| e.to_string())?;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT * 4, rpc).await.map_err(|_| "no response")??;
+    let wire::ProposeIdentityResponse { header, ready, refused } = response.into_inner();
+    endpoint.local.check_response(header.as_ref(), member.id, Uuid::Any).map_err(|e| e.to_string())?;
     match (ready, header) {
         (true, Some(header)) => Ok(header),
         _ => Err(refused),
@@ -239,37 +248,40 @@ mod tests {
     }
 
     fn joined(uuid: &str) -> Result<wire::ProbeResponse, String> {
-        empty(Some(uuid)).map(|answer| wire::ProbeResponse { joined: true, empty: false, ..answer })
+        empty(Some(uuid)).map(|response| wire::ProbeResponse { joined: true, empty: false, ..response })
     }
 
     #[test]
-    fn the_first_waits_for_all_and_says_for_whom() {
-        let answers = BTreeMap::from([(2, empty(None)), (3, Err("not reachable".to_owned()))]);
-        assert_eq!(decide(None, true, &list(), &answers), Decision::Wait("b3 (not reachable)".to_owned()));
-        let answers = BTreeMap::from([(2, empty(None)), (3, empty(None))]);
-        assert_eq!(decide(None, true, &list(), &answers), Decision::Propose(None));
-        assert_eq!(decide(Some("u"), true, &list(), &answers), Decision::Propose(Some("u".to_owned())));
+    fn first_member_waits_for_all_and_names_the_missing() {
+        let responses = BTreeMap::from([(2, empty(None)), (3, Err("not reachable".to_owned()))]);
+        assert_eq!(decide(None, true, &list(), &responses), Decision::Wait("b3 (not reachable)".to_owned()));
+        let responses = BTreeMap::from([(2, empty(None)), (3, empty(None))]);
+        assert_eq!(decide(None, true, &list(), &responses), Decision::Propose(None));
+        assert_eq!(decide(Some("u"), true, &list(), &responses), Decision::Propose(Some("u".to_owned())));
     }
 
     #[test]
-    fn the_first_adopts_what_an_empty_member_has() {
-        let answers = BTreeMap::from([(2, empty(None)), (3, empty(Some("u")))]);
-        assert_eq!(decide(None, true, &list(), &answers), Decision::Propose(Some("u".to_owned())));
+    fn first_member_adopts_uuid_of_an_empty_member() {
+        let responses = BTreeMap::from([(2, empty(None)), (3, empty(Some("u")))]);
+        assert_eq!(decide(None, true, &list(), &responses), Decision::Propose(Some("u".to_owned())));
     }
 
     #[test]
-    fn another_list_holds_the_group_up() {
-        let other = wire::ProbeResponse { members: list()[..2].to_vec(), ..empty(None).expect("answer") };
-        let answers = BTreeMap::from([(2, Ok(other)), (3, empty(None))]);
-        let decision = decide(None, true, &list(), &answers);
-        assert_eq!(decision, Decision::Wait("b2 (carries another member list)".to_owned()));
+    fn mismatched_member_list_blocks_bootstrap() {
+        let other = wire::ProbeResponse { members: list()[..2].to_vec(), ..empty(None).expect("response") };
+        let responses = BTreeMap::from([(2, Ok(other)), (3, empty(None))]);
+        let decision = decide(None, true, &list(), &responses);
+        assert_eq!(decision, Decision::Wait("b2 (has a different member list)".to_owned()));
     }
 
     #[test]
-    fn a_wiped_member_of_a_formed_group_is_refused_and_a_ready_one_joins() {
-        let answers = BTreeMap::from([(1, joined("u")), (3, Err("not reachable".to_owned()))]);
-        assert!(matches!(decide(None, false, &list(), &answers), Decision::Refuse("identity", _, _)));
-        assert_eq!(decide(Some("u"), false, &list(), &answers), Decision::Join);
-        assert!(matches!(decide(Some("v"), false, &list(), &answers), Decision::Refuse("group UUID", _, _)));
+    fn wiped_member_is_rejected_and_initialized_member_joins() {
+        let responses = BTreeMap::from([(1, joined("u")), (3, Err("not reachable".to_owned()))]);
+        assert!(matches!(decide(None, false, &list(), &responses), Decision::Reject("identity", _, _)));
+        assert_eq!(decide(Some("u"), false, &list(), &responses), Decision::Join);
+        assert!(matches!(
+            decide(Some("v"), false, &list(), &responses),
+            Decision::Reject("group UUID", _, _)
+        ));
     }
 }

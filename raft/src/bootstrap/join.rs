@@ -1,27 +1,28 @@
-//! The invited side of a join: a node that waits to be added gets its id and the group's identity from the leader.
+//! The joining side of adding a node: it receives its id and the group's identity from the leader.
 //!
-//! What always holds: both are synced before the answer *ready*, and a node has one id of a group in its folder's whole
-//! life. Asked again, it answers with that id: after a leader that died between invitation and membership, or after it
-//! was removed with its log and vote whole, it is the same member as before.
+//! Invariants: both are durable before the node responds *ready*, and a directory holds one id for its whole
+//! lifetime. When invited again, after a leader crash or after being removed with its log and vote intact,
+//! the node returns that id.
 
 use std::sync::Arc;
 
 use mq_protocol::cluster as wire;
 
-use super::{Formation, check_sizes};
+use super::{Bootstrap, check_sizes};
 use crate::config::LATER_IDS;
 use crate::network::local::Local;
 
-impl Formation {
-    /// Answers an invitation. Durable when it is *ready* with an id.
-    pub(crate) async fn invited(
+impl Bootstrap {
+    /// Handles an invitation. A *ready* response with an id means that the id is durable.
+    pub(crate) async fn handle_invite(
         self: &Arc<Self>,
         request: wire::InviteRequest,
         local: &Arc<Local>,
     ) -> wire::InviteResponse {
         let (this, inviting) = (self.clone(), local.clone());
-        let answer = tokio::task::spawn_blocking(move || this.invited_now(&request, &inviting)).await;
-        let refused = answer.unwrap_or_else(|error| Err(error.to_string())).err();
+        let result =
+            tokio::task::spawn_blocking(move || this.handle_invite_blocking(&request, &inviting)).await;
+        let refused = result.unwrap_or_else(|error| Err(error.to_string())).err();
         wire::InviteResponse {
             header: None,
             ready: refused.is_none(),
@@ -30,8 +31,8 @@ impl Formation {
         }
     }
 
-    fn invited_now(&self, request: &wire::InviteRequest, local: &Local) -> Result<(), String> {
-        let _one_at_a_time = self.saving.lock();
+    fn handle_invite_blocking(&self, request: &wire::InviteRequest, local: &Local) -> Result<(), String> {
+        let _guard = self.saving.lock();
         let wire::InviteRequest { header, node, id, identity } = request;
         let uuid = header.as_ref().map_or("", |header| header.group_uuid.as_str());
         let own = self.meta();
@@ -40,7 +41,7 @@ impl Formation {
         }
         if own.group_uuid == uuid && !uuid.is_empty() {
             return match own.node_id {
-                0 => Err("has no id of this group".to_owned()),
+                0 => Err("has no id in this group".to_owned()),
                 _ => Ok(()),
             };
         }
@@ -48,7 +49,7 @@ impl Formation {
             return Err(format!("is node {} of the group {}, not of {uuid}", own.node_id, own.group_uuid));
         }
         if !self.join {
-            return Err("does not wait to be added: start it with --join and an empty folder".to_owned());
+            return Err("is not waiting to be added: start it with --join and an empty directory".to_owned());
         }
         let Some(identity) = identity.as_ref().filter(|_| *id != 0) else { return Ok(()) };
         if identity.cluster != self.cluster || identity.group != self.group || identity.group_uuid != uuid {
@@ -56,7 +57,7 @@ impl Formation {
             return Err(format!("is {}/{}, not {cluster}/{group} of {uuid}", self.cluster, self.group));
         }
         if *id <= LATER_IDS {
-            return Err(format!("{id} is no id of a member that comes later: those are above {LATER_IDS}"));
+            return Err(format!("invalid id {id} for an added member: must be above {LATER_IDS}"));
         }
         check_sizes(identity)?;
         self.become_member(identity, local, Some(*id))

@@ -1,19 +1,21 @@
-//! How a group comes into being, once (D12).
+//! One-time bootstrap of a group.
 //!
 //! ```text
-//! folder made ──► store id ──► identity synced ──► `joined` synced ──► first vote or entry
-//!                              (UUID, list,         (log_storage.rs)
-//!                               sizes)
+//! directory ──► store id ──► identity synced ──► `joined` synced ──► first vote or entry
+//!                            (UUID, members, sizes)
 //! ```
-//! The first of the list proposes the identity when *all* members answer that they are empty and carry the same
-//! list; it syncs its own before it proposes. A member syncs it before it answers *ready*. When all are ready, the
-//! first initialises Raft. What always holds:
-//! - a node without identity whose peer has joined was wiped: it must not vote again under its old number;
-//! - before `joined` a node has neither voted nor stored, so anything up to there may be repeated after a crash;
-//! - a node that is to be added later takes no part in this: with `--join` and a fresh folder it has no id and waits for
-//!   the leader's invitation ([`invited`]), which brings id and identity;
-//! - the same holds for a node with `joined` but no vote and no entry: it was killed between the two. It joins anew,
-//!   else the first one, killed there, would wait for ever for an entry that only itself could propose.
+//! The first member in the list proposes the identity once *all* members report that they are empty and have
+//! the same list. It syncs the identity before proposing, and the others before responding *ready*. Then it
+//! initializes Raft.
+//!
+//! Invariants:
+//! - A node without an identity whose peer has joined was wiped. It must not vote again under its old id.
+//! - Before `joined`, a node has neither voted nor stored an entry, so every earlier step may be repeated
+//!   after a crash.
+//! - A node with `joined` but no vote and no entry crashed in between and joins again. Otherwise the first
+//!   member could wait forever for an entry that only it can propose.
+//! - A node started with `--join` and an empty directory skips bootstrap and waits for the leader's
+//!   invitation ([`join`]).
 
 mod form;
 mod join;
@@ -36,15 +38,15 @@ use crate::network::local::Local;
 
 pub(crate) use form::{Start, form};
 
-/// What this member knows of the group's birth. Exists for the group's whole life here, to answer probes.
+/// This member's bootstrap state. Lives as long as the group, to respond to probes.
 #[derive(Debug)]
-pub(crate) struct Formation {
+pub(crate) struct Bootstrap {
     files: Arc<GroupFiles>,
     cluster: String,
     group: String,
-    /// This node as its own settings have it, without id and store.
+    /// This node's record from its settings, without node id and store id.
     own: wire::Member,
-    /// Fresh, it waits to be added.
+    /// With an empty directory, wait to be added instead of bootstrapping.
     join: bool,
     members: Vec<wire::Member>,
     formed: watch::Sender<bool>,
@@ -52,14 +54,15 @@ pub(crate) struct Formation {
     waiting_for: Mutex<String>,
 }
 
-impl Formation {
-    /// Compares the folder with the settings, and makes its store id when it is new.
+impl Bootstrap {
+    /// Checks the directory against the settings, and creates a store id if it is new.
     pub(crate) fn open(
         files: Arc<GroupFiles>,
         config: &GroupConfig,
         random: &Random,
     ) -> Result<Self, StartError> {
-        // First of all: while an install is open the log's folder may be missing, and nobody wiped it.
+        // Must come first: during an unfinished install the log directory may be missing without having been
+        // wiped.
         mq_store::snapshot::finish_install(&files)?;
         let own = config.me()?;
         let me = if config.join { 0 } else { own.id };
@@ -75,23 +78,23 @@ impl Formation {
                     ..GroupMeta::default()
                 };
                 if has_log(&files)? || files.vote().is_some() {
-                    let gone = IdentityMismatch {
+                    let missing = IdentityMismatch {
                         place: files.meta_path().display().to_string(),
-                        ..mismatch(&files, "identity", "one beside the log", "none")
+                        ..mismatch(&files, "identity", "one for the existing log", "none")
                     };
-                    return Err(gone.into());
+                    return Err(missing.into());
                 }
                 files.save_meta(&meta)?;
                 meta
             }
         };
         if meta.group_uuid.is_empty() && !meta.joined && files.vote().is_none() && meta.node_id != me {
-            // Without a group nothing was promised under the old number.
+            // The node never joined a group, so its id may still change.
             (meta.node_id, meta.node) = (me, config.node_name.clone());
             files.save_meta(&meta)?;
         }
         check_meta(&files, &meta, config, own.id)?;
-        if meta.joined && took_no_part(&files, &meta)? {
+        if meta.joined && never_participated(&files, &meta)? {
             files.update_meta(|meta| meta.joined = false)?;
         }
         let members = config
@@ -121,17 +124,16 @@ impl Formation {
         self.files.clone()
     }
 
-    /// The members of the settings.
+    /// Returns the configured members.
     pub(crate) fn listed(&self) -> Vec<wire::Member> {
         self.members.clone()
     }
 
-    /// This node waits for the leader of a group that exists.
     pub(crate) fn waits_to_be_added(&self) -> bool {
         self.join && self.meta().group_uuid.is_empty()
     }
 
-    /// This node as its own settings have it, with the store of its folder and the id that it has synced.
+    /// Returns this node's record with its persisted node id and store id.
     pub(crate) fn own_record(&self) -> wire::Member {
         let GroupMeta { node_id: id, store_id, .. } = self.meta();
         wire::Member { id, store_id, ..self.own.clone() }
@@ -149,7 +151,7 @@ impl Formation {
         let mut waiting_for = self.waiting_for.lock();
         if *waiting_for != text {
             if !text.is_empty() {
-                tracing::info!(group = %self.group, "waits for {text}");
+                tracing::info!(group = %self.group, "waiting for {text}");
             }
             *waiting_for = text;
         }
@@ -167,7 +169,7 @@ impl Formation {
         })
     }
 
-    pub(crate) fn answer_probe(&self, header: wire::RaftHeader) -> wire::ProbeResponse {
+    pub(crate) fn probe_response(&self, header: wire::RaftHeader) -> wire::ProbeResponse {
         let joined = self.meta().joined;
         wire::ProbeResponse {
             header: Some(header),
@@ -180,23 +182,23 @@ impl Formation {
         }
     }
 
-    /// Takes over a proposed identity; why not, if refused. Durable when it returns `None`.
+    /// Adopts a proposed identity. Returns `None` once it is durable, or the reason for rejecting it.
     pub(crate) async fn accept(
         self: &Arc<Self>,
         identity: wire::GroupIdentity,
         local: &Arc<Local>,
     ) -> Option<String> {
         let (this, local) = (self.clone(), local.clone());
-        let accepted = tokio::task::spawn_blocking(move || this.accept_now(&identity, &local)).await;
+        let accepted = tokio::task::spawn_blocking(move || this.accept_blocking(&identity, &local)).await;
         match accepted {
             Ok(Ok(())) => None,
-            Ok(Err(refused)) => Some(refused),
+            Ok(Err(reason)) => Some(reason),
             Err(error) => Some(error.to_string()),
         }
     }
 
-    fn accept_now(&self, identity: &wire::GroupIdentity, local: &Local) -> Result<(), String> {
-        let _one_at_a_time = self.saving.lock();
+    fn accept_blocking(&self, identity: &wire::GroupIdentity, local: &Local) -> Result<(), String> {
+        let _guard = self.saving.lock();
         let wire::GroupIdentity { cluster, group, group_uuid, members, .. } = identity;
         let names: Vec<_> = self.members.iter().map(|m| m.node.clone()).collect();
         if *cluster != self.cluster || *group != self.group || *members != names {
@@ -217,14 +219,14 @@ impl Formation {
         self.become_member(identity, local, None)
     }
 
-    /// Takes over an identity, durably, and an id with it if it comes later.
+    /// Persists the identity and, for an invited node, its id.
     fn become_member(
         &self,
         identity: &wire::GroupIdentity,
         local: &Local,
         id: Option<NodeId>,
     ) -> Result<(), String> {
-        let taken_over = self.files.update_meta(|meta| {
+        let saved = self.files.update_meta(|meta| {
             meta.group_uuid.clone_from(&identity.group_uuid);
             meta.members.clone_from(&identity.members);
             meta.segment_size = identity.segment_size;
@@ -232,7 +234,7 @@ impl Formation {
             meta.chain_start = crc32c::crc32c(identity.group_uuid.as_bytes());
             meta.node_id = id.unwrap_or(meta.node_id);
         });
-        taken_over.map_err(|e| e.to_string())?;
+        saved.map_err(|e| e.to_string())?;
         local.set_uuid(&identity.group_uuid);
         if let Some(id) = id {
             local.set_me(id);
@@ -245,7 +247,7 @@ impl Formation {
 fn check_sizes(identity: &wire::GroupIdentity) -> Result<(), String> {
     let wire::GroupIdentity { group_uuid, segment_size, frame_limit, .. } = identity;
     if group_uuid.is_empty() || *frame_limit > MAX_FRAME || *segment_size < u64::from(*frame_limit) {
-        return Err(format!("refuses segment size {segment_size}, frame limit {frame_limit}"));
+        return Err(format!("invalid identity: segment size {segment_size}, frame limit {frame_limit}"));
     }
     Ok(())
 }
@@ -264,9 +266,9 @@ fn own_record(own: &MemberConfig) -> wire::Member {
     }
 }
 
-/// Neither a vote nor an entry was ever durable here, so nobody was told anything: a vote of term 1 or above is
-/// synced before the first answer to a candidate or leader, and before an own candidacy.
-fn took_no_part(files: &Arc<GroupFiles>, meta: &GroupMeta) -> Result<bool, StoreError> {
+/// Returns whether no vote or entry was ever durable here. Then the node has made no promise, because it
+/// syncs a vote before it campaigns or first responds to a candidate or leader.
+fn never_participated(files: &Arc<GroupFiles>, meta: &GroupMeta) -> Result<bool, StoreError> {
     if files.vote().as_ref().and_then(vote::from_record).is_some() {
         return Ok(false);
     }
@@ -284,10 +286,9 @@ fn took_no_part(files: &Arc<GroupFiles>, meta: &GroupMeta) -> Result<bool, Store
     Ok(empty)
 }
 
-/// There is something in the log's folder.
 fn has_log(files: &GroupFiles) -> Result<bool, StoreError> {
-    let folder = files.dir().join("commitlog");
-    Ok(files.fs().exists(&folder)? && !files.fs().read_dir(&folder)?.is_empty())
+    let log_dir = files.dir().join("commitlog");
+    Ok(files.fs().exists(&log_dir)? && !files.fs().read_dir(&log_dir)?.is_empty())
 }
 
 fn mismatch(
@@ -320,21 +321,21 @@ fn check_meta(
         return Err(mismatch(files, "node id", me, meta.node_id).into());
     }
     let names = config.member_names();
-    // The list that gave the first members their numbers says nothing of those that came later.
+    // The bootstrap member list does not apply to members added later.
     if !later && !meta.group_uuid.is_empty() && meta.members != names {
         let found = format!("[{}]", meta.members.join(", "));
         return Err(mismatch(files, "member list", format!("[{}]", names.join(", ")), found).into());
     }
-    // A member that voted and was killed before its first entry has an empty folder, but it has one.
-    let folder = files.fs().exists(&files.dir().join("commitlog"))?;
-    if meta.joined && (files.vote().is_none() || !folder) {
+    // A member that voted and crashed before its first entry has a log directory, although an empty one.
+    let log_dir = files.fs().exists(&files.dir().join("commitlog"))?;
+    if meta.joined && (files.vote().is_none() || !log_dir) {
         let (name, found) =
             if files.vote().is_none() { ("raft/vote", "no vote") } else { ("commitlog", "no log") };
-        let gone = IdentityMismatch {
+        let missing = IdentityMismatch {
             place: files.dir().join(name).display().to_string(),
             ..mismatch(files, "content", "vote and log of a member", found)
         };
-        return Err(gone.into());
+        return Err(missing.into());
     }
     Ok(())
 }

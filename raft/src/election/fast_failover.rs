@@ -1,9 +1,9 @@
-//! The fast path to a new leader when the old one's process has died (D10).
+//! Fast failover after the leader's process dies.
 //!
-//! A follower whose control connection to the leader closed, and to which a new connection is refused, asks the
-//! other voters. If it and those who saw the same are a majority of *all* voters, the one of them with the longest
-//! log starts an election that bypasses the voters' lease. A wrong guess costs an election, never safety: leases
-//! guard nothing here but peace.
+//! When a follower's control connection to the leader closes and reconnecting fails with `ECONNREFUSED`, it
+//! polls the other voters. If a majority of *all* voters observed the same, the one with the longest log
+//! starts an election that bypasses the leader lease. A false positive costs an election but not safety: the
+//! lease only prevents disruption.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,85 +18,84 @@ use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
 use crate::types::{LogId, Members, Node, Raft, Vote};
 
-/// A yes is void after this time.
-const VALID: Duration = Duration::from_millis(100);
-/// An asked voter may notice a moment later.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// The next candidate waits this long for the one before it.
-const NEXT: Duration = Duration::from_millis(50);
+const CONFIRMATION_TTL: Duration = Duration::from_millis(100);
+/// Time that a polled voter waits to detect the failure itself.
+const DETECTION_GRACE: Duration = Duration::from_millis(50);
+/// Delay between successive candidates.
+const CANDIDATE_DELAY: Duration = Duration::from_millis(50);
 
-/// A voter's answer: is the leader of `vote` gone for this one as well, and how long is its log?
+/// Returns whether this voter also saw the leader of `vote` die, and its last log id.
 pub(crate) async fn confirm_gone(endpoint: &Endpoint, raft: &Raft, vote: Vote) -> (bool, Option<LogId>) {
     let leader = vote.leader_id.voted_for;
     let same = |raft: &Raft| current(raft).vote == vote;
     let gone = leader != endpoint.local.me()
         && same(raft)
-        && endpoint.presence.wait_gone(leader, VALID, PATIENCE).await
+        && endpoint.presence.wait_gone(leader, CONFIRMATION_TTL, DETECTION_GRACE).await
         && same(raft);
     (gone, endpoint.last())
 }
 
-/// Waits for the leader's process to go, for the group's whole life.
+/// Attempts a fast election whenever a peer's process dies.
 pub(crate) async fn watch(endpoint: Arc<Endpoint>, raft: Raft) {
     let mut changes = endpoint.presence.changes();
     while changes.changed().await.is_ok() {
         let gone = *changes.borrow_and_update();
         if let Some(gone) = gone
-            && let Err(why) = replace(&endpoint, &raft, gone).await
+            && let Err(reason) = try_campaign(&endpoint, &raft, gone).await
         {
-            tracing::debug!(group = %endpoint.local.group, "node {gone} is gone, no fast election: {why}");
+            tracing::debug!(group = %endpoint.local.group, peer = gone, reason, "peer is down; skipping fast election");
         }
     }
 }
 
-struct Situation {
+struct ElectionState {
     vote: Vote,
     leader: Option<NodeId>,
     members: Members,
 }
 
-fn current(raft: &Raft) -> Situation {
+fn current(raft: &Raft) -> ElectionState {
     use openraft::async_runtime::watch::WatchReceiver;
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
-    Situation {
+    ElectionState {
         vote: metrics.vote,
         leader: metrics.current_leader,
         members: metrics.membership_config.membership().clone(),
     }
 }
 
-async fn replace(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Result<(), &'static str> {
-    let Situation { vote, leader, members } = current(raft);
+async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Result<(), &'static str> {
+    let ElectionState { vote, leader, members } = current(raft);
     let me = endpoint.local.me();
     let voters: Vec<_> = members.voter_ids().collect();
     if leader != Some(gone) || !vote.committed || vote.leader_id.voted_for != gone {
         return Err("it was not the leader");
     }
     if !voters.contains(&me) {
-        return Err("this node has no vote");
+        return Err("this node is not a voter");
     }
     if !endpoint.log_is_intact() {
-        return Err("the log is damaged here");
+        return Err("the local log is corrupt or incomplete");
     }
     let last = endpoint.last();
     let others = members.nodes().filter(|(id, _)| voters.contains(id) && **id != me && **id != gone);
-    let asked = others.map(|(id, node)| ask(endpoint, *id, node, vote, last));
-    let answers = futures::future::join_all(asked).await;
-    let answered = Instant::now();
-    let mut agreeing: Vec<_> = answers.into_iter().flatten().collect();
+    let requests = others.map(|(id, node)| request_confirmation(endpoint, *id, node, vote, last));
+    let responses = futures::future::join_all(requests).await;
+    let confirmed_at = Instant::now();
+    let mut agreeing: Vec<_> = responses.into_iter().flatten().collect();
     agreeing.push((me, last));
     if agreeing.len() <= voters.len() / 2 {
-        return Err("no majority saw it");
+        return Err("no quorum confirmed the failure");
     }
-    tokio::time::sleep(NEXT * rank(&agreeing, me)).await;
-    if answered.elapsed() > VALID {
-        return Err("the answers are void");
+    tokio::time::sleep(CANDIDATE_DELAY * rank(&agreeing, me)).await;
+    if confirmed_at.elapsed() > CONFIRMATION_TTL {
+        return Err("the confirmations expired");
     }
     if current(raft).vote != vote {
-        return Err("another vote came first");
+        return Err("the vote changed");
     }
-    tracing::info!(group = %endpoint.local.group, "node {gone}, leader of {vote}, is gone: standing for election");
+    tracing::info!(group = %endpoint.local.group, leader = gone, %vote, "leader is down; starting an election");
     match raft.handle_transfer_leader(TransferLeaderRequest::new(vote, me, last)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err("the vote changed, or the log was not flushed in time"),
@@ -104,15 +103,18 @@ async fn replace(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Result<
     }
 }
 
-/// 0 for the longest log, ties to the lowest id.
+/// Returns this node's position among the candidates: longest log first, then lowest id.
 fn rank(agreeing: &[(NodeId, Option<LogId>)], me: NodeId) -> u32 {
     let mut order: Vec<_> = agreeing.iter().collect();
     order.sort_by(|(a, a_last), (b, b_last)| b_last.cmp(a_last).then(a.cmp(b)));
-    order.iter().position(|(id, _)| *id == me).map_or(0, |place| u32::try_from(place).unwrap_or(u32::MAX))
+    order
+        .iter()
+        .position(|(id, _)| *id == me)
+        .map_or(0, |position| u32::try_from(position).unwrap_or(u32::MAX))
 }
 
-/// The member and the end of its log, if it says yes in time.
-async fn ask(
+/// Returns the member and its last log id if it confirms the failure in time.
+async fn request_confirmation(
     endpoint: &Endpoint,
     member: NodeId,
     node: &Node,
@@ -128,13 +130,13 @@ async fn ask(
         vote: Some(convert::vote_to_wire(&vote)),
         last: last.as_ref().map(convert::log_id_to_wire),
     };
-    let call = async {
+    let rpc = async {
         endpoint.faults.pass(member).await;
         endpoint.peers.get(&node.raft_address).ok()?.control().leader_gone(request).await.ok()
     };
-    let answer = tokio::time::timeout(PATIENCE + NEXT, call).await.ok()??.into_inner();
-    let wire::LeaderGoneResponse { header, gone, last } = answer;
-    endpoint.local.check_answer(header.as_ref(), member, Uuid::Equal).ok()?;
+    let response = tokio::time::timeout(DETECTION_GRACE + CANDIDATE_DELAY, rpc).await.ok()??.into_inner();
+    let wire::LeaderGoneResponse { header, gone, last } = response;
+    endpoint.local.check_response(header.as_ref(), member, Uuid::Equal).ok()?;
     let last = last.as_ref().map(convert::log_id_from_wire);
     #[cfg(feature = "testkit")]
     if gone {
@@ -148,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_log_stands_first_and_ties_go_to_the_lowest_id() {
+    fn candidates_rank_by_log_length_then_id() {
         let at = |term, index| Some(LogId::new_term_index(term, index));
         let agreeing = [(3, at(2, 9)), (1, at(2, 8)), (2, at(2, 9)), (4, None)];
         assert_eq!([2, 3, 1, 4].map(|id| rank(&agreeing, id)), [0, 1, 2, 3]);

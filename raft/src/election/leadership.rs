@@ -1,4 +1,4 @@
-//! Who leads, as a watch: follows Raft's own metrics and says when the leader is *ready*.
+//! Publishes the current leader, and whether it is ready, from Raft's metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,12 @@ use crate::clock::GroupClock;
 use crate::config::NodeId;
 use crate::membership::peers_file;
 use crate::network::endpoint::Endpoint;
-use crate::network::local::Known;
+use crate::network::local::KnownMember;
 use crate::proposer::leader_info;
 use crate::types::Raft;
 use crate::view::Leadership;
 
-/// Runs until Raft ends.
+/// Runs until Raft stops.
 pub(crate) async fn follow(
     raft: Raft,
     me: NodeId,
@@ -28,7 +28,7 @@ pub(crate) async fn follow(
     let mut data = raft.data_metrics();
     let mut saved = None;
     loop {
-        let now = present(&raft, me);
+        let now = current(&raft, me);
         clock.set_voters(voters(&raft), me);
         clock.set_leading(now.me);
         let settled = !now.me || now.ready;
@@ -42,11 +42,11 @@ pub(crate) async fn follow(
             );
             leadership.send_replace(now);
         }
-        remember_members(&raft, &endpoint, &mut saved).await;
+        update_members(&raft, &endpoint, &mut saved).await;
         let changed = if settled {
             server.changed().await
         } else {
-            // Waits for the own term's first entry to be applied.
+            // Wait for the first entry of this term to be applied.
             tokio::select! {
                 changed = server.changed() => changed,
                 changed = data.changed() => changed,
@@ -59,26 +59,25 @@ pub(crate) async fn follow(
     }
 }
 
-pub(crate) fn present(raft: &Raft, me: NodeId) -> Leadership {
+pub(crate) fn current(raft: &Raft, me: NodeId) -> Leadership {
     let server = raft.server_metrics().borrow_watched().clone();
     let applied = raft.data_metrics().borrow_watched().last_applied;
     let term = server.vote.leader_id.term;
     let members = server.membership_config.membership();
     let leader = server.current_leader.and_then(|id| members.get_node(&id).map(|node| leader_info(id, node)));
     let is_me = server.state == ServerState::Leader && server.current_leader == Some(me);
-    // The first entry of a leader's term is its blank one: applied means that a quorum has it.
+    // A leader's first entry is blank. Once it is applied, a quorum has it.
     let ready = is_me && applied.is_some_and(|id| id.leader_id.term == term);
     Leadership { term: Term(term), leader, me: is_me, ready }
 }
 
-/// Whose wall clocks count for the due time.
 fn voters(raft: &Raft) -> BTreeSet<NodeId> {
     let server = raft.server_metrics().borrow_watched().clone();
     server.membership_config.membership().voter_ids().collect()
 }
 
-/// From now on a member must come with the store that the membership names, and is reached where it says.
-async fn remember_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTreeMap<NodeId, Known>>) {
+/// Updates the store ids and addresses that the network layer uses, and the peers file.
+async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTreeMap<NodeId, KnownMember>>) {
     let server = raft.server_metrics().borrow_watched().clone();
     let members = server.membership_config.membership().clone();
     let known = peers_file::known(&members);
@@ -86,12 +85,12 @@ async fn remember_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<B
         return;
     }
     endpoint.local.set_members(known.clone());
-    // One member has nobody to ask.
+    // A single member has no peer to repair from.
     if known.len() > 1 {
-        let files = endpoint.formation.files();
+        let files = endpoint.bootstrap.files();
         let save = tokio::task::spawn_blocking(move || peers_file::save(&files, &members));
         if let Ok(Err(error)) = save.await {
-            tracing::warn!(group = %endpoint.local.group, "the list of members is not written: {error}");
+            tracing::warn!(group = %endpoint.local.group, %error, "failed to write the peers file");
         }
     }
     *saved = Some(known);

@@ -1,7 +1,8 @@
-//! Handing over leadership: only to a member that has the whole log, and only as a whole.
+//! Leadership transfer.
 //!
-//! openraft's transfer is sticky: the old leader refuses writes until some other node wins. So it waits for a target
-//! that answers and is nearly current, then refuses new proposals until that one has the rest, and only then tells it.
+//! openraft's transfer cannot be cancelled: the old leader rejects writes until another node wins. So the
+//! leader waits for a responsive target that is nearly caught up, blocks proposals until the target has the
+//! whole log, and only then starts the transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,27 +17,27 @@ use crate::context::Context;
 use crate::error::TransferError;
 use crate::types::Raft;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
-/// Proposals are refused at most so long for a target that does not get the rest of the log.
-const CLOSED_MAX: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Longest time that proposals are blocked while the target catches up.
+const MAX_BLOCK: Duration = Duration::from_millis(1_500);
 
-/// While one lives, nothing new is proposed.
-struct Closed(Arc<AtomicUsize>);
+/// Blocks new proposals until dropped.
+struct ProposalBlock(Arc<AtomicUsize>);
 
-impl Closed {
-    fn close(count: &Arc<AtomicUsize>) -> Self {
+impl ProposalBlock {
+    fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count.clone())
     }
 }
 
-impl Drop for Closed {
+impl Drop for ProposalBlock {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Hands over to `target`, or to the best member, and waits until another one leads.
+/// Transfers leadership to `target`, or to the best candidate, and waits until another member leads.
 pub(crate) async fn transfer_leadership(
     cx: &Context,
     target: Option<NodeId>,
@@ -53,9 +54,10 @@ pub(crate) async fn transfer_leadership(
         let leads = crate::proposer::has_quorum(raft, cx.config.timers.election_max);
         return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
     }
-    chosen_by(deadline, || choose(raft, cx, target, cx.config.limits.apply_lag)).await?;
-    let _closed = Closed::close(&cx.proposal_blocks);
-    let chosen = chosen_by(deadline.min(Instant::now() + CLOSED_MAX), || choose(raft, cx, target, 0)).await?;
+    wait_for_target(deadline, || choose(raft, cx, target, cx.config.limits.apply_lag)).await?;
+    let _block = ProposalBlock::new(&cx.proposal_blocks);
+    let chosen =
+        wait_for_target(deadline.min(Instant::now() + MAX_BLOCK), || choose(raft, cx, target, 0)).await?;
     raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
     let moved = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
     match tokio::time::timeout_at(deadline, moved).await {
@@ -66,22 +68,22 @@ pub(crate) async fn transfer_leadership(
     }
 }
 
-/// Looks until there is a target.
-async fn chosen_by(
+async fn wait_for_target(
     deadline: Instant,
     choose: impl Fn() -> Result<NodeId, TransferError>,
 ) -> Result<NodeId, TransferError> {
     loop {
         match choose() {
-            Err(TransferError::NoTarget(_)) if Instant::now() + LOOK_AGAIN <= deadline => {
-                tokio::time::sleep(LOOK_AGAIN).await
+            Err(TransferError::NoTarget(_)) if Instant::now() + POLL_INTERVAL <= deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
             }
             chosen => return chosen,
         }
     }
 }
 
-/// A voter that answers, lacks at most `lag` entries and is fit to lead; data members before witnesses, then who answered last.
+/// Picks a responsive, eligible voter that lags by at most `lag` entries. Prefers data members to witnesses,
+/// then the most recent response.
 fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
     let metrics = raft.metrics().borrow_watched().clone();
     let Some(replication) = &metrics.replication else {
@@ -89,7 +91,7 @@ fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result
     };
     let membership = metrics.membership_config.membership();
     let (endpoint, last) = (&cx.endpoint, metrics.last_log_index.unwrap_or(0));
-    let silence = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
+    let ack_age = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
     let current = membership
         .voter_ids()
         .filter(|id| *id != endpoint.local.me() && !endpoint.unfit.is(*id))
@@ -98,12 +100,12 @@ fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result
             let matched = replication.get(id).and_then(|matched| matched.as_ref());
             matched.is_some_and(|matched| last.saturating_sub(matched.index) <= lag)
         })
-        .filter(|id| silence(id).is_some_and(|silence| silence < cx.config.timers.election_max));
+        .filter(|id| ack_age(id).is_some_and(|ack_age| ack_age < cx.config.timers.election_max));
     let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
-    current.min_by_key(|id| (role(id) != Role::Data, silence(id))).ok_or_else(|| {
-        let whom = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
+    current.min_by_key(|id| (role(id) != Role::Data, ack_age(id))).ok_or_else(|| {
+        let target = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
         TransferError::NoTarget(format!(
-            "{whom} has not matched entry {last}, does not answer, or is not fit to lead"
+            "{target} has not matched entry {last}, is unresponsive, or is not eligible to lead"
         ))
     })
 }

@@ -9,21 +9,12 @@
 //! - the end of the longest log, once all voters have responded. An entry beyond it was not committed, unless a majority had
 //!   synced it and lost it. Then the group waits for an operator.
 
-use std::time::Duration;
-
 use mq_protocol::cluster as wire;
-use mq_store::commit_log::CommitLog;
 use mq_store::seeded::{self, Bug};
-use mq_store::{EntryId, LostTail, StoreError};
+use mq_store::{EntryId, LostTail};
 use parking_lot::Mutex;
 
 use crate::config::NodeId;
-use crate::context::Context;
-use crate::error::MemberError;
-use crate::network::vote_probe::probe;
-use crate::types::Raft;
-
-const RETRY: Duration = Duration::from_millis(100);
 
 /// The restriction on this member's votes, if there is one.
 #[derive(Debug, Default)]
@@ -74,7 +65,7 @@ impl VoteGuard {
         ))
     }
 
-    fn update(&self, verdict: Verdict) {
+    pub(super) fn update(&self, verdict: Verdict) {
         let mut restriction = self.0.lock();
         let Some(restriction) = restriction.as_mut() else { return };
         restriction.waiting_for = match verdict {
@@ -90,15 +81,15 @@ impl VoteGuard {
 
 /// One voter's log.
 #[derive(Clone, Copy, Debug, Default)]
-struct Report {
-    last: Option<EntryId>,
-    lost_synced: Option<EntryId>,
+pub(super) struct Report {
+    pub last: Option<EntryId>,
+    pub lost_synced: Option<EntryId>,
     /// The term in which it leads.
-    leads: Option<u64>,
+    pub leads: Option<u64>,
 }
 
 impl Report {
-    fn from_wire(member: NodeId, response: &wire::VoteResponse) -> Self {
+    pub(super) fn from_wire(member: NodeId, response: &wire::VoteResponse) -> Self {
         let id = |id: wire::LogId| EntryId::new(id.term, id.index);
         Self {
             last: response.last.map(id),
@@ -110,7 +101,7 @@ impl Report {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     /// A log that reaches this entry has every committed entry that was lost here.
     Covered(Option<EntryId>),
     /// These voters may have the only intact copy.
@@ -120,7 +111,7 @@ enum Verdict {
 }
 
 /// Decides from the reports of all voters, by name. `term` is the latest term this member had seen when it started.
-fn decide(voters: &[(String, Option<Report>)], term: u64) -> Verdict {
+pub(super) fn decide(voters: &[(String, Option<Report>)], term: u64) -> Verdict {
     let reports = || voters.iter().filter_map(|(_, report)| *report);
     if let Some(leader) = reports().find(|report| report.leads >= Some(term)) {
         return Verdict::Covered(leader.last);
@@ -135,77 +126,6 @@ fn decide(voters: &[(String, Option<Report>)], term: u64) -> Verdict {
         return Verdict::Lost;
     }
     Verdict::Covered(longest)
-}
-
-/// Asks all voters for their logs.
-async fn survey(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String, Option<Report>)> {
-    let endpoint = &cx.endpoint;
-    let mut voters = crate::status::running(&cx.config, endpoint, raft, log, &Default::default()).members;
-    // A log without a membership has no voters; then these are the members from the settings.
-    if voters.iter().any(|member| member.voter) {
-        voters.retain(|member| member.voter);
-    }
-    if voters.is_empty() {
-        return vec![("the leader".to_owned(), None)];
-    }
-    let reports = voters.into_iter().map(|voter| async move {
-        if voter.id == endpoint.local.me() {
-            let (last, lost_synced) = (log.last().or(log.purged()), endpoint.vote_guard.lost_synced());
-            return (voter.node, Some(Report { last, lost_synced, leads: None }));
-        }
-        let response = probe(endpoint, voter.id, &voter.raft_address, cx.config.timers.election_max).await;
-        (voter.node, response.map(|response| Report::from_wire(voter.id, &response)))
-    });
-    futures::future::join_all(reports).await
-}
-
-/// Runs until the restriction is lifted.
-pub(crate) async fn resolve(cx: &Context, raft: Raft, log: CommitLog) {
-    let (guard, group) = (&cx.endpoint.vote_guard, &cx.config.group);
-    let term = cx.files.vote().map_or(0, |vote| vote.term);
-    let mut logged = None;
-    while guard.is_active() {
-        guard.update(decide(&survey(cx, &raft, &log).await, term));
-        if guard.is_active() && guard.allows(log.watermark().flushed()) {
-            if lift(cx).await.is_ok() {
-                tracing::info!(%group, "the log is complete again; this member votes normally");
-            }
-            return;
-        }
-        if let Some(reason) = guard.waiting_for().filter(|reason| logged.as_ref() != Some(reason)) {
-            tracing::warn!(%group, "waiting for {reason}");
-            logged = Some(reason);
-        }
-        tokio::time::sleep(RETRY).await;
-    }
-}
-
-/// Deletes the durable record, then lets the member vote and campaign. A failed write stops the group.
-async fn lift(cx: &Context) -> Result<(), StoreError> {
-    let (files, fatal, endpoint) = (cx.files.clone(), cx.fatal.clone(), cx.endpoint.clone());
-    let lifted = tokio::task::spawn_blocking(move || {
-        files.update_meta(|meta| meta.lost_tail = None).inspect_err(|error| fatal.raise_store(error))?;
-        endpoint.vote_guard.load(None);
-        endpoint.damage.recheck();
-        Ok(())
-    });
-    lifted.await.unwrap_or(Err(StoreError::Stopped))
-}
-
-/// Lifts the restriction at an operator's request.
-pub(crate) async fn accept_data_loss(cx: &Context) -> Result<(), MemberError> {
-    if cx.stopped() {
-        return Err(MemberError::Stopped);
-    }
-    let Some(reason) = cx.endpoint.vote_guard.waiting_for() else {
-        let node = &cx.config.node_name;
-        return Err(MemberError::Refused(match cx.endpoint.damage.waiting_for() {
-            Some(reason) => format!("{node} has not truncated its log; it waits for {reason}"),
-            None => format!("{node} is not waiting for lost log entries"),
-        }));
-    };
-    tracing::warn!(group = %cx.config.group, "an operator accepted data loss; no longer waiting for {reason}");
-    lift(cx).await.map_err(|_| MemberError::Stopped)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Administration of members, on the API port of both servers. Decided by the leader; another member says who that is.
+//! The membership admin service on the API port of both servers. Followers respond with the leader's address.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,18 +15,17 @@ use crate::config::NodeId;
 use crate::error::{MemberError, TransferError};
 use crate::group::RaftGroup;
 
-/// The group of that name; of an empty one, the only group.
+/// Looks up a group by name. An empty name selects the only group.
 pub type FindGroup = Arc<dyn Fn(&str) -> Option<RaftGroup> + Send + Sync>;
 
-/// A call without a deadline gets this much time; with one, no more than the second.
-const TIME: Duration = Duration::from_secs(3);
-const TIME_MAX: Duration = Duration::from_secs(30);
-/// The answer leaves this long before the deadline.
-const ANSWER_MARGIN: Duration = Duration::from_millis(50);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time reserved for sending the response before the deadline.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The service for the groups that `find` knows.
+/// Creates the service for the groups that `find` resolves.
 pub fn member_admin(find: FindGroup) -> MemberAdminServer<MemberAdminApi> {
     MemberAdminServer::new(MemberAdminApi { find })
 }
@@ -36,49 +35,49 @@ pub struct MemberAdminApi {
     find: FindGroup,
 }
 
-/// What a call came to: the member and the entry that changed it.
-type Done = Result<(NodeId, LogIndex), Refused>;
+/// The affected member and the index of the membership entry.
+type AdminResult = Result<(NodeId, LogIndex), AdminError>;
 
-enum Refused {
+enum AdminError {
     Member(MemberError),
     Transfer(TransferError),
     NoGroup(String),
     BadRequest(&'static str),
 }
 
-impl From<MemberError> for Refused {
+impl From<MemberError> for AdminError {
     fn from(error: MemberError) -> Self {
         Self::Member(error)
     }
 }
 
-impl From<TransferError> for Refused {
+impl From<TransferError> for AdminError {
     fn from(error: TransferError) -> Self {
         Self::Transfer(error)
     }
 }
 
 impl MemberAdminApi {
-    fn group(&self, name: &str) -> Result<RaftGroup, Refused> {
-        (self.find)(name).ok_or_else(|| Refused::NoGroup(name.to_owned()))
+    fn group(&self, name: &str) -> Result<RaftGroup, AdminError> {
+        (self.find)(name).ok_or_else(|| AdminError::NoGroup(name.to_owned()))
     }
 }
 
-fn deadline(headers: &MetadataMap) -> Result<Instant, Refused> {
-    let time = match headers.get(headers::TIMEOUT) {
-        None => TIME,
+fn deadline(headers: &MetadataMap) -> Result<Instant, AdminError> {
+    let timeout = match headers.get(headers::TIMEOUT) {
+        None => DEFAULT_TIMEOUT,
         Some(value) => {
-            let time = value.to_str().ok().and_then(parse_timeout);
-            time.ok_or(Refused::BadRequest("grpc-timeout cannot be read"))?.min(TIME_MAX)
+            let timeout = value.to_str().ok().and_then(parse_timeout);
+            timeout.ok_or(AdminError::BadRequest("invalid grpc-timeout"))?.min(MAX_TIMEOUT)
         }
     };
-    Ok(Instant::now() + time.saturating_sub(ANSWER_MARGIN.min(time / 4)))
+    Ok(Instant::now() + timeout.saturating_sub(RESPONSE_MARGIN.min(timeout / 4)))
 }
 
-fn given(address: &str) -> Result<&str, Refused> {
+fn check_address(address: &str) -> Result<&str, AdminError> {
     match address.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(address),
-        _ => Err(Refused::BadRequest("the Raft address is not host:port")),
+        _ => Err(AdminError::BadRequest("the Raft address is not host:port")),
     }
 }
 
@@ -86,17 +85,18 @@ fn result(code: Code, message: impl ToString, changed: bool) -> Option<wire::Adm
     Some(wire::AdminResult { code: code as i32, message: message.to_string(), changed })
 }
 
-/// A refusal as a code: 50002 ask the leader, 42900 later, 42800 as the group is now never, 50400 unknown.
-fn code_of(refused: &Refused) -> Code {
-    let error = match refused {
-        Refused::Member(error) => error,
-        Refused::Transfer(TransferError::NotLeader { .. } | TransferError::Stopped) => {
+/// Maps an error to its code: 50002 retry at the leader, 42900 retry later, 42800 invalid in the current
+/// state, 50400 outcome unknown.
+fn error_code(error: &AdminError) -> Code {
+    let error = match error {
+        AdminError::Member(error) => error,
+        AdminError::Transfer(TransferError::NotLeader { .. } | TransferError::Stopped) => {
             return Code::HaNotAvailable;
         }
-        Refused::Transfer(TransferError::NoTarget(_)) => return Code::TooManyRequests,
-        Refused::Transfer(TransferError::Deadline) => return Code::ProxyTimeout,
-        Refused::NoGroup(_) => return Code::NotFound,
-        Refused::BadRequest(_) => return Code::BadRequest,
+        AdminError::Transfer(TransferError::NoTarget(_)) => return Code::TooManyRequests,
+        AdminError::Transfer(TransferError::Deadline) => return Code::ProxyTimeout,
+        AdminError::NoGroup(_) => return Code::NotFound,
+        AdminError::BadRequest(_) => return Code::BadRequest,
     };
     match error {
         MemberError::NotLeader { .. } | MemberError::Stopped => Code::HaNotAvailable,
@@ -118,22 +118,22 @@ fn code_of(refused: &Refused) -> Code {
     }
 }
 
-fn answer(done: Done) -> Answer<wire::MemberResponse> {
-    let (id, index) = match done {
+fn respond(outcome: AdminResult) -> RpcResult<wire::MemberResponse> {
+    let (id, index) = match outcome {
         Ok((id, index)) => (id, index.0),
-        Err(refused) => {
-            let code = code_of(&refused);
-            let (text, leader) = match refused {
-                Refused::Member(error) => (error.to_string(), leader_of(error)),
-                Refused::Transfer(error) => {
+        Err(error) => {
+            let code = error_code(&error);
+            let (text, leader) = match error {
+                AdminError::Member(error) => (error.to_string(), leader_hint(error)),
+                AdminError::Transfer(error) => {
                     let leader = match &error {
                         TransferError::NotLeader { leader } => leader.clone(),
                         _ => None,
                     };
                     (error.to_string(), leader)
                 }
-                Refused::NoGroup(name) => (format!("no group {name:?} here"), None),
-                Refused::BadRequest(text) => (text.to_owned(), None),
+                AdminError::NoGroup(name) => (format!("no group {name:?} here"), None),
+                AdminError::BadRequest(text) => (text.to_owned(), None),
             };
             return Ok(Response::new(wire::MemberResponse {
                 result: result(code, text, false),
@@ -146,7 +146,7 @@ fn answer(done: Done) -> Answer<wire::MemberResponse> {
     Ok(Response::new(wire::MemberResponse { result, id, index, leader_address: String::new() }))
 }
 
-fn leader_of(error: MemberError) -> Option<crate::view::LeaderInfo> {
+fn leader_hint(error: MemberError) -> Option<crate::view::LeaderInfo> {
     match error {
         MemberError::NotLeader { leader } => leader,
         _ => None,
@@ -158,7 +158,7 @@ impl MemberAdmin for MemberAdminApi {
     async fn list_members(
         &self,
         request: Request<wire::ListMembersRequest>,
-    ) -> Answer<wire::ListMembersResponse> {
+    ) -> RpcResult<wire::ListMembersResponse> {
         let name = request.into_inner().group;
         let Ok(group) = self.group(&name) else {
             let result = result(Code::NotFound, format!("no group {name:?} here"), false);
@@ -173,81 +173,89 @@ impl MemberAdmin for MemberAdminApi {
         }))
     }
 
-    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::AddMemberRequest { group, node, raft_address } = request.into_inner();
         let added = async {
             if node.is_empty() {
-                return Err(Refused::BadRequest("the node has no name"));
+                return Err(AdminError::BadRequest("the node has no name"));
             }
-            let added = self.group(&group)?.add_learner(&node, given(&raft_address)?, until?).await?;
+            let added =
+                self.group(&group)?.add_learner(&node, check_address(&raft_address)?, deadline_at?).await?;
             Ok((added.id, added.index))
         };
-        answer(added.await)
+        respond(added.await)
     }
 
-    async fn promote_member(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    async fn promote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        answer(async { Ok((id, self.group(&group)?.promote(id, until?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.promote(id, deadline_at?).await?)) }.await)
     }
 
-    async fn demote_member(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    async fn demote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        answer(async { Ok((id, self.group(&group)?.demote(id, until?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.demote(id, deadline_at?).await?)) }.await)
     }
 
-    async fn remove_member(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    async fn remove_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        answer(async { Ok((id, self.group(&group)?.remove(id, until?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.remove(id, deadline_at?).await?)) }.await)
     }
 
     async fn update_member_address(
         &self,
         request: Request<wire::UpdateMemberAddressRequest>,
-    ) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::UpdateMemberAddressRequest { group, id, raft_address } = request.into_inner();
         let changed = async {
-            let index = self.group(&group)?.update_address(id, given(&raft_address)?, until?).await?;
+            let index =
+                self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline_at?).await?;
             Ok((id, index))
         };
-        answer(changed.await)
+        respond(changed.await)
     }
 
     async fn raise_feature_level(
         &self,
         request: Request<wire::RaiseFeatureLevelRequest>,
-    ) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::RaiseFeatureLevelRequest { group, level } = request.into_inner();
-        answer(async { Ok((0, self.group(&group)?.raise_feature_level(level, until?).await?)) }.await)
+        respond(async { Ok((0, self.group(&group)?.raise_feature_level(level, deadline_at?).await?)) }.await)
     }
 
-    async fn accept_data_loss(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
+    async fn accept_data_loss(
+        &self,
+        request: Request<wire::MemberRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
         let wire::MemberRequest { group, id } = request.into_inner();
         let accepted = async {
             let group = self.group(&group)?;
             if group.node_id() != id {
-                return Err(Refused::BadRequest("this node is not the member that the request names"));
+                return Err(AdminError::BadRequest("this node is not the member that the request names"));
             }
             group.accept_data_loss().await?;
             Ok((id, LogIndex(0)))
         };
-        answer(accepted.await)
+        respond(accepted.await)
     }
 
-    async fn transfer_leader(&self, request: Request<wire::MemberRequest>) -> Answer<wire::MemberResponse> {
-        let until = deadline(request.metadata());
+    async fn transfer_leader(
+        &self,
+        request: Request<wire::MemberRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
         let moved = async {
             let group = self.group(&group)?;
-            group.transfer_leadership(Some(id).filter(|id| *id != 0), until?).await?;
+            group.transfer_leadership(Some(id).filter(|id| *id != 0), deadline_at?).await?;
             let leader = group.leadership().borrow().leader.as_ref().map_or(id, |leader| leader.id);
             Ok((leader, LogIndex(0)))
         };
-        answer(moved.await)
+        respond(moved.await)
     }
 }

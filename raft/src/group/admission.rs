@@ -1,4 +1,4 @@
-//! What is proposed, and what is refused before that.
+//! Proposals and their admission control.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,28 +12,29 @@ use tokio::sync::{mpsc, oneshot};
 use super::RaftGroup;
 use crate::context::Running;
 use crate::error::{Lost, ProposeError};
-use crate::proposer::{Call, Claim, Proposed, has_quorum};
+use crate::proposer::{Claim, ProposalRequest, Proposed, has_quorum};
 
 impl RaftGroup {
-    /// Proposes items for `term`. All of one call land in one frame, in order, together with those of other calls.
+    /// Proposes `items` for `term`. They are stored in order in one frame, possibly batched with other
+    /// proposals.
     ///
     /// # Errors
-    /// See [`ProposeError`]; `certainly_not_stored` tells what may be repeated.
+    /// See [`ProposeError`]; `certainly_not_stored` indicates whether a retry is safe.
     pub async fn propose(
         &self,
         term: Term,
         items: Vec<EncodedItem>,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
-        self.inner.cx.endpoint.room.get().map_or(Ok(()), |room| room.propose())?;
-        self.propose_for_room(term, items, deadline).await
+        self.inner.cx.endpoint.capacity.get().map_or(Ok(()), |capacity| capacity.propose())?;
+        self.propose_ignoring_capacity(term, items, deadline).await
     }
 
-    /// As [`Self::propose`], without asking for room: for what makes some.
+    /// Like [`Self::propose`], but skips the capacity check. For commands that free space.
     ///
     /// # Errors
     /// As [`Self::propose`].
-    pub async fn propose_for_room(
+    pub async fn propose_ignoring_capacity(
         &self,
         term: Term,
         items: Vec<EncodedItem>,
@@ -48,21 +49,22 @@ impl RaftGroup {
         }
         self.check_load(&running)?;
         let admitted = self.inner.uncommitted.admit(bytes as u64)?;
-        let (answer, outcome) = oneshot::channel();
+        let (response, outcome) = oneshot::channel();
         let claim = Claim::default();
-        let call = Call { term, items, bytes, admitted, answer, claim: claim.clone() };
-        running.calls.try_send(call).map_err(|e| match e {
+        let request = ProposalRequest { term, items, bytes, admitted, response, claim: claim.clone() };
+        running.requests.try_send(request).map_err(|e| match e {
             mpsc::error::TrySendError::Full(_) => {
                 let limit = self.inner.cx.config.limits.waiting_calls as u64;
-                ProposeError::Busy { what: "waiting calls", value: limit, limit }
+                ProposeError::Busy { what: "queued proposals", value: limit, limit }
             }
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
         self.outcome(&running, &claim, outcome, deadline).await
     }
 
-    /// What comes of a call. One that is in no frame after half of its time is given up: the other half is for what is on the way.
-    /// Half of a short time says nothing, as long as the lease runs that decides whether there is a majority.
+    /// Waits for the result. A request that is still queued after half of its timeout is withdrawn, because
+    /// replication needs the other half. It gets the full timeout if that half does not exceed the lease,
+    /// which decides whether there is a quorum.
     async fn outcome(
         &self,
         running: &Running,
@@ -71,20 +73,21 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         let half = deadline.saturating_duration_since(Instant::now()) / 2;
-        let turn = if half > self.inner.cx.config.timers.election_max { deadline - half } else { deadline };
-        let mut told = tokio::time::timeout_at(turn.into(), &mut outcome).await;
-        if told.is_err() {
+        let batch_deadline =
+            if half > self.inner.cx.config.timers.election_max { deadline - half } else { deadline };
+        let mut result = tokio::time::timeout_at(batch_deadline.into(), &mut outcome).await;
+        if result.is_err() {
             if claim.take() {
                 return Err(if self.has_quorum(running) {
-                    self.frames_on_the_way()
+                    self.backlog_error()
                 } else {
-                    self.no_quorum()
+                    self.quorum_error()
                 });
             }
-            told = tokio::time::timeout_at(deadline.into(), outcome).await;
+            result = tokio::time::timeout_at(deadline.into(), outcome).await;
         }
-        match told {
-            Ok(Ok(Err(ProposeError::NoQuorum))) => Err(self.no_quorum()),
+        match result {
+            Ok(Ok(Err(ProposeError::NoQuorum))) => Err(self.quorum_error()),
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(ProposeError::Unknown(Lost::Stopped)),
             // It is in a frame, which may still be stored.
@@ -92,26 +95,27 @@ impl RaftGroup {
         }
     }
 
-    fn frames_on_the_way(&self) -> ProposeError {
-        let (value, limit) = (self.inner.uncommitted.bytes(), self.inner.uncommitted.in_frames());
-        ProposeError::Busy { what: "bytes that wait for frames on the way", value, limit }
+    fn backlog_error(&self) -> ProposeError {
+        let (value, limit) = (self.inner.uncommitted.bytes(), self.inner.uncommitted.in_flight_limit());
+        ProposeError::Busy { what: "bytes queued behind in-flight frames", value, limit }
     }
 
-    /// Answers that come, but later than the lease allows, tell of disks that are too slow for what is sent to them.
-    fn no_quorum(&self) -> ProposeError {
+    /// Reports overload rather than quorum loss if acknowledgements still arrive, only later than the lease
+    /// allows.
+    fn quorum_error(&self) -> ProposeError {
         let lease = self.inner.cx.config.timers.election_max;
-        if !self.inner.uncommitted.confirmed_within(lease) {
+        if !self.inner.uncommitted.acknowledged_within(lease) {
             return ProposeError::NoQuorum;
         }
         let (value, limit) = (self.inner.uncommitted.bytes(), self.inner.uncommitted.window());
-        ProposeError::Busy { what: "uncommitted bytes of a majority whose answers are late", value, limit }
+        ProposeError::Busy { what: "uncommitted bytes behind a slow quorum", value, limit }
     }
 
     fn has_quorum(&self, running: &Running) -> bool {
         has_quorum(&running.raft, self.inner.cx.config.timers.election_max)
     }
 
-    /// Nothing is proposed unless this node leads that term and is ready.
+    /// Checks that this node is the ready leader of `term`.
     fn admit(&self, term: Term) -> Result<Arc<Running>, ProposeError> {
         if self.inner.cx.stopped() {
             return Err(ProposeError::Stopped);
@@ -130,7 +134,7 @@ impl RaftGroup {
             return Err(ProposeError::NotLeader { leader: None });
         }
         if !self.has_quorum(&running) {
-            return Err(self.no_quorum());
+            return Err(self.quorum_error());
         }
         Ok(running)
     }
@@ -150,7 +154,7 @@ impl RaftGroup {
         };
         if lag > limits.apply_lag {
             let limit = limits.apply_lag;
-            return Err(ProposeError::Busy { what: "entries that wait for apply", value: lag, limit });
+            return Err(ProposeError::Busy { what: "unapplied entries", value: lag, limit });
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use mq_store::LogIndex;
 
 use super::RaftGroup;
 use crate::config::NodeId;
-use crate::election::vote_guard;
+use crate::election::lost_tail;
 use crate::error::MemberError;
 use crate::membership::{Added, Reconfiguration, Step};
 use crate::view::MemberView;
@@ -87,6 +87,6 @@ impl RaftGroup {
     /// # Errors
     /// The member's vote is not restricted, or the group has stopped.
     pub async fn accept_data_loss(&self) -> Result<(), MemberError> {
-        vote_guard::accept_data_loss(&self.inner.cx).await
+        lost_tail::accept_data_loss(&self.inner.cx).await
     }
 }

@@ -1,4 +1,4 @@
-//! One group on this node, as its server uses it.
+//! A group's public handle and its lifecycle on this node.
 
 pub(crate) mod admin;
 mod admission;
@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 
 use self::start::{form_and_start, start_joined};
 use crate::apply::{MakeApply, RetentionFloor};
-use crate::bootstrap::Formation;
-use crate::capacity::Room;
+use crate::bootstrap::Bootstrap;
+use crate::capacity::CapacityCheck;
 use crate::clock::GroupClock;
 use crate::config::{Deps, GroupConfig, NodeId};
 use crate::context::Context;
@@ -41,7 +41,7 @@ use crate::{read, status};
 
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A group that this process takes part in. Clones share it.
+/// A Raft group that this process is a member of. Clones refer to the same group.
 #[derive(Clone)]
 pub struct RaftGroup {
     pub(crate) inner: Arc<Inner>,
@@ -86,11 +86,13 @@ impl Inner {
 }
 
 impl RaftGroup {
-    /// Takes part in the group. A group that is formed runs when this returns; else it returns at once in state
-    /// *waiting*, and the rest happens behind it. So does a member that waits for an intact copy of a corrupt log range.
+    /// Starts this member. If the group is formed, it is running when this returns. Otherwise, or if the
+    /// member needs an intact copy of a corrupt log range, this returns in the waiting state and startup
+    /// continues in the background.
     ///
     /// # Errors
-    /// Settings that cannot work, a folder of another cluster, group or node, damaged files.
+    /// The settings are invalid, the directory belongs to another cluster, group or node, or files are
+    /// corrupt.
     pub async fn start(
         config: GroupConfig,
         transport: Arc<Transport>,
@@ -112,12 +114,12 @@ impl RaftGroup {
         let opened = transport.handle().spawn_blocking(move || {
             mq_store::fs::create_dir_durably(&*fs, &opening.dir)?;
             let files = Arc::new(GroupFiles::open(fs, &opening.dir)?);
-            let formation = Formation::open(files.clone(), &opening, &random)?;
+            let bootstrap = Bootstrap::open(files.clone(), &opening, &random)?;
             let known = peers_file::load(&files);
-            Ok::<_, StartError>((files, Arc::new(formation), known))
+            Ok::<_, StartError>((files, Arc::new(bootstrap), known))
         });
-        let (files, formation, known) = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
-        let meta = formation.meta();
+        let (files, bootstrap, known) = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
+        let meta = bootstrap.meta();
         let clock = GroupClock::new(deps.clock.clone());
         let local = Local::new(
             &config.cluster,
@@ -127,23 +129,20 @@ impl RaftGroup {
             &meta.group_uuid,
             config.limits.max_feature_level,
         );
+        let (rate, ttl) = (config.limits.snapshot_bytes_per_second, config.timers.offer_unused);
+        let offers = Offers::new(deps.random.u64(), rate, ttl);
         let endpoint = Arc::new(Endpoint::new(Parts {
             local: Arc::new(local),
             clock: clock.clone(),
             faults: transport.faults.clone(),
             peers: transport.peers.clone(),
-            formation,
+            bootstrap,
             append_stall: config.timers.append_stall(),
             append_window: config.limits.append_window,
             follower_bytes: config.limits.follower_bytes,
-            offers: Offers::new(
-                deps.random.u64(),
-                config.limits.snapshot_bytes_per_second,
-                config.timers.offer_unused,
-            ),
+            offers,
         }));
         endpoint.local.set_members(known);
-        let uncommitted = Uncommitted::new(config.limits.uncommitted_bytes as u64);
         let cx = Context {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),
             config,
@@ -159,6 +158,7 @@ impl RaftGroup {
             transfers: Transfers::default(),
         };
         let inner = Arc::new(Inner {
+            uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
             deps,
             transport,
             cx,
@@ -166,7 +166,6 @@ impl RaftGroup {
             leader_restore,
             retention: RetentionFloor::default(),
             make_apply,
-            uncommitted,
             lifecycle: tokio::sync::Mutex::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
@@ -180,7 +179,7 @@ impl RaftGroup {
     }
 
     async fn begin(&self, joined: bool) -> Result<(), StartError> {
-        self.inner.spawn(stop::end_on_fatal(self.inner.clone()));
+        self.inner.spawn(stop::stop_on_fatal(self.inner.clone()));
         self.inner.spawn(watchdog::watch(self.inner.clone(), self.inner.transport.clone()));
         let inner = self.inner.clone();
         self.inner.spawn(async move { health::monitor(&inner.cx, &inner.health).await });
@@ -197,24 +196,24 @@ impl RaftGroup {
         started
     }
 
-    /// Asks `room` from now on before anything is proposed or appended here. Once only: a second one changes nothing.
-    pub fn watch_room(&self, room: Arc<dyn Room>) {
-        self.inner.cx.endpoint.room.set(room).ok();
+    /// Sets the capacity check that precedes every proposal and append. Only the first call has an effect.
+    pub fn set_capacity_check(&self, capacity: Arc<dyn CapacityCheck>) {
+        self.inner.cx.endpoint.capacity.set(capacity).ok();
     }
 
-    /// How far the log may be shortened here. Only what is committed may raise it.
+    /// Returns the bound up to which the log may be purged. Only committed commands may raise it.
     #[must_use]
     pub fn retention_floor(&self) -> &RetentionFloor {
         &self.inner.retention
     }
 
-    /// Who leads; changes are seen in order, some may be skipped.
+    /// Subscribes to leadership changes. They arrive in order, but some may be skipped.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.cx.leadership.subscribe()
     }
 
-    /// Everything that a status output needs.
+    /// Returns the status of this member.
     #[must_use]
     pub fn status(&self) -> GroupStatusView {
         let inner = &self.inner;
@@ -237,7 +236,7 @@ impl RaftGroup {
         }
         // A follower serves without the corrupt range.
         let follows = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
-        if let Some(reason) = inner.cx.endpoint.damage.waiting_for().filter(|_| !follows) {
+        if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !follows) {
             view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();
@@ -252,49 +251,50 @@ impl RaftGroup {
         view
     }
 
-    /// The group's lease time now: exact on the leader, carried on elsewhere.
+    /// Returns the group's lease time: exact on the leader, extrapolated elsewhere.
     #[must_use]
     pub fn lease_now(&self) -> u64 {
         self.inner.clock.lease_now()
     }
 
-    /// The group's due time now (D17), Unix ms: on the leader the lower median of the voters' wall clocks, carried on by
-    /// its monotonic clock; elsewhere the greatest that a leader told. Never falls on a node while it runs. 0 until a
-    /// majority's clocks were heard. What is decided by it goes into the log as a command.
+    /// Returns the group's due time in Unix ms. On the leader this is the lower median of the voters' wall
+    /// clocks, extrapolated with its monotonic clock; elsewhere it is the highest value received from a
+    /// leader. It never decreases while the node runs and is 0 until a quorum has reported its clocks.
+    /// Decisions based on it must go through the log.
     #[must_use]
     pub fn due_time(&self) -> u64 {
         self.inner.clock.due_now()
     }
 
-    /// The group's log, once it is formed.
+    /// Returns the log, once the group is formed.
     #[must_use]
     pub fn log(&self) -> Option<CommitLog> {
         self.inner.cx.log()
     }
 
-    /// This member.
+    /// Returns this member's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.inner.cx.endpoint.local.me()
     }
 
-    /// The group's UUID; empty while it has none.
+    /// Returns the group's UUID, or an empty string before bootstrap.
     #[must_use]
     pub fn uuid(&self) -> String {
         self.inner.cx.endpoint.local.uuid().to_string()
     }
 
-    /// The group's name.
+    /// Returns the group's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.inner.cx.config.group
     }
 
-    /// Hands leadership to `target`, or to the best member, and waits until another one leads. Nothing is proposed
-    /// from the moment at which that one is nearly current.
+    /// Transfers leadership to `target`, or to the best candidate, and waits until another member leads.
+    /// Proposals are rejected once the target has nearly caught up.
     ///
     /// # Errors
-    /// Not the leader, nobody has the whole log, or not in time.
+    /// This node is not the leader, no target has the whole log, or the deadline passed.
     pub async fn transfer_leadership(
         &self,
         target: Option<NodeId>,

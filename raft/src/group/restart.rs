@@ -1,8 +1,7 @@
-//! A group stopped and started again on its folder while its handle stays valid, for what cannot be done under a
-//! running Raft: installing a snapshot.
+//! Restarts a group in place, keeping its handle valid. A snapshot cannot be installed while Raft is running.
 //!
-//! What always holds: between the end of the old log writer and the opening of the new log nothing of this group has a
-//! file of its log open for writing. A failure on the way stops the group like any other one.
+//! Invariant: between stopping the old log writer and opening the new log, no log file is open for writing.
+//! Any failure stops the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,23 +15,23 @@ use crate::bootstrap::Start;
 use crate::context::{Context, FileChange, Owner};
 use crate::error::StartError;
 
-/// The writer has this long for what is queued: longer is a hanging disk, which ends the process (D11).
+/// Time for the log writer to drain its queue. Exceeding it counts as a hung disk, which ends the process.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Calls that look at the state end within this time.
+/// Time for readers of the state to finish.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl RaftGroup {
-    /// Stops Raft, state and log, lets `change` work on the folder, and starts them again. Calls meanwhile are answered
-    /// as on a node that does not lead. Goes on to its end when the caller does not wait for it.
+    /// Stops Raft, the state and the log, runs `change` on the files, and starts them again. Meanwhile
+    /// requests are handled as on a follower. The restart completes even if the returned future is dropped.
     ///
     /// # Errors
-    /// The group is stopping, not formed, or could not go on; then it has stopped.
+    /// The group is stopping or not formed, or the restart failed and stopped it.
     pub async fn restart_in_place(
         &self,
         change: impl FnOnce(&GroupFiles) -> Result<(), StoreError> + Send + 'static,
     ) -> Result<(), StartError> {
         let inner = self.inner.clone();
-        // Not a task of the group: its end waits for this one.
+        // Not a task of the group: shutdown waits for it instead of aborting it.
         let restarted = self.inner.transport.handle().spawn(restart(inner, change));
         restarted.await.map_err(|e| StartError::Raft(e.to_string()))?
     }
@@ -90,7 +89,7 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     let log = running.log.clone();
     let stopped = tokio::task::spawn_blocking(move || log.stop());
     if tokio::time::timeout(WRITER_TIMEOUT, stopped).await.is_err() {
-        let text = format!("the log writer did not end within {WRITER_TIMEOUT:?}");
+        let text = format!("the log writer did not stop within {WRITER_TIMEOUT:?}");
         let source = std::io::Error::new(std::io::ErrorKind::TimedOut, text);
         let error = StoreError::io("fdatasync", &inner.cx.config.dir, source);
         inner.cx.fatal.raise_store(&error);
@@ -109,19 +108,19 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Closes the state as its last holder. RocksDB writes files while it closes: left to whoever lets go of it last, that would
-/// go on while its folder is moved or opened anew.
+/// Waits for all other references to the state, then closes it. RocksDB writes files while it closes, which
+/// must not overlap with moving or reopening its directory.
 pub(crate) async fn close_state(held: Option<Arc<StateStore>>) {
     let Some(checkpoints) = held else { return };
     let state = checkpoints.state();
-    drop_as_the_last(checkpoints).await;
-    drop_as_the_last(state).await;
+    drop_when_unique(checkpoints).await;
+    drop_when_unique(state).await;
 }
 
-async fn drop_as_the_last<T: ?Sized + Send + Sync + 'static>(held: Arc<T>) {
+async fn drop_when_unique<T: ?Sized + Send + Sync + 'static>(held: Arc<T>) {
     let weak = Arc::downgrade(&held);
     let mut held = Some(held);
-    // Again if a reader has come in between.
+    // Repeat if a reader upgraded a weak reference in between.
     while let Some(last) = held {
         while Arc::strong_count(&last) > 1 {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -1,10 +1,10 @@
-//! From an identity to a running Raft: log, state, apply thread, core.
+//! Starts a member: opens the log and the state, then starts the apply thread and Raft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_store::{CommitLog, GroupMeta, LogIndex, StoreError};
+use mq_store::{CommitLog, GroupMeta, LogIndex, StateStore, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot};
@@ -14,7 +14,7 @@ use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
 use crate::context::Running;
-use crate::election::{fast_failover, leadership, vote_guard};
+use crate::election::{fast_failover, leadership, lost_tail};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
 use crate::log::storage::LogStorage;
 use crate::log::{open_log, repair, vote};
@@ -26,7 +26,7 @@ use crate::snapshot::{purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
 
-/// What a frame needs besides its body: header and padding.
+/// Bytes of header and padding in a frame.
 pub(crate) const FRAME_OVERHEAD: usize = mq_store::FRAME_HEADER_LEN + 8;
 
 /// How long a new Raft core may take to handle its first request.
@@ -46,14 +46,14 @@ pub(crate) async fn start_joined(inner: &Arc<Inner>) -> Result<(), StartError> {
     });
     tokio::select! {
         started = &mut result => started.map_err(raft_error)?,
-        () = inner.cx.endpoint.damage.until_blocked() => {
+        () = inner.cx.endpoint.corruption.until_blocked() => {
             result.close();
             result.try_recv().unwrap_or(Ok(()))
         }
     }
 }
 
-/// Forms the group first, if it is not yet, then starts Raft. Failures are fatal for the group.
+/// Bootstraps the group if necessary, then starts Raft. Failures are fatal for the group.
 pub(crate) async fn form_and_start(inner: Arc<Inner>) {
     let formed = form(&inner.cx.endpoint, &inner.cx.config, &inner.deps.random).await;
     let start = match formed {
@@ -67,15 +67,15 @@ pub(crate) async fn form_and_start(inner: Arc<Inner>) {
             let first = inner.cx.config.members.first();
             first.map_or_else(String::new, |member| format!("{} (to form the group)", member.node))
         }
-        Start::Initialise(..) => String::new(),
+        Start::Initialize(..) => String::new(),
     };
-    inner.cx.endpoint.formation.set_waiting_for(waiting);
+    inner.cx.endpoint.bootstrap.set_waiting_for(waiting);
     if let Err(error) = start_raft(&inner, start).await {
         inner.cx.raise(&error);
     }
 }
 
-/// Opens everything and starts Raft; returns when it runs.
+/// Opens the log and the state, and returns when Raft is running.
 pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), StartError> {
     let Opened { log, storage, apply, machine } = open_repaired(inner).await?;
     let me = inner.cx.endpoint.local.me();
@@ -89,8 +89,8 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let state = checkpoints.as_ref().map(Arc::downgrade).unwrap_or_default();
     let network = Network { endpoint: inner.cx.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
-    let damage = inner.cx.endpoint.damage.clone();
-    log.on_damage(Box::new(move |_| damage.tell()));
+    let corruption = inner.cx.endpoint.corruption.clone();
+    log.on_damage(Box::new(move |_| corruption.report()));
     // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;
@@ -99,16 +99,16 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     };
     await_first_metrics(&raft).await?;
     inner.cx.endpoint.set_raft(raft.clone(), log.clone(), checkpoints.clone());
-    if let Start::Initialise(stores, level) = start {
+    if let Start::Initialize(stores, level) = start {
         let nodes = initial_nodes(&inner.cx.config, &stores, level);
         match raft.initialize(nodes).await {
-            // It was already: a restart in the middle of forming.
+            // `NotAllowed` means already initialized: the node restarted during bootstrap.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(raft_error(error)),
         }
     }
-    let (calls, receiver) = mpsc::channel(inner.cx.config.limits.waiting_calls);
-    let meta = inner.cx.endpoint.formation.meta();
+    let (requests, receiver) = mpsc::channel(inner.cx.config.limits.waiting_calls);
+    let meta = inner.cx.endpoint.bootstrap.meta();
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
     let proposer = Proposer {
         raft: raft.clone(),
@@ -117,9 +117,31 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         uncommitted: inner.uncommitted.clone(),
         body_limit,
         lease: inner.cx.config.timers.election_max,
-        patience: inner.cx.config.timers.heartbeat,
+        max_delay: inner.cx.config.timers.heartbeat,
     };
     inner.spawn_running(proposer.run(receiver));
+    spawn_tasks(inner, &raft, &log, me, checkpoints);
+    let required_level = apply.required_level;
+    inner.cx.set_running(Running {
+        raft,
+        log,
+        requests,
+        apply: tokio::sync::Mutex::new(apply),
+        body_limit,
+        state,
+        required_level,
+    });
+    Ok(())
+}
+
+/// Spawns the background tasks of a Raft instance. Those that borrow the context keep the group alive.
+fn spawn_tasks(
+    inner: &Arc<Inner>,
+    raft: &Raft,
+    log: &CommitLog,
+    me: NodeId,
+    checkpoints: Option<Arc<StateStore>>,
+) {
     inner.spawn_running(leadership::follow(
         raft.clone(),
         me,
@@ -145,21 +167,10 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     ));
     inner.spawn_running({
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
-        async move { vote_guard::resolve(&inner.cx, raft, log).await }
+        async move { lost_tail::resolve(&inner.cx, raft, log).await }
     });
     inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));
     inner.spawn_running(presence::follow(inner.cx.endpoint.clone(), raft.clone()));
-    let required_level = apply.required_level;
-    inner.cx.set_running(Running {
-        raft,
-        log,
-        calls,
-        apply: tokio::sync::Mutex::new(apply),
-        body_limit,
-        state,
-        required_level,
-    });
-    Ok(())
 }
 
 /// Handlers and tasks rely on the metrics, which the core publishes before it handles a request.
@@ -170,23 +181,23 @@ async fn await_first_metrics(raft: &Raft) -> Result<(), StartError> {
         .map_err(raft_error)
 }
 
-/// Opens; ranges of the log that are damaged come from another member first.
+/// Opens the log and the state, repairing corruption from other members.
 async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     // Before anything is opened: a newer format could be mistaken for corruption.
     check_supported(inner.cx.endpoint.local.feature_level(), inner.cx.config.limits.max_feature_level)?;
-    repair::repair_noted(&inner.cx).await?;
+    repair::repair_recorded(&inner.cx).await?;
     for _ in 0..repair::REPAIRS_MAX {
         let opening = inner.clone();
         let opened = inner.transport.handle().spawn_blocking(move || open(&opening));
         match opened.await.map_err(raft_error)? {
             Err(
-                StartError::Store(damage @ StoreError::Damaged { .. })
-                | StartError::Apply(ApplyError::Store(damage @ StoreError::Damaged { .. })),
+                StartError::Store(corruption @ StoreError::Damaged { .. })
+                | StartError::Apply(ApplyError::Store(corruption @ StoreError::Damaged { .. })),
             ) => {
-                repair::repair(&inner.cx, &damage).await?;
+                repair::repair(&inner.cx, &corruption).await?;
             }
-            Err(StartError::Apply(ApplyError::Store(damage @ StoreError::StateDamaged { .. }))) => {
-                recover::recover(inner.clone(), &damage).await?;
+            Err(StartError::Apply(ApplyError::Store(corruption @ StoreError::StateDamaged { .. }))) => {
+                recover::recover(inner.clone(), &corruption).await?;
             }
             opened => return opened,
         }
@@ -219,7 +230,7 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         tracing::warn!(group = %inner.cx.config.group, configured, used, "{key} has no effect: it is fixed when a group is created");
     }
     if files.vote().is_none() {
-        // From now on a missing vote file means a wiped folder.
+        // From now on, a missing vote file means that the directory was wiped.
         let (done, saved) = oneshot::channel();
         log.save_vote(vote::no_vote(meta.node_id), Box::new(move |result| drop(done.send(result))));
         saved.blocking_recv().unwrap_or(Err(StoreError::Stopped))?;
@@ -242,14 +253,14 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         files.clone(),
         inner.clock.clone(),
         inner.cx.fatal.clone(),
-        inner.cx.endpoint.damage.clone(),
+        inner.cx.endpoint.corruption.clone(),
         limits,
     );
     storage.restore_clock()?;
     Ok(Opened { log, storage, apply, machine })
 }
 
-/// A member that has not joined has no entries.
+/// Checks that the log is empty if the member has not joined.
 fn check_unjoined(inner: &Inner, meta: &GroupMeta, log: &CommitLog) -> Result<(), IdentityMismatch> {
     match log.last() {
         Some(last) if !meta.joined => Err(IdentityMismatch {
@@ -303,13 +314,13 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
         election_timeout_max: ms(election_max),
         quorum_loss_probe_interval: Some(ms(quorum_loss_probe)),
         backoff: (*backoff).to_owned(),
-        // The transfer watches its own progress; in all it takes what it takes.
+        // A snapshot transfer detects stalls itself; its total duration is not limited.
         install_snapshot_timeout: 3_600_000,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // On, it would resume an old term and give an id that followers hold to another entry: confirmed data is
-        // lost (tests/scenarios/leader_restore.rs).
+        // A restored leader would resume its old term and reuse an entry id that followers already hold,
+        // losing acknowledged data (see tests/scenarios/leader_restore.rs).
         enable_leader_restore: Some(leader_restore),
         // A member that lost the end of its log gets those entries again; `vote_guard` keeps elections safe meanwhile.
         allow_log_reversion: Some(true),

@@ -1,4 +1,4 @@
-//! The end of a group on this node: asked for, or because it cannot go on.
+//! Stops a group, on request or after a fatal error.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,42 +13,42 @@ use crate::context::Running;
 use crate::election::transfer::transfer_leadership;
 use crate::types::Raft;
 
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftGroup {
-    /// Hands over leadership, then stops Raft, the state (with a last checkpoint) and the log writer.
+    /// Transfers leadership, then stops Raft, the state (with a final checkpoint) and the log writer.
     pub async fn shutdown(&self) {
         let voters = self.inner.cx.running().map_or(0, |running| running.raft.voter_ids().count());
         if self.inner.cx.leadership.borrow().me && voters > 1 {
-            let deadline = tokio::time::Instant::now() + HAND_OVER_TIMEOUT;
+            let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
             if let Err(error) = transfer_leadership(&self.inner.cx, None, deadline).await {
-                tracing::warn!(group = %self.inner.cx.config.group, "leadership is not handed over: {error}");
+                tracing::warn!(group = %self.inner.cx.config.group, %error, "failed to transfer leadership");
             }
         }
-        self.end(true).await;
+        self.stop(true).await;
     }
 
-    /// Stops as a killed process would, as far as that is possible inside one: no hand-over, no last checkpoint.
+    /// Simulates a process kill: stops without a leadership transfer or a final checkpoint.
     #[cfg(feature = "testkit")]
     pub async fn kill(&self) {
         self.inner.transport.deregister(&self.inner.cx.endpoint);
-        self.end(false).await;
+        self.stop(false).await;
     }
 
-    /// Lets Raft's core panic, as a broken promise of its own does.
+    /// Makes the Raft core panic, as a failed internal assertion would.
     #[cfg(feature = "testkit")]
     pub async fn panic_core(&self) {
         if let Some(running) = self.inner.cx.running() {
-            drop(running.raft.external_request(|_| panic!("made to fail")).await);
+            drop(running.raft.external_request(|_| panic!("injected panic")).await);
         }
     }
 
-    async fn end(&self, checkpoint: bool) {
+    async fn stop(&self, checkpoint: bool) {
         let inner = &self.inner;
         if inner.cx.stopping.swap(true, Ordering::AcqRel) {
             return;
         }
-        // A restart in place is finished first: what it starts is ended here.
+        // Wait for a restart in place, then stop the instance that it started.
         let _lifecycle = inner.lifecycle.lock().await;
         let running = inner.cx.take_running();
         let held = running.as_ref().and_then(|running| running.state.upgrade());
@@ -72,8 +72,8 @@ impl RaftGroup {
     }
 }
 
-/// A group that cannot go on leaves the network at once, so that the others elect.
-pub(super) async fn end_on_fatal(inner: Arc<Inner>) {
+/// Leaves the network immediately after a fatal error, so that the other members elect a leader.
+pub(super) async fn stop_on_fatal(inner: Arc<Inner>) {
     loop {
         let Some(running) = inner.cx.running() else {
             tokio::select! {
@@ -84,7 +84,7 @@ pub(super) async fn end_on_fatal(inner: Arc<Inner>) {
         tokio::select! {
             () = inner.cx.fatal.wait() => {}
             error = raft_ended(&running.raft) => {
-                // Another one runs, or is about to: a restart in place.
+                // A restart in place has replaced this instance, or is about to.
                 let same = |now: Arc<Running>| Arc::ptr_eq(&now, &running);
                 if inner.cx.fatal.get().is_none() && !inner.cx.running().is_some_and(same) {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -104,8 +104,8 @@ pub(super) async fn end_on_fatal(inner: Arc<Inner>) {
     }
 }
 
-/// Looks now and then: the metrics themselves change with every entry. A core that panicked says nothing; it only
-/// leaves them without a sender.
+/// Waits until Raft stops and returns the reason. Polls, because the metrics change with every entry. A
+/// panicked core reports no error; it only drops the metrics sender.
 async fn raft_ended(raft: &Raft) -> String {
     let mut metrics = raft.metrics();
     loop {

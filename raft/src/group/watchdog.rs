@@ -1,4 +1,4 @@
-//! A disk that hangs, watched from outside of Raft's core, which hangs with it (D11).
+//! Detects a hung disk. Runs outside the Raft core, which hangs together with the disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,65 +10,69 @@ use crate::context::Owner;
 use crate::election::transfer::transfer_leadership;
 use crate::network::transport::Transport;
 
-const LOOK: Duration = Duration::from_millis(250);
-/// The oldest unflushed write is this old: somebody else shall lead, and a follower says nothing before it is flushed.
-const HAND_OVER: Duration = Duration::from_secs(2);
-/// This old: leave the network, so that the others elect. The process's Raft port serves all its groups, and goes as a whole.
-const SILENCE: Duration = Duration::from_secs(5);
-/// This old: the process ends; its sockets would live on in a hung fdatasync.
-const END: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Age of the oldest unflushed write at which a leader transfers leadership and a follower's heartbeat
+/// responses wait for the disk.
+const TRANSFER_AFTER: Duration = Duration::from_secs(2);
+/// Age at which the node closes its Raft port, for all groups, so that the other members elect a leader.
+const DISCONNECT_AFTER: Duration = Duration::from_secs(5);
+/// Age at which the process exits. Its sockets would otherwise stay open during a hung fdatasync.
+const FAIL_AFTER: Duration = Duration::from_secs(10);
 
-/// How long the oldest write has hung, counted in looks: a process that was frozen did not wait for its disk meanwhile.
+/// Age of the oldest unflushed write, accumulated per poll so that a process pause does not count.
 #[derive(Debug, Default)]
-struct Hang {
+struct Stall {
     write: Option<Instant>,
     age: Duration,
 }
 
-impl Hang {
-    /// One look, `passed` after the one before; `oldest` is when the oldest unflushed write was issued.
-    fn look(&mut self, oldest: Option<Instant>, passed: Duration) -> Duration {
+impl Stall {
+    /// Updates and returns the age. `oldest` is when the oldest unflushed write was issued.
+    fn poll(&mut self, oldest: Option<Instant>, elapsed: Duration) -> Duration {
         let same = oldest.is_some() && oldest == self.write;
-        self.age = if same { self.age + passed.min(LOOK * 2) } else { Duration::ZERO };
+        self.age = if same { self.age + elapsed.min(POLL_INTERVAL * 2) } else { Duration::ZERO };
         self.write = oldest;
         self.age
     }
 }
 
-/// Runs for the group's whole life.
+/// Runs for the lifetime of the group.
 pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
     let cx = owner.context();
-    let (mut hang, mut looked) = (Hang::default(), Instant::now());
-    let mut silenced = false;
-    let mut handing_over: Option<JoinHandle<()>> = None;
+    let (mut stall, mut last_poll) = (Stall::default(), Instant::now());
+    let mut disconnected = false;
+    let mut transfer: Option<JoinHandle<()>> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Some(log) = cx.log() else { continue };
-        let passed = looked.elapsed();
-        looked = Instant::now();
-        let age = hang.look(log.oldest_unflushed(), passed);
-        cx.endpoint.set_disk_hangs(age > HAND_OVER);
-        // Once out of the network there is no way back but a restart, also when the disk answers again.
-        if age > END || (silenced && age < SILENCE) {
-            let text = format!("a write was not flushed for {} s", age.max(SILENCE).as_secs());
+        let elapsed = last_poll.elapsed();
+        last_poll = Instant::now();
+        let age = stall.poll(log.oldest_unflushed(), elapsed);
+        cx.endpoint.set_disk_hangs(age > TRANSFER_AFTER);
+        // A node that left the network must restart, even if the disk recovers.
+        if age > FAIL_AFTER || (disconnected && age < DISCONNECT_AFTER) {
+            let text = format!("a write was not flushed for {} s", age.max(DISCONNECT_AFTER).as_secs());
             let source = std::io::Error::new(std::io::ErrorKind::TimedOut, text);
             cx.fatal.raise_store(&StoreError::io("fdatasync", &cx.config.dir, source));
             return;
         }
-        if age > SILENCE && !silenced {
-            silenced = true;
-            tracing::error!(group = %cx.config.group, "disk hangs for {age:?}: leaving the network");
+        if age > DISCONNECT_AFTER && !disconnected {
+            disconnected = true;
+            tracing::error!(group = %cx.config.group, ?age, "disk is hung; leaving the network");
             cx.endpoint.close();
             transport.leave();
-        } else if age > HAND_OVER
+        } else if age > TRANSFER_AFTER
             && cx.leadership.borrow().me
-            && handing_over.as_ref().is_none_or(JoinHandle::is_finished)
+            && transfer.as_ref().is_none_or(JoinHandle::is_finished)
         {
-            tracing::warn!(group = %cx.config.group, "disk hangs for {age:?}: handing over leadership");
-            // Beside the looks: it waits for a core that may hang, too, and they count the time.
+            tracing::warn!(group = %cx.config.group, ?age, "disk is hung; transferring leadership");
+            // In the background: the transfer waits for the core, which may hang too, and polling must
+            // continue.
             let owner = owner.clone();
-            handing_over = Some(cx.runtime.spawn(async move {
-                transfer_leadership(owner.context(), None, tokio::time::Instant::now() + LOOK * 4).await.ok();
+            transfer = Some(cx.runtime.spawn(async move {
+                transfer_leadership(owner.context(), None, tokio::time::Instant::now() + POLL_INTERVAL * 4)
+                    .await
+                    .ok();
             }));
         }
     }
@@ -79,13 +83,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frozen_process_is_no_hanging_disk() {
-        let (mut hang, write) = (Hang::default(), Instant::now());
-        assert_eq!(hang.look(Some(write), LOOK), Duration::ZERO);
-        assert_eq!(hang.look(Some(write), Duration::from_secs(60)), LOOK * 2);
-        assert_eq!(hang.look(Some(write), LOOK), LOOK * 3);
-        assert_eq!(hang.look(Some(write + LOOK), LOOK), Duration::ZERO);
-        assert_eq!(hang.look(None, LOOK), Duration::ZERO);
-        assert_eq!(hang.look(None, LOOK), Duration::ZERO);
+    fn process_pause_does_not_count_as_disk_stall() {
+        let (mut stall, write) = (Stall::default(), Instant::now());
+        assert_eq!(stall.poll(Some(write), POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall.poll(Some(write), Duration::from_secs(60)), POLL_INTERVAL * 2);
+        assert_eq!(stall.poll(Some(write), POLL_INTERVAL), POLL_INTERVAL * 3);
+        assert_eq!(stall.poll(Some(write + POLL_INTERVAL), POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall.poll(None, POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall.poll(None, POLL_INTERVAL), Duration::ZERO);
     }
 }

@@ -1,37 +1,36 @@
-//! Damage of the log that a read finds while the group runs (D11): another member leads, this one does not stand for
-//! election, and the range is fetched from a member that has it, proven by the chain, while everything else goes on.
+//! Tracks log corruption that reads find at run time.
 //!
-//! What always holds: while a range is noted in `raft/meta` and somebody else could have it, this node starts no election.
+//! The member gives up leadership and keeps following while the range is repaired from a peer. Invariant: it
+//! starts no election while `raft/meta` records a corrupt range that another member could supply.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-/// What all parts of a group share of it.
 #[derive(Debug, Default)]
-pub(crate) struct Damage {
-    /// Ranges are noted, and another member may have them.
+pub(crate) struct Corruption {
+    /// Corrupt ranges are recorded, and another member may have intact copies.
     pub(super) present: AtomicBool,
-    pub(super) told: Notify,
+    pub(super) reported: Notify,
     pub(super) repaired: Notify,
     /// Set while no member supplies a corrupt range.
     blocked: watch::Sender<Option<String>>,
 }
 
-impl Damage {
-    /// A read has found and noted a range.
-    pub(crate) fn tell(&self) {
+impl Corruption {
+    /// Signals that a read found and recorded a corrupt range.
+    pub(crate) fn report(&self) {
         self.present.store(true, Ordering::Release);
-        self.told.notify_one();
+        self.reported.notify_one();
     }
 
-    /// Makes [`mend`], the only task that enables and disables elections, decide again.
+    /// Wakes the repair task, which alone enables and disables elections.
     pub(crate) fn recheck(&self) {
-        self.told.notify_one();
+        self.reported.notify_one();
     }
 
-    /// This node must not lead now.
+    /// Returns whether corruption prevents this node from leading.
     pub(crate) fn present(&self) -> bool {
         self.present.load(Ordering::Acquire)
     }
@@ -51,7 +50,7 @@ impl Damage {
         self.blocked.subscribe().wait_for(Option::is_some).await.ok();
     }
 
-    /// Waits for a repair of anything, at most so long. False: there is nothing that is going to be repaired.
+    /// Waits up to `at_most` for any repair. Returns false if none is pending.
     pub(crate) async fn wait_repaired(&self, at_most: Duration) -> bool {
         let repaired = self.repaired.notified();
         if !self.present() {

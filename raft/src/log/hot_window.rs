@@ -1,11 +1,11 @@
-//! Which entries are certainly in the log's ring: those may be read on an async worker, all others may have to wait
-//! for a disk.
+//! Tracks the entries that are certainly in the log's ring buffer. Only those may be read on an async worker;
+//! other reads may block on the disk.
 
 use std::collections::VecDeque;
 
 use mq_store::LogIndex;
 
-/// Sizes of the newest entries, up to a number of bytes well below that of the ring.
+/// Sizes of the newest entries, up to a limit well below the size of the ring.
 #[derive(Debug)]
 pub(crate) struct HotWindow {
     entries: VecDeque<(LogIndex, usize)>,
@@ -13,7 +13,7 @@ pub(crate) struct HotWindow {
     limit: usize,
 }
 
-/// A frame without its body, and what it costs to keep.
+/// Memory per frame in addition to its body.
 const OVERHEAD: usize = 128;
 
 impl HotWindow {
@@ -32,8 +32,7 @@ impl HotWindow {
         }
     }
 
-    /// Entries above `last` are gone.
-    pub(crate) fn cut(&mut self, last: Option<LogIndex>) {
+    pub(crate) fn truncate_after(&mut self, last: Option<LogIndex>) {
         while let Some((index, size)) = self.entries.back().copied() {
             if last.is_some_and(|last| index <= last) {
                 break;
@@ -43,7 +42,7 @@ impl HotWindow {
         }
     }
 
-    pub(crate) fn holds(&self, from: LogIndex) -> bool {
+    pub(crate) fn contains(&self, from: LogIndex) -> bool {
         self.entries.front().is_some_and(|(first, _)| from >= *first)
     }
 }
@@ -53,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_follows_the_newest_bytes_and_a_cut() {
+    fn tracks_newest_entries_and_truncation() {
         let mut window = HotWindow::new(4 * OVERHEAD);
         window.extend(&[1, 2, 3, 4, 5].map(|i| (LogIndex(i), 0)));
-        assert!(window.holds(LogIndex(2)) && !window.holds(LogIndex(1)));
-        window.cut(Some(LogIndex(1)));
-        assert!(!window.holds(LogIndex(2)));
+        assert!(window.contains(LogIndex(2)) && !window.contains(LogIndex(1)));
+        window.truncate_after(Some(LogIndex(1)));
+        assert!(!window.contains(LogIndex(2)));
     }
 }

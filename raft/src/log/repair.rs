@@ -1,5 +1,5 @@
-//! Damaged frames of the log, fetched from another member (D11). What comes is taken only if the chain fits at both ends,
-//! which proves that these are the bytes that were written here; who sends them does not matter.
+//! Repairs corrupt log frames from another member. Fetched frames are accepted only if the checksum chain
+//! matches at both ends, which verifies that they are the original bytes regardless of the sender.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,69 +13,67 @@ use crate::election::transfer::transfer_leadership;
 use crate::error::StartError;
 use crate::types::Raft;
 
-/// Ranges that one start repairs; more is a disk that has to be replaced.
+/// Maximum number of ranges repaired in one start. More indicates a failing disk.
 pub(crate) const REPAIRS_MAX: usize = 16;
-/// One answer has this long.
-const ANSWER: Duration = Duration::from_secs(10);
-/// The pause between two attempts at startup.
-const PAUSE: Duration = Duration::from_millis(500);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const STARTUP_BACKOFF: Duration = Duration::from_millis(500);
 /// Backoff between attempts while the group runs.
 const RUNNING_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest time that a leadership transfer may delay the repair.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const OVERRIDE: &str =
     "override: stop this node and run `mqbroker accept-data-loss` or `mqnamesrv accept-data-loss`";
 
-/// Runs as long as Raft does, and without one while it is being made. Returns when the own disk fails.
+/// Repairs recorded ranges until the local disk fails. `raft` is `None` while Raft is starting.
 pub(crate) async fn run(cx: &Context, raft: Option<Raft>) {
-    let damage = &cx.endpoint.damage;
+    let corruption = &cx.endpoint.corruption;
     let group = &cx.config.group;
     loop {
         let ranges = cx.files.damage().len();
         let alone = cx.peers().is_empty();
-        let held_back = ranges > 0 && !alone;
-        let before = damage.present.swap(held_back, Ordering::AcqRel);
+        let repairing = ranges > 0 && !alone;
+        let before = corruption.present.swap(repairing, Ordering::AcqRel);
         if let Some(raft) = &raft {
             raft.runtime_config().elect(cx.endpoint.log_is_intact());
         }
-        if !held_back {
-            damage.set_waiting_for(None);
+        if !repairing {
+            corruption.set_waiting_for(None);
             if before {
-                damage.repaired.notify_waiters();
+                corruption.repaired.notify_waiters();
             }
-            damage.told.notified().await;
+            corruption.reported.notified().await;
             continue;
         }
         if cx.leadership.borrow().me {
-            let first_attempt = damage.waiting_for().is_none();
+            let first_attempt = corruption.waiting_for().is_none();
             if first_attempt {
-                tracing::warn!(%group, ranges, "the log is damaged here: handing over leadership");
+                tracing::warn!(%group, ranges, "local log is corrupt; transferring leadership");
             }
-            let until = tokio::time::Instant::now() + HAND_OVER;
+            let until = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
             if let Err(error) = transfer_leadership(cx, None, until).await
                 && first_attempt
             {
-                tracing::warn!(%group, "leadership is not handed over: {error}");
+                tracing::warn!(%group, %error, "failed to transfer leadership");
             }
         }
-        if let Err(error) = repair_noted(cx).await {
+        if let Err(error) = repair_recorded(cx).await {
             return cx.raise(&error);
         }
-        let left = cx.files.damage().len();
-        if left < ranges {
-            damage.repaired.notify_waiters();
+        let remaining = cx.files.damage().len();
+        if remaining < ranges {
+            corruption.repaired.notify_waiters();
         }
-        if left > 0 {
+        if remaining > 0 {
             tokio::time::sleep(RUNNING_BACKOFF).await;
         }
     }
 }
 
 /// Repairs the range that recovery found, waiting until a member supplies it or the group stops. Without another member it
-/// returns `damage`.
-pub(crate) async fn repair(cx: &Context, damage: &StoreError) -> Result<(), StartError> {
-    let StoreError::Damaged { from, to, chain_before, chain_after, .. } = damage else {
-        return Err(StartError::Store(damage.clone()));
+/// returns `corruption`.
+pub(crate) async fn repair(cx: &Context, corruption: &StoreError) -> Result<(), StartError> {
+    let StoreError::Damaged { from, to, chain_before, chain_after, .. } = corruption else {
+        return Err(StartError::Store(corruption.clone()));
     };
     let range = DamagedRange {
         offset: *from,
@@ -83,21 +81,21 @@ pub(crate) async fn repair(cx: &Context, damage: &StoreError) -> Result<(), Star
         chain_before: *chain_before,
         chain_after: *chain_after,
     };
-    tracing::warn!(group = %cx.config.group, "fetching from another member: {damage}");
+    tracing::warn!(group = %cx.config.group, error = %corruption, "repairing the log from another member");
     while !cx.stopped() {
-        match from_members(cx, &range, Found::AtStart).await {
+        match repair_from_peers(cx, &range, FoundBy::Recovery).await {
             Ok(()) => {
-                cx.endpoint.damage.set_waiting_for(None);
+                cx.endpoint.corruption.set_waiting_for(None);
                 return Ok(());
             }
-            Err(Refused::Here(error)) => return Err(StartError::Store(error)),
-            Err(Refused::Alone(why)) => {
-                tracing::error!(group = %cx.config.group, "not repaired: {why} ({OVERRIDE})");
-                return Err(StartError::Store(damage.clone()));
+            Err(RepairError::Local(error)) => return Err(StartError::Store(error)),
+            Err(RepairError::NoPeers(reason)) => {
+                tracing::error!(group = %cx.config.group, "cannot repair the log: {reason} ({OVERRIDE})");
+                return Err(StartError::Store(corruption.clone()));
             }
-            Err(Refused::Members(why)) => report_waiting(cx, &range, &why),
+            Err(RepairError::Peers(reason)) => report_waiting(cx, &range, &reason),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(STARTUP_BACKOFF).await;
     }
     Err(StartError::Store(StoreError::Stopped))
 }
@@ -109,110 +107,115 @@ fn report_waiting(cx: &Context, range: &DamagedRange, responses: &str) {
     let reason = format!(
         "an intact copy from {peers}: log offsets {from} to {to} are corrupt on this member ({OVERRIDE})"
     );
-    if cx.endpoint.damage.set_waiting_for(Some(&reason)) {
+    if cx.endpoint.corruption.set_waiting_for(Some(&reason)) {
         tracing::warn!(group = %cx.config.group, responses, "waiting for {reason}");
     }
 }
 
-/// Repairs what reads have noted, as far as a member answers now; what is left fails again when it is read.
-pub(crate) async fn repair_noted(cx: &Context) -> Result<(), StartError> {
+/// Makes one attempt to repair each recorded range. Reads of unrepaired ranges keep failing.
+pub(crate) async fn repair_recorded(cx: &Context) -> Result<(), StartError> {
     let meta = cx.files.meta().unwrap_or_default();
-    // The files are about to change, maybe as a whole: the ranges may not be theirs any more.
+    // A pending install may replace the files that the ranges refer to.
     if meta.intent.is_some() {
         return Ok(());
     }
     let mut missing = None;
     for range in meta.damage {
-        match from_members(cx, &range, Found::Noted).await {
+        match repair_from_peers(cx, &range, FoundBy::Read).await {
             Ok(()) => {}
-            Err(Refused::Here(error)) => return Err(StartError::Store(error)),
-            Err(Refused::Members(why)) => missing = Some((range, why)),
-            Err(Refused::Alone(why)) => {
-                tracing::warn!(group = %cx.config.group, from = %range.offset, "still damaged: {why}");
+            Err(RepairError::Local(error)) => return Err(StartError::Store(error)),
+            Err(RepairError::Peers(reason)) => missing = Some((range, reason)),
+            Err(RepairError::NoPeers(reason)) => {
+                tracing::warn!(group = %cx.config.group, from = %range.offset, reason, "log range is still corrupt");
             }
         }
     }
-    if let Some((range, why)) = missing {
-        report_waiting(cx, &range, &why);
+    if let Some((range, reason)) = missing {
+        report_waiting(cx, &range, &reason);
     }
     Ok(())
 }
 
-enum Refused {
-    /// The local disk failed: final.
-    Here(StoreError),
-    /// There is nobody to ask.
-    Alone(String),
-    /// No member had it.
-    Members(String),
+enum RepairError {
+    /// The local disk failed; fatal.
+    Local(StoreError),
+    NoPeers(String),
+    /// No peer supplied the range.
+    Peers(String),
 }
 
-/// How a range came to be known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    /// By recovery: the group does not run.
-    AtStart,
-    /// By a read, which noted it.
-    Noted,
+enum FoundBy {
+    /// The group is not running yet.
+    Recovery,
+    /// The range is recorded in `raft/meta`.
+    Read,
 }
 
-async fn from_members(cx: &Context, range: &DamagedRange, found: Found) -> Result<(), Refused> {
-    let mut tried = Vec::new();
+async fn repair_from_peers(cx: &Context, range: &DamagedRange, found: FoundBy) -> Result<(), RepairError> {
+    let mut failures = Vec::new();
     for member in cx.peers() {
-        // Each silent member would delay a shutdown by its timeout.
+        // Each unresponsive member would delay a shutdown by its timeout.
         if cx.stopped() {
-            return Err(Refused::Here(StoreError::Stopped));
+            return Err(RepairError::Local(StoreError::Stopped));
         }
-        match from_member(cx, &member, range, found).await {
+        match repair_from_peer(cx, &member, range, found).await {
             Ok(()) => return Ok(()),
-            Err(Refused::Here(error)) => return Err(Refused::Here(error)),
-            Err(Refused::Alone(why) | Refused::Members(why)) => tried.push(format!("{}: {why}", member.node)),
+            Err(RepairError::Local(error)) => return Err(RepairError::Local(error)),
+            Err(RepairError::NoPeers(reason) | RepairError::Peers(reason)) => {
+                failures.push(format!("{}: {reason}", member.node))
+            }
         }
     }
-    if tried.is_empty() {
-        return Err(Refused::Alone("the group has no other member that could have it".to_owned()));
+    if failures.is_empty() {
+        return Err(RepairError::NoPeers("the group has no other member that could have it".to_owned()));
     }
-    Err(Refused::Members(tried.join("; ")))
+    Err(RepairError::Peers(failures.join("; ")))
 }
 
-async fn from_member(cx: &Context, member: &Peer, range: &DamagedRange, found: Found) -> Result<(), Refused> {
-    for piece in pieces(cx, member, range).await.map_err(Refused::Members)? {
-        let bytes = fetch(cx, member, &piece).await.map_err(Refused::Members)?;
-        exchange(cx, move |files| match found {
-            Found::AtStart => commit_log::repair(files, &piece, &bytes),
-            Found::Noted => commit_log::repair_noted(files, &piece, &bytes),
+async fn repair_from_peer(
+    cx: &Context,
+    member: &Peer,
+    range: &DamagedRange,
+    found: FoundBy,
+) -> Result<(), RepairError> {
+    for chunk in chunks(cx, member, range).await.map_err(RepairError::Peers)? {
+        let bytes = fetch(cx, member, &chunk).await.map_err(RepairError::Peers)?;
+        write_local(cx, move |files| match found {
+            FoundBy::Recovery => commit_log::repair(files, &chunk, &bytes),
+            FoundBy::Read => commit_log::repair_noted(files, &chunk, &bytes),
         })
         .await?;
     }
     let range = *range;
-    exchange(cx, move |files| commit_log::forget_damage(files, &range)).await
+    write_local(cx, move |files| commit_log::forget_damage(files, &range)).await
 }
 
-async fn exchange(
+async fn write_local(
     cx: &Context,
     work: impl FnOnce(&GroupFiles) -> Result<(), StoreError> + Send + 'static,
-) -> Result<(), Refused> {
+) -> Result<(), RepairError> {
     let files = cx.files.clone();
     match cx.runtime.spawn_blocking(move || work(&files)).await {
         Ok(Ok(())) => Ok(()),
-        // A failed write of a repair is final like any other one.
-        Ok(Err(error @ StoreError::Io { .. })) => Err(Refused::Here(error)),
-        Ok(Err(why)) => Err(Refused::Members(why.to_string())),
-        Err(why) => Err(Refused::Members(why.to_string())),
+        // Like any failed write, a failed repair write is fatal.
+        Ok(Err(error @ StoreError::Io { .. })) => Err(RepairError::Local(error)),
+        Ok(Err(reason)) => Err(RepairError::Peers(reason.to_string())),
+        Err(reason) => Err(RepairError::Peers(reason.to_string())),
     }
 }
 
-/// A range in pieces that fit into memory. The member's frames are all looked at before the first one is taken: the chain
-/// from one end of the range to the other proves the values between the pieces, and these prove each piece.
-async fn pieces(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Vec<DamagedRange>, String> {
-    let most = cx.config.limits.repair_bytes;
-    if range.len <= most {
+/// Splits a range into chunks that fit in memory. Scans all of the peer's frames first: the chain across the
+/// whole range verifies the values at the chunk boundaries, which in turn verify each chunk.
+async fn chunks(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Vec<DamagedRange>, String> {
+    let max_len = cx.config.limits.repair_bytes;
+    if range.len <= max_len {
         return Ok(vec![*range]);
     }
     let (mut next, end) = (range.offset, range.end());
     let (mut chain, mut begin) = (range.chain_before, (range.offset, range.chain_before));
-    let mut pieces = Vec::new();
-    let piece = |(offset, chain_before): (LogOffset, u32), end: LogOffset, chain_after| DamagedRange {
+    let mut chunks = Vec::new();
+    let chunk = |(offset, chain_before): (LogOffset, u32), end: LogOffset, chain_after| DamagedRange {
         offset,
         len: end.0 - offset.0,
         chain_before,
@@ -221,22 +224,24 @@ async fn pieces(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Vec
     while next < end {
         let Some(run) = frames(cx, member, next, end).await? else { break };
         let start = LogOffset(run.start);
-        if run.next > begin.0.0.saturating_add(most) && start > begin.0 {
-            pieces.push(piece(begin, start, chain));
+        if run.next > begin.0.0.saturating_add(max_len) && start > begin.0 {
+            chunks.push(chunk(begin, start, chain));
             begin = (start, chain);
         }
-        let frames = commit_log::check_frames(&run.frames, start, chain).map_err(|why| why.to_string())?;
+        let frames =
+            commit_log::check_frames(&run.frames, start, chain).map_err(|reason| reason.to_string())?;
         chain = frames.last().map_or(chain, |last| last.head_crc);
         next = LogOffset(run.next);
     }
     if chain != range.chain_after {
         return Err(format!("its frames end with chain value {chain:08x}, not {:08x}", range.chain_after));
     }
-    pieces.push(piece(begin, end, chain));
-    Ok(pieces)
+    chunks.push(chunk(begin, end, chain));
+    Ok(chunks)
 }
 
-/// Frames from `next` on, at least one; none if there is none before `end`: the rest of a segment may be unused.
+/// Fetches at least one frame from `next`. Returns `None` if none starts before `end`, as in the unused tail
+/// of a segment.
 async fn frames(
     cx: &Context,
     member: &Peer,
@@ -250,16 +255,20 @@ async fn frames(
         max_bytes: end.0 - next.0,
     };
     let mut bulk = peer.bulk();
-    let call = bulk.fetch_frames(request);
-    let answer = cx.endpoint.request(member.id, ANSWER, call, |response| response.header.as_ref()).await?;
-    if answer.start >= end.0 {
+    let rpc = bulk.fetch_frames(request);
+    let response =
+        cx.endpoint.request(member.id, FETCH_TIMEOUT, rpc, |response| response.header.as_ref()).await?;
+    if response.start >= end.0 {
         return Ok(None);
     }
-    if answer.frames.is_empty() || answer.start < next.0 || answer.next <= answer.start {
-        let (start, behind) = (answer.start, answer.next);
-        return Err(format!("{} bytes from {start} up to {behind} for {next}", answer.frames.len()));
+    if response.frames.is_empty() || response.start < next.0 || response.next <= response.start {
+        let (start, stop) = (response.start, response.next);
+        return Err(format!(
+            "invalid response for offset {next}: {} bytes from {start} to {stop}",
+            response.frames.len()
+        ));
     }
-    Ok(Some(answer))
+    Ok(Some(response))
 }
 
 async fn fetch(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Bytes, String> {
@@ -269,7 +278,7 @@ async fn fetch(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Byte
         let Some(run) = frames(cx, member, next, end).await? else { break };
         bytes.extend_from_slice(&run.frames);
         if bytes.len() as u64 > range.len {
-            return Err(format!("a frame that begins at or behind {next} ends behind {end}"));
+            return Err(format!("a frame at or after offset {next} extends past {end}"));
         }
         next = LogOffset(run.next);
     }

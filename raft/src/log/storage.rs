@@ -1,9 +1,10 @@
 //! openraft's log storage over the CommitLog: one Raft entry = one frame.
 //!
-//! What always holds:
+//! Invariants:
 //! - votes, appends and truncations go through one writer queue, in the order in which openraft issues them;
 //! - an entry is readable when `append` returns; its callback comes after the fsync that covers it;
-//! - `joined` is durable before the first vote or entry is (D12): crash in between → empty, and may start over;
+//! - `joined` is durable before the first vote or entry; after a crash in between, the member is empty and
+//!   may start over;
 //! - `committed` is kept in memory only and never reported above the last entry.
 
 use std::fmt::Debug;
@@ -24,15 +25,15 @@ use tokio::sync::oneshot;
 use crate::clock::GroupClock;
 use crate::config::Limits;
 use crate::fatal::FatalCell;
-use crate::log::corruption::Damage;
+use crate::log::corruption::Corruption;
 use crate::log::hot_window::HotWindow;
 use crate::log::vote;
 use crate::types::{Entry, LogId, TypeConfig, Vote, entry_id, log_id};
 
-/// A read of a damaged range is tried again this often at least.
-const REPAIR_LOOK: Duration = Duration::from_millis(50);
-/// What apply needs must be repaired within this time, else the group stops here.
-const REPAIR_MAX: Duration = Duration::from_secs(60);
+/// Longest wait before a read of a corrupt range is retried.
+const REPAIR_POLL: Duration = Duration::from_millis(50);
+/// The group stops if an entry that must be applied is not repaired within this time.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The log of one group as openraft sees it. Clones share everything.
 #[derive(Clone)]
@@ -41,7 +42,7 @@ pub(crate) struct LogStorage {
     files: Arc<GroupFiles>,
     clock: GroupClock,
     fatal: FatalCell,
-    damage: Arc<Damage>,
+    corruption: Arc<Corruption>,
     read_bytes: usize,
     shared: Arc<Shared>,
 }
@@ -60,7 +61,7 @@ impl LogStorage {
         files: Arc<GroupFiles>,
         clock: GroupClock,
         fatal: FatalCell,
-        damage: Arc<Damage>,
+        corruption: Arc<Corruption>,
         limits: &Limits,
     ) -> Self {
         let Limits { read_bytes, ring_bytes, .. } = *limits;
@@ -72,12 +73,12 @@ impl LogStorage {
             joined: Mutex::new(joined),
             window: Mutex::new(HotWindow::new(ring_bytes / 2)),
         };
-        Self { log, files, clock, fatal, damage, read_bytes, shared: Arc::new(shared) }
+        Self { log, files, clock, fatal, corruption, read_bytes, shared: Arc::new(shared) }
     }
 
-    /// Carries the times of the newest frame of items over a restart.
+    /// Restores the group clock from the newest items frame.
     pub(crate) fn restore_clock(&self) -> Result<(), StoreError> {
-        // Also when Raft has purged it: behind an installed snapshot there may be no later one.
+        // Include purged frames: after a snapshot install there may be no later one.
         if let Some(newest) = self.log.last_items(None)? {
             self.clock.observe_frame(newest.store_time, newest.lease_time);
         }
@@ -88,7 +89,7 @@ impl LogStorage {
         *self.shared.joined.lock()
     }
 
-    /// Makes `joined` durable; from then on missing files mean a wiped folder.
+    /// Persists `joined`. From then on, missing files mean that the directory was wiped.
     async fn join(&self) -> Result<(), io::Error> {
         if self.joined() {
             return Ok(());
@@ -111,7 +112,7 @@ impl LogStorage {
     }
 
     /// Waits for an operation of the writer queue.
-    async fn written(&self, issue: impl FnOnce(FlushCallback)) -> Result<(), io::Error> {
+    async fn await_write(&self, issue: impl FnOnce(FlushCallback)) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         issue(Box::new(move |result| drop(done.send(result))));
         match outcome.await {
@@ -120,18 +121,18 @@ impl LogStorage {
         }
     }
 
-    /// Entries of [from, to), at least one if there is one, as many as fit into `max_bytes`. Of a damaged range none while it
-    /// is being fetched from another member.
+    /// Reads entries of `from..to` up to `max_bytes`, and at least one if any exists. Returns none while the
+    /// range is being repaired.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
         if from >= to {
             return Ok(Vec::new());
         }
         let (from, to) = (LogIndex(from), LogIndex(to));
-        let hot = self.shared.window.lock().holds(from);
+        let hot = self.shared.window.lock().contains(from);
         let placed = match hot.then(|| self.log.read(from, to, max_bytes)) {
             Some(Ok(placed)) => placed,
             Some(Err(StoreError::Missing { .. })) => Vec::new(),
-            Some(Err(StoreError::Damaged { .. })) if self.damage.wait_repaired(REPAIR_LOOK).await => {
+            Some(Err(StoreError::Damaged { .. })) if self.corruption.wait_repaired(REPAIR_POLL).await => {
                 Vec::new()
             }
             Some(Err(error)) => return Err(self.failed(&error)),
@@ -140,9 +141,10 @@ impl LogStorage {
                 let read = tokio::task::spawn_blocking(move || log.read(from, to, max_bytes)).await;
                 match read.map_err(io::Error::other)? {
                     Ok(placed) => placed,
-                    // Cut off meanwhile: the reader of a deposed leader is about to be told.
+                    // Truncated concurrently: this reader belongs to a deposed leader and is about to be
+                    // stopped.
                     Err(StoreError::Missing { .. }) => Vec::new(),
-                    Err(StoreError::Damaged { .. }) if self.damage.wait_repaired(REPAIR_LOOK).await => {
+                    Err(StoreError::Damaged { .. }) if self.corruption.wait_repaired(REPAIR_POLL).await => {
                         Vec::new()
                     }
                     Err(error) => return Err(self.failed(&error)),
@@ -152,17 +154,17 @@ impl LogStorage {
         placed.into_iter().map(Entry::from_placed).collect::<Result<_, _>>().map_err(io::Error::other)
     }
 
-    /// The same for apply and the start, which go on behind a repair only.
+    /// Like [`Self::read`], but waits for a repair. Apply and startup cannot continue without the entries.
     async fn read_repaired(&self, from: u64, to: u64) -> Result<Vec<Entry>, io::Error> {
-        let until = tokio::time::Instant::now() + REPAIR_MAX;
+        let until = tokio::time::Instant::now() + REPAIR_TIMEOUT;
         let mut entries = self.read(from, to, self.read_bytes).await?;
-        let mut damaged = true;
-        while entries.is_empty() && damaged && tokio::time::Instant::now() < until {
-            damaged = self.damage.present();
+        let mut corrupt = true;
+        while entries.is_empty() && corrupt && tokio::time::Instant::now() < until {
+            corrupt = self.corruption.present();
             entries = self.read(from, to, self.read_bytes).await?;
         }
-        if entries.is_empty() && damaged {
-            // What it says now is the end of the group here.
+        if entries.is_empty() && corrupt {
+            // If this last read fails, the group stops.
             let log = self.log.clone();
             let read = move || log.read(LogIndex(from), LogIndex(to), 1);
             if let Err(error) = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)? {
@@ -172,7 +174,7 @@ impl LogStorage {
         Ok(entries)
     }
 
-    /// The part of [start, end) that the log has.
+    /// Returns the part of `range` that the log contains.
     fn clip(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
         let start = match range.start_bound() {
             Bound::Included(i) => *i,
@@ -199,9 +201,9 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Read in portions: a long replay must not load the whole log.
+        // Read in batches: a long replay must not load the whole log.
         let (from, to) = self.clip(&range);
-        let portions = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
+        let batches = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
             if from >= to {
                 return Ok(None);
             }
@@ -210,10 +212,10 @@ impl RaftLogReader<TypeConfig> for LogStorage {
                 return Err(io::Error::other(format!("entry {from} is not in the log")));
             };
             let next = last.log_id.index + 1;
-            let portion = futures::stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
-            Ok(Some((portion, (log, next))))
+            let batch = futures::stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
+            Ok(Some((batch, (log, next))))
         });
-        Box::pin(futures::TryStreamExt::try_flatten(portions))
+        Box::pin(futures::TryStreamExt::try_flatten(batches))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
@@ -223,10 +225,10 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         let (mut from, to) = self.clip(&range);
         let mut entries = Vec::new();
         while from < to {
-            let portion = self.read_repaired(from, to).await?;
-            let Some(last) = portion.last() else { break };
+            let batch = self.read_repaired(from, to).await?;
+            let Some(last) = batch.last() else { break };
             from = last.log_id.index + 1;
-            entries.extend(portion);
+            entries.extend(batch);
         }
         Ok(entries)
     }
@@ -276,7 +278,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.join().await?;
         let record = vote::to_record(vote);
-        self.written(|done| self.log.save_vote(record, done)).await?;
+        self.await_write(|done| self.log.save_vote(record, done)).await?;
         *self.shared.vote.lock() = Some(*vote);
         Ok(())
     }
@@ -319,14 +321,15 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let last = last.map(|id| LogIndex(id.index));
-        self.shared.window.lock().cut(last);
-        self.written(|done| self.log.truncate_after(last, done)).await
+        self.shared.window.lock().truncate_after(last);
+        self.await_write(|done| self.log.truncate_after(last, done)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let upto: EntryId = entry_id(&upto);
-        // Not waited for: all that a slow disk has to write is in front of it, and the core that waits sends no heartbeats.
-        // Crash before the mark is durable → the entries are still there; files go by the durable mark.
+        // Do not wait: the purge queues behind all pending writes, and a blocked core sends no heartbeats.
+        // After a crash before the purge point is durable, the entries still exist, because files are deleted
+        // only up to the durable point.
         let fatal = self.fatal.clone();
         let done = move |result: Result<(), StoreError>| {
             if let Err(error) = result {

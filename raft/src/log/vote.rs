@@ -1,7 +1,7 @@
-//! The vote as the group's files keep it: {term, node, committed}.
+//! Converts between Raft's vote and the stored record.
 //!
-//! The folder gets a vote of term 0 when it is made, so that a vote file that is missing later means a wiped folder
-//! (D12). To Raft that first record is no vote.
+//! A new directory gets a vote for term 0, so a missing vote file later means that it was wiped. Raft sees
+//! that record as no vote.
 
 use mq_store::VoteRecord;
 
@@ -20,7 +20,7 @@ pub(crate) fn from_record(record: &VoteRecord) -> Option<Vote> {
     Some(if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) })
 }
 
-/// What a new folder gets.
+/// Returns the record for a new directory.
 pub(crate) fn no_vote(node: NodeId) -> VoteRecord {
     VoteRecord { term: 0, node, committed: false }
 }

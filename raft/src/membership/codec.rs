@@ -1,7 +1,7 @@
 //! Body of a membership frame: `raftmq.cluster.v1.Membership`, lists sorted by id.
 //!
-//! The encoding is a function of the value, so that a leader that was restarted makes the same bytes. What a
-//! follower receives is stored as it came; it is decoded, never encoded again.
+//! The encoding is deterministic, so a restarted leader produces the same bytes. Followers store the bytes as
+//! received and never re-encode them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::config::{NodeId, Role};
 use crate::types::{Members, Node};
 
-/// Bytes that are no membership.
+/// A decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("malformed {0}")]
 pub(crate) struct Malformed(pub String);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_survives_encoding_and_is_a_function_of_the_value() {
+    fn encoding_round_trips_and_is_deterministic() {
         let bytes = encode(&members());
         let decoded = decode(&bytes).expect("own bytes");
         assert_eq!(decoded, members());
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_role_and_cut_bytes_are_refused() {
+    fn unknown_role_and_truncated_input_are_rejected() {
         assert!(role_from_wire(9).is_err());
         let bytes = encode(&members());
         assert!(decode(&bytes.slice(..bytes.len() - 1)).is_err());

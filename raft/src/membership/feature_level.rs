@@ -14,14 +14,14 @@ use crate::membership::codec;
 use crate::snapshot::pin::stored_members;
 use crate::types::{Members, Raft};
 
-/// The level that a membership records.
-pub(crate) fn of(members: &Members) -> u32 {
+/// Returns the level that a membership records.
+pub(crate) fn from_members(members: &Members) -> u32 {
     members.nodes().map(|(_, node)| node.feature_level).fold(BASE, u32::max)
 }
 
-/// The level of the newest membership that this node knows to be committed.
+/// Returns the level of the newest membership that this node knows to be committed.
 pub(crate) fn committed(raft: &Raft) -> u32 {
-    of(raft.metrics().borrow_watched().committed_membership_config.membership())
+    from_members(raft.metrics().borrow_watched().committed_membership_config.membership())
 }
 
 /// Fails if a node that supports levels up to `supported` cannot run at `level`.
@@ -58,7 +58,7 @@ impl AppliedLevel {
     /// Reads the level of a checkpoint or an installed snapshot.
     pub(crate) fn load(state: &dyn Apply, supported: u32) -> Result<Self, ApplyError> {
         let level = match state.membership()? {
-            Some(stored) => of(stored_members(&stored).map_err(ApplyError::Other)?.membership()),
+            Some(stored) => from_members(stored_members(&stored).map_err(ApplyError::Other)?.membership()),
             None => BASE,
         };
         check_supported(level, supported)?;
@@ -71,7 +71,7 @@ impl AppliedLevel {
             if frame.kind == FrameKind::Membership {
                 let members =
                     codec::decode(&frame.body).map_err(|error| ApplyError::Other(error.to_string()))?;
-                self.level = of(&members);
+                self.level = from_members(&members);
                 check_supported(self.level, self.supported)?;
             }
             frame.feature_level = self.level;

@@ -1,10 +1,11 @@
-//! `raft/peers`: who the members are, for what has to be asked of them before the log is open (damage, lost state).
+//! The `raft/peers` file: the members to contact for a repair before the log can be opened.
 //!
 //! ```text
 //!  crc32c u32 of the rest, little-endian · body of a membership frame (raftmq.cluster.v1.Membership)
 //! ```
-//! A copy of what the log has, written when the membership changes. It decides nothing: who is asked proves what it sends.
-//! So a missing, damaged or old one is no failure; the settings' list stands in for it.
+//! It caches the membership in the log and is rewritten when that changes. It is not authoritative, because
+//! all fetched data is verified. A missing, corrupt or stale file is therefore not an error; the configured
+//! member list is the fallback.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -16,17 +17,17 @@ use mq_store::{GroupFiles, StoreError};
 
 use crate::config::NodeId;
 use crate::membership::codec;
-use crate::network::local::Known;
+use crate::network::local::KnownMember;
 use crate::types::{Members, Node};
 
-/// A longer file is not read.
+/// Larger files are ignored.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The members of a membership, as messages are checked against them.
-pub(crate) fn known(members: &Members) -> BTreeMap<NodeId, Known> {
+/// Returns the member records that message headers are checked against.
+pub(crate) fn known(members: &Members) -> BTreeMap<NodeId, KnownMember> {
     let known = members.nodes().map(|(id, node)| {
         let Node { node, raft_address, store_id, feature_level, .. } = node.clone();
-        (*id, Known { node, raft_address, store_id, feature_level })
+        (*id, KnownMember { node, raft_address, store_id, feature_level })
     });
     known.collect()
 }
@@ -35,7 +36,7 @@ fn path(files: &GroupFiles) -> PathBuf {
     files.dir().join("raft").join("peers")
 }
 
-/// Replaces the file as a whole.
+/// Replaces the file atomically.
 pub(crate) fn save(files: &GroupFiles, members: &Members) -> Result<(), StoreError> {
     let (fs, path) = (files.fs(), path(files));
     let tmp = path.with_extension("tmp");
@@ -48,8 +49,8 @@ pub(crate) fn save(files: &GroupFiles, members: &Members) -> Result<(), StoreErr
     fs.sync_dir(&files.dir().join("raft"))
 }
 
-/// What the file says; nothing if it cannot be used.
-pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, Known> {
+/// Reads the file. Returns an empty map if it is unusable.
+pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, KnownMember> {
     let read = || -> Result<Option<Members>, StoreError> {
         let (fs, path) = (files.fs(), path(files));
         if !fs.exists(&path)? || fs.len(&path)? > BYTES_MAX {
@@ -68,7 +69,7 @@ pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, Known> {
     match read() {
         Ok(members) => members.as_ref().map(known).unwrap_or_default(),
         Err(error) => {
-            tracing::warn!("the list of members is not read: {error}");
+            tracing::warn!(%error, "failed to read the peers file");
             BTreeMap::new()
         }
     }
@@ -84,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_comes_back_and_a_bad_one_is_none() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+    fn round_trips_and_ignores_corrupt_file() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let files = GroupFiles::open(Arc::new(OsFileSystem), dir.path()).expect("opens");
         assert!(load(&files).is_empty());
         let node =
@@ -98,8 +99,8 @@ mod tests {
         }
         let file = files.fs().open(&path(&files), OpenMode::ReadWrite).expect("there");
         file.write_at(&[IoSlice::new(&[7])], 9).expect("written");
-        assert!(load(&files).is_empty(), "its checksum does not fit");
-        file.set_len(2).expect("cut");
+        assert!(load(&files).is_empty(), "checksum mismatch");
+        file.set_len(2).expect("truncated");
         assert!(load(&files).is_empty(), "too short");
     }
 }

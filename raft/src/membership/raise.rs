@@ -7,7 +7,7 @@ use mq_store::LogIndex;
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 
-use super::{Leading, Reconfiguration};
+use super::{ReadyLeader, Reconfiguration};
 use crate::config::NodeId;
 use crate::error::MemberError;
 use crate::membership::feature_level;
@@ -20,20 +20,20 @@ impl Reconfiguration<'_> {
         level: u32,
         deadline: Instant,
     ) -> Result<LogIndex, MemberError> {
-        let Leading { running, sight, looked_at } = self.leading()?;
-        if !sight.settled {
+        let ReadyLeader { running, view, membership_id } = self.leading()?;
+        if !view.committed {
             return Err(MemberError::ChangeInProgress);
         }
-        let current = feature_level::of(&sight.members);
+        let current = feature_level::from_members(&view.members);
         if level < current {
             return Err(MemberError::Refused(format!(
                 "feature level {current} cannot be lowered to {level}"
             )));
         }
         if level == current {
-            return Ok(LogIndex(looked_at.map_or(0, |id| id.index)));
+            return Ok(LogIndex(membership_id.map_or(0, |id| id.index)));
         }
-        let checks = sight.members.nodes().map(|(id, node)| self.check_support(*id, node, level));
+        let checks = view.members.nodes().map(|(id, node)| self.check_support(*id, node, level));
         let blockers: Vec<_> =
             futures::future::join_all(checks).await.into_iter().filter_map(Result::err).collect();
         if !blockers.is_empty() {
@@ -44,10 +44,10 @@ impl Reconfiguration<'_> {
         }
         tracing::info!(group = %self.cx.config.group, from = current, to = level, "raising the feature level");
         let nodes =
-            sight.members.nodes().map(|(id, node)| (*id, Node { feature_level: level, ..node.clone() }));
-        let condition = Precondition::LastMembershipLogId { last_membership_log_id: looked_at };
+            view.members.nodes().map(|(id, node)| (*id, Node { feature_level: level, ..node.clone() }));
+        let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
         let change = ChangeMembers::SetNodes(nodes.collect());
-        self.written(deadline, running.raft.change_membership_if(change, true, [condition])).await
+        self.await_write(deadline, running.raft.change_membership_if(change, true, [condition])).await
     }
 
     /// Asks the member now: it may have been rolled back since its last message.

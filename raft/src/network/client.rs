@@ -1,4 +1,4 @@
-//! Calls to one member: openraft's network, plus what openraft knows nothing of.
+//! The client for one member: openraft's network interface, plus identity checks, clocks and flow control.
 #![expect(clippy::result_large_err, reason = "the error type is openraft's")]
 
 use std::future::Future;
@@ -27,24 +27,24 @@ use super::revocable::revocable;
 use crate::config::NodeId;
 use crate::membership::codec::Malformed;
 use crate::snapshot::pin::Pinned;
-use crate::snapshot::send::ship;
+use crate::snapshot::send::send_snapshot;
 use crate::types::{
     AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id,
 };
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Makes clients; openraft asks for one per purpose.
+/// Creates clients; openraft requests one per purpose.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub endpoint: Arc<Endpoint>,
 }
 
-/// One purpose's client of one member. Cheap: connections are shared.
+/// A client for one member and purpose. Cheap, because connections are shared.
 pub(crate) struct MemberClient {
     endpoint: Arc<Endpoint>,
     target: NodeId,
-    /// By the membership that openraft made this client for; a newer one may know better.
+    /// The address when the client was created. A newer membership takes precedence.
     address: String,
     purpose: Purpose,
 }
@@ -73,21 +73,22 @@ fn unreachable(text: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
-fn broken(text: impl ToString) -> RPCError<TypeConfig> {
+fn network_error(text: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(text))
 }
 
 fn malformed(error: Malformed) -> RPCError<TypeConfig> {
-    broken(error)
+    network_error(error)
 }
 
-/// A member that does not listen, or refuses to be the one meant, is left alone for a while (back-off).
-fn of_status(status: &Status) -> RPCError<TypeConfig> {
+/// Maps a status to an RPC error. `Unreachable` makes openraft back off from a member that is down or has
+/// another identity.
+fn from_status(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::NotFound | Code::Unimplemented => {
             unreachable(status)
         }
-        _ => broken(status),
+        _ => network_error(status),
     }
 }
 
@@ -105,7 +106,7 @@ fn encode_append(
     Ok(wire::AppendRequest { previous_head_crc, ..request })
 }
 
-/// Whether the request is empty because the entries that it should carry are purged.
+/// Returns whether the request is empty because the entries that it should carry are purged.
 fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
     let purged = || Some(endpoint.log()?.purged()?.index.0);
     request.entries.is_empty() && request.prev_log_id.map(|id| id.index) < purged()
@@ -117,48 +118,50 @@ impl MemberClient {
     }
 
     fn peer(&self) -> RpcResult<Arc<Peer>> {
-        // Replication goes on with the same client when a member's address changes.
+        // openraft keeps the same client when a member's address changes.
         let now = self.endpoint.local.address_of(self.target);
         self.endpoint.peers.get(now.as_ref().unwrap_or(&self.address)).map_err(unreachable)
     }
 
-    /// One call on the control connection, with its deadline and both checks.
-    async fn call<Answer>(
+    /// Sends a request with a timeout and verifies the identity in the response.
+    async fn call<T>(
         &self,
         deadline: Duration,
-        call: impl Future<Output = Result<tonic::Response<Answer>, Status>>,
-        header: impl Fn(&Answer) -> Option<&wire::RaftHeader>,
-    ) -> RpcResult<Answer> {
+        rpc: impl Future<Output = Result<tonic::Response<T>, Status>>,
+        header: impl Fn(&T) -> Option<&wire::RaftHeader>,
+    ) -> RpcResult<T> {
         if self.endpoint.is_closed() {
             return Err(unreachable("this node left the network of the group"));
         }
         let sent = async {
             self.endpoint.faults.pass(self.target).await;
-            call.await
+            rpc.await
         };
-        let answer = tokio::time::timeout(deadline, sent)
+        let response = tokio::time::timeout(deadline, sent)
             .await
-            .map_err(|_| broken(format!("node {}: no answer within {deadline:?}", self.target)))?
-            .map_err(|status| of_status(&status))?
+            .map_err(|_| network_error(format!("node {}: no response within {deadline:?}", self.target)))?
+            .map_err(|status| from_status(&status))?
             .into_inner();
-        self.endpoint.local.check_answer(header(&answer), self.target, Uuid::Equal).map_err(|mismatch| {
-            self.endpoint.local.log_rejection(&mismatch);
-            unreachable(mismatch)
-        })?;
-        Ok(answer)
+        self.endpoint.local.check_response(header(&response), self.target, Uuid::Equal).map_err(
+            |mismatch| {
+                self.endpoint.local.log_rejection(&mismatch);
+                unreachable(mismatch)
+            },
+        )?;
+        Ok(response)
     }
 
-    /// What an answer says beside its result.
-    fn observe(&self, answer: &wire::AppendResponse) {
-        self.endpoint.clock.observe_wall(self.target, answer.wall_time);
-        self.endpoint.unfit.heard(self.target, answer.unfit);
+    /// Records the wall clock and the leader eligibility that a response carries.
+    fn observe(&self, response: &wire::AppendResponse) {
+        self.endpoint.clock.observe_wall(self.target, response.wall_time);
+        self.endpoint.unfit.record(self.target, response.unfit);
     }
 
     fn header(&self) -> wire::RaftHeader {
         self.endpoint.local.header(self.target)
     }
 
-    async fn any_vote(
+    async fn request_vote(
         &self,
         request: &VoteRequest,
         option: &RPCOption,
@@ -166,12 +169,12 @@ impl MemberClient {
     ) -> RpcResult<VoteResponse> {
         let mut control = self.peer()?.control();
         let request = convert::vote_request_to_wire(request, self.header());
-        let call = async {
+        let rpc = async {
             if pre { control.request_pre_vote(request).await } else { control.request_vote(request).await }
         };
-        let answer = self.call(option.hard_ttl(), call, |a| a.header.as_ref()).await?;
-        self.endpoint.clock.observe_voter(answer.lease_time);
-        convert::vote_response_from_wire(answer).map_err(malformed)
+        let response = self.call(option.hard_ttl(), rpc, |a| a.header.as_ref()).await?;
+        self.endpoint.clock.observe_voter(response.lease_time);
+        convert::vote_response_from_wire(response).map_err(malformed)
     }
 }
 
@@ -181,9 +184,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
         let mut control = self.peer()?.control();
         let request = encode_append(&self.endpoint, self.target, rpc).map_err(malformed)?;
-        let answer = self.call(option.hard_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
-        self.observe(&answer);
-        convert::append_result_from_wire(answer).map(AppendResponse::from).map_err(malformed)
+        let response =
+            self.call(option.hard_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
+        self.observe(&response);
+        convert::append_result_from_wire(response).map(AppendResponse::from).map_err(malformed)
     }
 
     fn stream_append<'s, S>(
@@ -201,11 +205,11 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     }
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> RpcResult<VoteResponse> {
-        self.any_vote(&rpc, &option, false).await
+        self.request_vote(&rpc, &option, false).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> RpcResult<VoteResponse> {
-        self.any_vote(&rpc, &option, true).await
+        self.request_vote(&rpc, &option, true).await
     }
 
     async fn full_snapshot(
@@ -216,7 +220,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let peer = self.peer().map_err(|error| error.to_string());
-        ship(&self.endpoint, self.target, peer, vote, snapshot.snapshot, cancel).await
+        send_snapshot(&self.endpoint, self.target, peer, vote, snapshot.snapshot, cancel).await
     }
 
     async fn transfer_leader(
@@ -226,18 +230,18 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     ) -> RpcResult<convert::TransferOutcome> {
         let mut control = self.peer()?.control();
         let request = convert::transfer_to_wire(&request, self.header());
-        let answer =
+        let response =
             self.call(option.hard_ttl(), control.transfer_leader(request), |a| a.header.as_ref()).await?;
-        convert::transfer_outcome_from_wire(answer).map_err(malformed)
+        convert::transfer_outcome_from_wire(response).map_err(malformed)
     }
 }
 
 impl MemberClient {
-    /// Opens the long-lived stream: requests leave while fewer than the window are unacknowledged. openraft reads
-    /// the log when the stream is polled, so a closed window makes the next request larger.
+    /// Opens the replication stream, which keeps a window of unacknowledged requests. openraft reads the log
+    /// when the stream is polled, so a full window makes the next request larger.
     ///
-    /// The first request is taken before the stream is opened: openraft waits for its back-off where requests are
-    /// taken, and a member that is away would otherwise be tried again without a pause.
+    /// Takes the first request before connecting: openraft applies its backoff in the request stream, so an
+    /// unreachable member would otherwise be retried in a busy loop.
     async fn open_stream<'s, S>(&'s self, mut input: S) -> RpcResult<BoxStream<'s, RpcResult<AppendResult>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
@@ -259,23 +263,23 @@ impl MemberClient {
             self.endpoint.faults.pass(self.target).await;
             append.append(Request::new(outgoing)).await
         };
-        let answers = tokio::time::timeout(stall, opened)
+        let responses = tokio::time::timeout(stall, opened)
             .await
-            .map_err(|_| broken(format!("node {}: no stream within {stall:?}", self.target)))?
-            .map_err(|status| of_status(&status))?
+            .map_err(|_| network_error(format!("node {}: no stream within {stall:?}", self.target)))?
+            .map_err(|status| from_status(&status))?
             .into_inner();
-        let incoming = futures::stream::unfold(Some((answers, Instant::now())), move |state| {
+        let incoming = futures::stream::unfold(Some((responses, Instant::now())), move |state| {
             let _owned_by_responses = &guard;
             let (window, in_flight) = (window.clone(), in_flight.clone());
             async move {
-                let (mut answers, last_ack) = state?;
-                match self.next_answer(&mut answers, &in_flight, last_ack, stall).await {
+                let (mut responses, last_ack) = state?;
+                match self.next_response(&mut responses, &in_flight, last_ack, stall).await {
                     Ok(None) => None,
                     Ok(Some(result)) => {
-                        in_flight.answer();
+                        in_flight.acknowledge();
                         window.add_permits(1);
-                        // After a refusal the stream is over: openraft starts another one.
-                        let state = result.is_ok().then(|| (answers, Instant::now()));
+                        // A rejection ends the stream; openraft opens a new one.
+                        let state = result.is_ok().then(|| (responses, Instant::now()));
                         Some((Ok(result), state))
                     }
                     Err(error) => Some((Err(error), None)),
@@ -321,15 +325,15 @@ impl MemberClient {
         })
     }
 
-    /// The next answer; an error when something is on the way and nothing came for too long.
-    async fn next_answer(
+    /// Returns the next response. Fails if an in-flight request is not acknowledged in time.
+    async fn next_response(
         &self,
-        answers: &mut tonic::Streaming<wire::AppendResponse>,
+        responses: &mut tonic::Streaming<wire::AppendResponse>,
         in_flight: &InFlight,
         last_ack: Instant,
         stall: Duration,
     ) -> RpcResult<Option<AppendResult>> {
-        let answer = loop {
+        let response = loop {
             let deadline = in_flight.oldest().map(|(sent, transfer)| sent.max(last_ack) + stall + transfer);
             let expired = async {
                 match deadline {
@@ -338,19 +342,19 @@ impl MemberClient {
                 }
             };
             tokio::select! {
-                answer = answers.message() => break answer,
+                response = responses.message() => break response,
                 () = expired => if deadline.is_some() {
-                    return Err(broken(format!("node {}: no acknowledgement for {stall:?}", self.target)));
+                    return Err(network_error(format!("node {}: no acknowledgement for {stall:?}", self.target)));
                 },
             }
         };
-        let Some(answer) = answer.map_err(|status| of_status(&status))? else { return Ok(None) };
+        let Some(response) = response.map_err(|status| from_status(&status))? else { return Ok(None) };
         self.endpoint
             .local
-            .check_answer(answer.header.as_ref(), self.target, Uuid::Equal)
+            .check_response(response.header.as_ref(), self.target, Uuid::Equal)
             .map_err(unreachable)?;
-        self.observe(&answer);
-        convert::append_result_from_wire(answer).map(Some).map_err(malformed)
+        self.observe(&response);
+        convert::append_result_from_wire(response).map(Some).map_err(malformed)
     }
 }
 

@@ -12,26 +12,26 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// A new connection has to say what every HTTP/2 connection begins with, which is as long, within this time.
-const OPENING: Duration = Duration::from_secs(5);
+/// Time for a new connection to send as many bytes as the HTTP/2 preface has.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// HTTP/2 streams that a peer may reset before the server accepts them. Every request that times out while a process is
 /// paused leaves one, and above the limit (20 by default) the server closes the connection, which all groups share.
 pub const PENDING_RESETS_MAX: usize = 4_096;
 const PREFACE_LEN: usize = 24;
 
-/// Connections as they come, at most `most` at a time; further ones wait in the system's queue.
-pub fn connections(listener: Listener, most: usize) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let permits = Arc::new(Semaphore::new(most));
+/// Accepts up to `limit` concurrent connections. Further ones wait in the listen backlog.
+pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::Result<Connection>> + Send {
+    let permits = Arc::new(Semaphore::new(limit));
     futures::stream::unfold((listener, permits), |(listener, permits)| async move {
         let permit = permits.clone().acquire_owned().await.ok()?;
         let (stream, _) = listener.accept().await;
-        let stream = stream.with_opening(PREFACE_LEN, OPENING);
+        let stream = stream.with_opening(PREFACE_LEN, PREFACE_TIMEOUT);
         Some((Ok(Connection { stream, _permit: permit }), (listener, permits)))
     })
 }
 
-/// A connection that gives its permit back when it ends.
+/// A connection that releases its permit when dropped.
 #[derive(Debug)]
 pub struct Connection {
     stream: sockets::Connection,

@@ -1,4 +1,5 @@
-//! Messages between nodes ⇄ openraft's. Every pattern is without `..`: a field that openraft adds does not compile.
+//! Converts between wire messages and openraft's types. Patterns avoid `..`, so a new openraft field fails to
+//! compile.
 
 use mq_protocol::cluster as wire;
 use mq_store::commit_log::{FrameKind, LogEntry};
@@ -7,7 +8,7 @@ use openraft::raft::{StreamAppendError, TransferLeaderError, TransferLeaderReque
 
 use crate::membership::codec::Malformed;
 use crate::types::{
-    AppendRequest, AppendResult, EncodedMembers, Entry, LogId, Payload, Place, Proposal, TypeConfig, Vote,
+    AppendRequest, AppendResult, EncodedMembers, Entry, Location, LogId, Payload, Proposal, TypeConfig, Vote,
     VoteRequest, VoteResponse,
 };
 
@@ -44,8 +45,8 @@ pub(crate) fn vote_from_wire(vote: Option<wire::Vote>) -> Result<Vote, Malformed
 }
 
 fn entry_to_wire(entry: Entry) -> Result<wire::Entry, Malformed> {
-    let Entry { log_id, payload, place } = entry;
-    let Place::Local { offset: _, head_crc } = place else {
+    let Entry { log_id, payload, location } = entry;
+    let Location::Local { offset: _, head_crc } = location else {
         return Err(Malformed(format!("entry {log_id}: not from the log")));
     };
     let blank = wire::Entry {
@@ -107,7 +108,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, Malformed> {
         body,
         body_crc,
     };
-    Entry::from_log_entry(entry, Place::Peer { head_crc })
+    Entry::from_log_entry(entry, Location::Peer { head_crc })
 }
 
 pub(crate) fn append_to_wire(
@@ -128,7 +129,7 @@ pub(crate) fn append_to_wire(
     })
 }
 
-/// The request without its header, times and chain value, which the caller has looked at.
+/// Converts the request. The caller handles its header, times and chain value.
 pub(crate) fn append_from_wire(request: wire::AppendRequest) -> Result<AppendRequest, Malformed> {
     let wire::AppendRequest {
         header: _,
@@ -204,7 +205,7 @@ pub(crate) fn vote_response_to_wire(
     }
 }
 
-/// The answer without its header and lease time, which the caller has looked at.
+/// Converts the response. The caller handles its header and lease time.
 pub(crate) fn vote_response_from_wire(response: wire::VoteResponse) -> Result<VoteResponse, Malformed> {
     let wire::VoteResponse { header: _, vote, granted, last, lease_time: _, lost_synced: _ } = response;
     Ok(VoteResponse {
@@ -218,7 +219,7 @@ pub(crate) fn transfer_to_wire(
     request: &TransferLeaderRequest<TypeConfig>,
     header: wire::RaftHeader,
 ) -> wire::TransferLeaderRequest {
-    // Its fields are private: there is no pattern to forget one in.
+    // The fields are private, so the request cannot be destructured.
     wire::TransferLeaderRequest {
         header: Some(header),
         from_leader: Some(vote_to_wire(request.from_leader())),
@@ -281,8 +282,8 @@ mod tests {
     use super::*;
 
     fn stored(index: u64, payload: Payload) -> Entry {
-        let place = Place::Local { offset: LogOffset(0), head_crc: 77 };
-        Entry { log_id: LogId::new_term_index(3, index), payload, place }
+        let location = Location::Local { offset: LogOffset(0), head_crc: 77 };
+        Entry { log_id: LogId::new_term_index(3, index), payload, location }
     }
 
     fn items(body: &'static [u8]) -> Payload {
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_request_survives_the_wire_with_chain_and_times() {
+    fn append_request_round_trips_with_chain_and_times() {
         let sent = append_to_wire(request(), wire::RaftHeader::default(), (99, 98)).expect("from the log");
         assert_eq!((sent.lease_time, sent.due_time), (99, 98));
         let got = append_from_wire(sent).expect("own bytes");
@@ -325,16 +326,16 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_was_changed_on_the_way_is_refused_naming_both_checksums() {
+    fn corrupt_body_is_rejected_with_both_checksums() {
         let mut sent = append_to_wire(request(), wire::RaftHeader::default(), (0, 0)).expect("from the log");
         sent.entries[1].body = Bytes::from_static(b"bodz");
-        let refused = append_from_wire(sent).expect_err("changed").to_string();
+        let error = append_from_wire(sent).expect_err("changed").to_string();
         let found = format!("{:08x}", crc32c::crc32c(b"bodz"));
-        assert!(refused.contains("3-8") && refused.contains(&found), "{refused}");
+        assert!(error.contains("3-8") && error.contains(&found), "{error}");
     }
 
     #[test]
-    fn an_unknown_kind_or_version_is_refused() {
+    fn unknown_kind_or_version_is_rejected() {
         let sent = append_to_wire(request(), wire::RaftHeader::default(), (0, 0)).expect("from the log");
         for change in [|e: &mut wire::Entry| e.kind = 9, |e: &mut wire::Entry| e.version = 2] {
             let mut changed = sent.clone();
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_answers_and_transfers_survive_the_wire() {
+    fn votes_responses_and_transfers_round_trip() {
         let request = VoteRequest {
             vote: Vote::new(4, 2),
             last_log_id: Some(LogId::new_term_index(3, 8)),
@@ -352,9 +353,9 @@ mod tests {
         };
         let sent = vote_request_to_wire(&request, wire::RaftHeader::default());
         assert_eq!(vote_request_from_wire(sent).expect("own bytes"), request);
-        let answer = VoteResponse { vote: Vote::new(4, 2), vote_granted: true, last_log_id: None };
-        let sent = vote_response_to_wire(&answer, wire::RaftHeader::default(), 5);
-        assert_eq!(vote_response_from_wire(sent).expect("own bytes"), answer);
+        let response = VoteResponse { vote: Vote::new(4, 2), vote_granted: true, last_log_id: None };
+        let sent = vote_response_to_wire(&response, wire::RaftHeader::default(), 5);
+        assert_eq!(vote_response_from_wire(sent).expect("own bytes"), response);
         let id = LogId::new_term_index(3, 8);
         let results: [AppendResult; 4] = [
             Ok(None),
@@ -370,8 +371,8 @@ mod tests {
         let transfer = TransferLeaderRequest::new(Vote::new_committed(3, 1), 2, Some(id));
         let sent = transfer_to_wire(&transfer, wire::RaftHeader::default());
         assert_eq!(transfer_from_wire(sent).expect("own bytes"), transfer);
-        let refused = Err(TransferLeaderError::LogNotFlushed { expected: Some(id), actual: None });
-        let sent = transfer_outcome_to_wire(&refused, wire::RaftHeader::default());
-        assert_eq!(transfer_outcome_from_wire(sent).expect("own bytes"), refused);
+        let rejected = Err(TransferLeaderError::LogNotFlushed { expected: Some(id), actual: None });
+        let sent = transfer_outcome_to_wire(&rejected, wire::RaftHeader::default());
+        assert_eq!(transfer_outcome_from_wire(sent).expect("own bytes"), rejected);
     }
 }

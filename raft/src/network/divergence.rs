@@ -44,7 +44,7 @@ async fn reused_id(
     previous_head_crc: Option<u32>,
     log: &CommitLog,
 ) -> Option<String> {
-    let entries = request.entries.iter().filter_map(|entry| Some((entry.log_id, entry.place.head_crc()?)));
+    let entries = request.entries.iter().filter_map(|entry| Some((entry.log_id, entry.location.head_crc()?)));
     let (id, head_crc) = (request.prev_log_id.zip(previous_head_crc).into_iter().chain(entries))
         .map(|(id, head_crc)| (entry_id(&id), head_crc))
         .take_while(|(id, _)| log.entry_id(id.index) == Some(*id))

@@ -1,4 +1,4 @@
-//! One group's end of the network: what its clients and its handlers share.
+//! The per-group state that RPC clients and handlers share.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,13 +17,13 @@ use super::local::{Local, Uuid};
 use super::peers::Peers;
 use super::presence::Presence;
 use super::unfit::Unfit;
-use crate::bootstrap::Formation;
-use crate::capacity::{NoRoom, Room};
+use crate::bootstrap::Bootstrap;
+use crate::capacity::{CapacityCheck, CapacityExceeded};
 use crate::clock::GroupClock;
 use crate::config::NodeId;
 use crate::context::Owner;
 use crate::election::vote_guard::VoteGuard;
-use crate::log::corruption::Damage;
+use crate::log::corruption::Corruption;
 use crate::read::TermCheck;
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, log_id};
@@ -33,43 +33,41 @@ pub(crate) struct Endpoint {
     pub clock: GroupClock,
     pub faults: Arc<Faults>,
     pub peers: Arc<Peers>,
-    pub formation: Arc<Formation>,
+    pub bootstrap: Arc<Bootstrap>,
     pub presence: Arc<Presence>,
-    pub damage: Arc<Damage>,
+    pub corruption: Arc<Corruption>,
     pub vote_guard: VoteGuard,
     pub term_check: TermCheck,
-    /// Members that said so of themselves.
+    /// Members that reported that they must not lead.
     pub unfit: Unfit,
     pub append_stall: Duration,
     pub append_window: usize,
     pub follower_bytes: u64,
     /// Bytes sent to each member and not acknowledged.
     pub in_flight: Mutex<BTreeMap<NodeId, Arc<AtomicU64>>>,
-    /// Snapshots that are shipped now.
     pub offers: Offers,
     owner: OnceLock<Weak<dyn Owner>>,
     raft: RwLock<Option<Served>>,
-    /// Room on this node, where somebody watches it.
-    pub room: OnceLock<Arc<dyn Room>>,
-    /// The oldest write has hung for so long that others shall lead.
+    pub capacity: OnceLock<Arc<dyn CapacityCheck>>,
+    /// Set by the watchdog.
     disk_hangs: AtomicBool,
     closing: watch::Sender<bool>,
 }
 
-/// What a running group is asked for.
+/// The parts of a running group that handlers use.
 struct Served {
     raft: Raft,
     log: CommitLog,
     checkpoints: Option<Arc<StateStore>>,
 }
 
-/// What an endpoint is made of.
+/// Arguments of [`Endpoint::new`].
 pub(crate) struct Parts {
     pub local: Arc<Local>,
     pub clock: GroupClock,
     pub faults: Arc<Faults>,
     pub peers: Arc<Peers>,
-    pub formation: Arc<Formation>,
+    pub bootstrap: Arc<Bootstrap>,
     pub append_stall: Duration,
     pub append_window: usize,
     pub follower_bytes: u64,
@@ -83,7 +81,7 @@ impl Endpoint {
             clock,
             faults,
             peers,
-            formation,
+            bootstrap,
             append_stall,
             append_window,
             follower_bytes,
@@ -94,9 +92,9 @@ impl Endpoint {
             clock,
             faults,
             peers,
-            formation,
+            bootstrap,
             presence: Arc::default(),
-            damage: Arc::default(),
+            corruption: Arc::default(),
             vote_guard: VoteGuard::default(),
             term_check: TermCheck::default(),
             unfit: Unfit::default(),
@@ -106,7 +104,7 @@ impl Endpoint {
             in_flight: Mutex::default(),
             offers,
             owner: OnceLock::new(),
-            room: OnceLock::new(),
+            capacity: OnceLock::new(),
             raft: RwLock::new(None),
             disk_hangs: AtomicBool::new(false),
             closing: watch::channel(false).0,
@@ -126,7 +124,7 @@ impl Endpoint {
         *self.raft.write() = Some(Served { raft, log, checkpoints });
     }
 
-    /// Raft stops and will be started again: calls are answered as before the group was formed.
+    /// Detaches Raft. Requests are then handled as before the group was formed.
     pub(crate) fn take_raft(&self) {
         *self.raft.write() = None;
         self.offers.clear();
@@ -136,22 +134,20 @@ impl Endpoint {
         self.raft.read().as_ref().map(|served| served.raft.clone())
     }
 
-    /// The log, while the group runs here.
     pub(crate) fn log(&self) -> Option<CommitLog> {
         self.raft.read().as_ref().map(|served| served.log.clone())
     }
 
-    /// The checkpoints of the state, while the group runs here.
     pub(crate) fn checkpoints(&self) -> Option<Arc<StateStore>> {
         self.raft.read().as_ref()?.checkpoints.clone()
     }
 
-    /// Last entry in the log here.
+    /// Returns the id of the last local entry.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.raft.read().as_ref().and_then(|served| served.log.last()).map(log_id)
     }
 
-    /// Raft, or how a caller is told that it does not run yet.
+    /// Returns Raft, or `UNAVAILABLE` if it is not running.
     pub(crate) fn running(&self) -> Result<Raft, Status> {
         self.raft()
             .ok_or_else(|| Status::unavailable(format!("group {} is not formed here yet", self.local.group)))
@@ -162,53 +158,54 @@ impl Endpoint {
         &self,
         member: NodeId,
         timeout: Duration,
-        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+        rpc: impl Future<Output = Result<tonic::Response<T>, Status>>,
         header: impl FnOnce(&T) -> Option<&RaftHeader>,
     ) -> Result<T, String> {
-        let call = async {
+        let rpc = async {
             self.faults.pass(member).await;
-            call.await.map_err(|status| status.message().to_owned())
+            rpc.await.map_err(|status| status.message().to_owned())
         };
-        let response = tokio::time::timeout(timeout, call).await;
+        let response = tokio::time::timeout(timeout, rpc).await;
         let response = response.map_err(|_| format!("no response within {timeout:?}"))??.into_inner();
-        self.local.check_answer(header(&response), member, Uuid::Equal).map_err(|error| error.to_string())?;
+        self.local
+            .check_response(header(&response), member, Uuid::Equal)
+            .map_err(|error| error.to_string())?;
         Ok(response)
     }
 
-    /// The account of bytes sent to a member and not acknowledged. One for each member there ever was in this process.
+    /// Returns the counter of unacknowledged bytes for a member. Counters are never removed.
     pub(crate) fn in_flight_to(&self, target: NodeId) -> Arc<AtomicU64> {
         self.in_flight.lock().entry(target).or_default().clone()
     }
 
-    /// What is on it.
     pub(crate) fn in_flight_bytes(&self, target: NodeId) -> u64 {
         self.in_flight.lock().get(&target).map_or(0, |bytes| bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether entries may be appended here.
-    pub(crate) fn check_room(&self) -> Result<(), Status> {
-        let short = |NoRoom { what, value, limit }: NoRoom| {
-            Status::unavailable(format!("no room: {what} is {value}, the limit is {limit}"))
+    /// Checks whether there is capacity to append entries.
+    pub(crate) fn check_capacity(&self) -> Result<(), Status> {
+        let to_status = |CapacityExceeded { what, value, limit }: CapacityExceeded| {
+            Status::unavailable(format!("out of capacity: {what} is {value}, the limit is {limit}"))
         };
-        self.room.get().map_or(Ok(()), |room| room.append()).map_err(short)
+        self.capacity.get().map_or(Ok(()), |capacity| capacity.append()).map_err(to_status)
     }
 
-    /// Whether the log here has no corrupt range and no lost tail. Only then may this node campaign.
+    /// Returns whether the log has no corrupt range and no lost tail. Only then may this node campaign.
     pub(crate) fn log_is_intact(&self) -> bool {
-        !self.damage.present() && !self.vote_guard.is_active()
+        !self.corruption.present() && !self.vote_guard.is_active()
     }
 
-    /// Whether leadership should not be handed to this node: its log is damaged, or it could propose nothing.
+    /// Returns whether this node must not receive leadership, because its log is not intact or it could not
+    /// propose.
     pub(crate) fn is_unfit(&self) -> bool {
-        !self.log_is_intact() || self.room.get().is_some_and(|room| room.propose().is_err())
+        !self.log_is_intact() || self.capacity.get().is_some_and(|capacity| capacity.propose().is_err())
     }
 
-    /// What the watch over the disk has found.
     pub(crate) fn set_disk_hangs(&self, hangs: bool) {
         self.disk_hangs.store(hangs, Ordering::Relaxed);
     }
 
-    /// Whether the disk is not slow, but hangs.
+    /// Returns whether the disk is hung rather than merely slow.
     pub(crate) fn disk_hangs(&self) -> bool {
         self.disk_hangs.load(Ordering::Relaxed)
     }
@@ -219,12 +216,12 @@ impl Endpoint {
         self.take_raft();
     }
 
-    /// True when the group left the network: nothing may leave any more.
+    /// Returns whether the group has left the network and must not send anything.
     pub(crate) fn is_closed(&self) -> bool {
         *self.closing.borrow()
     }
 
-    /// Returns when the group closes.
+    /// Waits until the group closes.
     pub(crate) async fn closed(&self) {
         // An error means that the endpoint itself is gone.
         self.closing.subscribe().wait_for(|closing| *closing).await.ok();

@@ -1,7 +1,7 @@
-//! Faults of the links of this process, for tests: everything sent to a member can be held back or delayed.
+//! Network fault injection for tests: blocks or delays everything sent to a member.
 //!
-//! A cut link behaves like a network that drops packets: nothing is lost for ever, nothing arrives before the link
-//! is whole again, and only deadlines tell.
+//! A partitioned link behaves like TCP with packet loss: data arrives once the link heals, and only timeouts
+//! reveal the fault.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,9 +16,9 @@ use crate::config::NodeId;
 #[derive(Debug, Default)]
 pub struct Faults {
     any: AtomicBool,
-    frames_kept: AtomicBool,
+    withhold_frames: AtomicBool,
     #[cfg(feature = "testkit")]
-    gone: Mutex<Gone>,
+    gone: Mutex<LeaderGoneReplay>,
     links: Mutex<BTreeMap<NodeId, Link>>,
     changed: Notify,
 }
@@ -30,12 +30,11 @@ struct Link {
 }
 
 impl Faults {
-    /// Frames for a damaged member are refused.
-    pub(crate) fn keeps_frames(&self) -> bool {
-        self.frames_kept.load(Ordering::Acquire)
+    pub(crate) fn withholds_frames(&self) -> bool {
+        self.withhold_frames.load(Ordering::Acquire)
     }
 
-    /// Waits until something sent to `to` would leave.
+    /// Waits until the injected faults let a message to `to` through.
     pub(crate) async fn pass(&self, to: NodeId) {
         if !self.any.load(Ordering::Acquire) {
             return;
@@ -56,47 +55,47 @@ impl Faults {
     }
 }
 
-/// Answers that a member's process is gone, as this node got them once.
+/// Positive `LeaderGone` responses that this node has received.
 #[cfg(feature = "testkit")]
 #[derive(Debug, Default)]
-struct Gone {
+struct LeaderGoneReplay {
     repeating: bool,
-    answers: BTreeMap<NodeId, Option<crate::types::LogId>>,
+    responses: BTreeMap<NodeId, Option<crate::types::LogId>>,
 }
 
 #[cfg(feature = "testkit")]
 impl Faults {
-    /// From now on the network repeats to this node each yes to `LeaderGone` that it ever got: whatever it asks a member
-    /// is answered by that member's last yes, at once, and for whatever vote.
+    /// Replays each member's last positive `LeaderGone` response immediately, for any later request and any
+    /// vote.
     pub fn repeat_gone(&self, repeat: bool) {
         self.gone.lock().repeating = repeat;
     }
 
     pub(crate) fn remember_gone(&self, member: NodeId, last: Option<crate::types::LogId>) {
-        self.gone.lock().answers.insert(member, last);
+        self.gone.lock().responses.insert(member, last);
     }
 
     pub(crate) fn repeated_gone(&self, member: NodeId) -> Option<Option<crate::types::LogId>> {
         let gone = self.gone.lock();
-        gone.answers.get(&member).filter(|_| gone.repeating).copied()
+        gone.responses.get(&member).filter(|_| gone.repeating).copied()
     }
 
-    /// Nothing sent to `to` arrives any more.
+    /// Blocks everything sent to `to`.
     pub fn cut(&self, to: NodeId) {
         self.change(to, |link| link.cut = true);
     }
 
-    /// Everything sent to `to` arrives this much later.
+    /// Delays everything sent to `to`.
     pub fn delay(&self, to: NodeId, delay: Duration) {
         self.change(to, |link| link.delay = delay);
     }
 
-    /// Whether frames for a damaged member are refused.
+    /// Sets whether requests for repair frames are rejected.
     pub fn keep_frames(&self, keep: bool) {
-        self.frames_kept.store(keep, Ordering::Release);
+        self.withhold_frames.store(keep, Ordering::Release);
     }
 
-    /// All links work again.
+    /// Removes all link faults.
     pub fn heal(&self) {
         self.links.lock().clear();
         self.any.store(false, Ordering::Release);

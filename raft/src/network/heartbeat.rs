@@ -1,15 +1,16 @@
 //! Heartbeats: the leader's timer, and responses that do not wait for the disk.
 //!
-//! Raft's core answers a request when everything that this node accepted before is on its disk. For entries that is the promise;
-//! for a heartbeat it would mean that a follower with two seconds of entries in front of its disk says nothing for two seconds:
-//! the leader's lease ends, and others elect for nothing but load. A heartbeat asks less. Its answer counts for the leader's lease
-//! and for reads, never as a copy of an entry: that this node followed that leader, of that term, and has the entry that
-//! the leader knows to be on its disk. The core knows when it has taken the heartbeat in, so it is asked.
+//! The Raft core responds only once everything it accepted earlier is on disk. A follower with a two-second
+//! write backlog would thus be silent for two seconds, and load alone would cause an election. A heartbeat
+//! response needs less: it counts for the lease and for reads, never for replication. It states only that
+//! this node follows that leader in that term and has the entry that the leader knows to be on its disk. The
+//! core's in-memory state is enough for that.
 //!
-//! What always holds:
-//! - The core has taken the heartbeat in, and its lease for that leader runs, before it is answered.
-//! - The vote in the core is the heartbeat's when it is answered: this node gave no vote to a later term before.
-//! - A disk that hangs (`watchdog`) is no slow one: then heartbeats wait for it, and the lease of a leader whose majority hangs ends.
+//! Invariants:
+//! - The core has processed the heartbeat and renewed the leader's lease before the response is sent.
+//! - At that time the core's vote equals the heartbeat's, so this node has not voted in a later term.
+//! - If the watchdog reports a hung disk, heartbeats do wait for it, so a leader whose quorum hangs loses its
+//!   lease.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use super::endpoint::Endpoint;
 use crate::types::{AppendRequest, AppendResult, LogId, Raft, Vote};
 use crate::view::Leadership;
 
-/// A healthy disk answers before; then the core is not asked a second thing.
-const PATIENCE: Duration = Duration::from_millis(5);
+/// A healthy disk responds within this time, which saves the second request to the core.
+const FAST_PATH_DELAY: Duration = Duration::from_millis(5);
 
 /// Triggers a heartbeat every `interval` while this member leads.
 ///
@@ -37,8 +38,8 @@ pub(crate) async fn send_periodically(
     }
 }
 
-/// The core's answer to a request without entries, or that it would be yes when the disk has all that came before.
-pub(crate) async fn answer(
+/// Handles a heartbeat. Responds early if the core would accept it once the disk has caught up.
+pub(crate) async fn respond(
     endpoint: &Endpoint,
     raft: &Raft,
     request: AppendRequest,
@@ -46,33 +47,33 @@ pub(crate) async fn answer(
     let AppendRequest { vote, prev_log_id: previous, entries, leader_commit: _ } = &request;
     let (vote, previous) = (*vote, *previous);
     let last = entries.last().map(|entry| entry.log_id).or(previous);
-    let plain = entries.is_empty();
-    let answered = raft.append_entries(request);
+    let is_heartbeat = entries.is_empty();
+    let appended = raft.append_entries(request);
     let followed = async {
-        tokio::time::sleep(PATIENCE).await;
-        // It stands behind the heartbeat in the core's queue.
-        plain && !endpoint.disk_hangs() && follows(raft, vote, previous).await
+        tokio::time::sleep(FAST_PATH_DELAY).await;
+        // This query is queued behind the heartbeat in the core.
+        is_heartbeat && !endpoint.disk_hangs() && follows(raft, vote, previous).await
     };
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
-        answer = answered => answer.map_err(super::stopped)?,
+        response = appended => response.map_err(super::stopped)?,
         true = followed => return Ok(Ok(previous)),
     };
-    match answer.is_conflict() && previous.is_none() {
+    match response.is_conflict() && previous.is_none() {
         true => Err(Status::internal("conflict at the start of the log")),
-        false => Ok(answer.into_stream_result(previous, last)),
+        false => Ok(response.into_stream_result(previous, last)),
     }
 }
 
-/// Whether this node follows the leader of that vote and has that entry.
+/// Returns whether this node follows the leader of `vote` and has the entry `previous`.
 async fn follows(raft: &Raft, vote: Vote, previous: Option<LogId>) -> bool {
-    let look = move |state: &openraft::RaftState<crate::types::TypeConfig>| {
+    let check = move |state: &openraft::RaftState<crate::types::TypeConfig>| {
         let log = &state.log_ids;
-        // What is purged was committed.
+        // Purged entries were committed.
         let has = |id: LogId| {
             log.purged().is_some_and(|purged| id.index <= purged.index) || log.get(id.index) == Some(id)
         };
         *state.vote_ref() == vote && previous.is_none_or(has)
     };
-    raft.with_raft_state(look).await.unwrap_or(false)
+    raft.with_raft_state(check).await.unwrap_or(false)
 }

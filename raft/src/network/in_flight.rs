@@ -1,4 +1,4 @@
-//! Requests of one append stream that are on their way.
+//! Tracks the unacknowledged requests of an append stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,56 +9,56 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A link is at least this fast, in bytes a second: on a slower one a large frame would be sent again and again.
+/// Assumed minimum bandwidth in bytes per second. On a slower link, a large frame would time out repeatedly.
 const SLOWEST_LINK: u64 = 1 << 20;
 
-/// Requests of one stream that were sent and not answered: when, and how many bytes.
+/// Send time and size of each unacknowledged request.
 pub(super) struct InFlight {
     sent: Mutex<VecDeque<(Instant, u64)>>,
     pub(super) added: Notify,
-    answered: Notify,
-    /// All bytes on the way to this member, for people.
-    account: Arc<AtomicU64>,
+    acknowledged: Notify,
+    /// Unacknowledged bytes of all streams to this member, for status output.
+    total: Arc<AtomicU64>,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         let left: u64 = self.sent.get_mut().iter().map(|(_, bytes)| bytes).sum();
-        self.account.fetch_sub(left, Ordering::Relaxed);
+        self.total.fetch_sub(left, Ordering::Relaxed);
     }
 }
 
 impl InFlight {
-    pub(super) fn on(account: Arc<AtomicU64>) -> Self {
-        Self { sent: Mutex::default(), added: Notify::new(), answered: Notify::new(), account }
+    pub(super) fn on(total: Arc<AtomicU64>) -> Self {
+        Self { sent: Mutex::default(), added: Notify::new(), acknowledged: Notify::new(), total }
     }
 
-    /// Adds a request as soon as it fits into `limit` with those on the way, or none is.
+    /// Waits until the request fits within `limit` or nothing is in flight, then adds it.
     pub(super) async fn send(&self, bytes: u64, limit: u64) {
         loop {
             {
                 let mut sent = self.sent.lock();
-                let on_the_way: u64 = sent.iter().map(|(_, bytes)| bytes).sum();
-                if sent.is_empty() || on_the_way + bytes <= limit {
+                let pending: u64 = sent.iter().map(|(_, bytes)| bytes).sum();
+                if sent.is_empty() || pending + bytes <= limit {
                     sent.push_back((Instant::now(), bytes));
-                    self.account.fetch_add(bytes, Ordering::Relaxed);
+                    self.total.fetch_add(bytes, Ordering::Relaxed);
                     break;
                 }
             }
-            self.answered.notified().await;
+            self.acknowledged.notified().await;
         }
         self.added.notify_one();
     }
 
-    /// The oldest one was answered.
-    pub(super) fn answer(&self) {
+    /// Removes the oldest request.
+    pub(super) fn acknowledge(&self) {
         if let Some((_, bytes)) = self.sent.lock().pop_front() {
-            self.account.fetch_sub(bytes, Ordering::Relaxed);
+            self.total.fetch_sub(bytes, Ordering::Relaxed);
         }
-        self.answered.notify_one();
+        self.acknowledged.notify_one();
     }
 
-    /// When the oldest was sent, and how long all of them may take on the slowest link.
+    /// Returns when the oldest request was sent, and the time that all of them take on the slowest link.
     pub(super) fn oldest(&self) -> Option<(Instant, Duration)> {
         let sent = self.sent.lock();
         let bytes: u64 = sent.iter().map(|(_, bytes)| bytes).sum();
@@ -71,26 +71,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_on_the_way_are_bounded_and_a_long_request_goes_alone() {
-        let account = Arc::new(AtomicU64::new(0));
-        let in_flight = Arc::new(InFlight::on(account.clone()));
-        let on_the_way = || account.load(Ordering::Relaxed);
+    async fn in_flight_bytes_are_bounded_and_oversized_request_is_sent_alone() {
+        let total = Arc::new(AtomicU64::new(0));
+        let in_flight = Arc::new(InFlight::on(total.clone()));
+        let pending = || total.load(Ordering::Relaxed);
         in_flight.send(60, 100).await;
         in_flight.send(40, 100).await;
         let mut third = Box::pin(in_flight.send(1, 100));
         assert!(futures::poll!(&mut third).is_pending(), "a byte too much");
-        assert_eq!(on_the_way(), 100);
-        in_flight.answer();
+        assert_eq!(pending(), 100);
+        in_flight.acknowledge();
         third.await;
-        assert_eq!(on_the_way(), 41);
+        assert_eq!(pending(), 41);
         let mut long = Box::pin(in_flight.send(500, 100));
         assert!(futures::poll!(&mut long).is_pending());
-        in_flight.answer();
-        assert!(futures::poll!(&mut long).is_pending(), "something is still on the way");
-        in_flight.answer();
+        in_flight.acknowledge();
+        assert!(futures::poll!(&mut long).is_pending(), "one request is still in flight");
+        in_flight.acknowledge();
         long.await;
-        assert_eq!(on_the_way(), 500, "alone");
+        assert_eq!(pending(), 500, "alone");
         drop(in_flight);
-        assert_eq!(on_the_way(), 0, "a stream that ends has nothing on the way");
+        assert_eq!(pending(), 0, "a dropped stream releases its bytes");
     }
 }

@@ -1,4 +1,4 @@
-//! Who this member is, and whether a message is from and for whom it says.
+//! This member's identity, and validation of message headers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::error::IdentityMismatch;
 const REJECTION_QUIET: Duration = Duration::from_secs(60);
 const REJECTIONS_MAX: usize = 64;
 
-/// Identity of this member of one group (D12).
+/// Identity of this member in one group.
 #[derive(Debug)]
 pub(crate) struct Local {
     pub cluster: String,
     pub group: String,
-    /// 0: a node that waits to be added has no id yet.
+    /// 0 while the node waits to be added.
     me: AtomicU64,
     pub store_id: String,
     pub max_feature_level: u32,
     uuid: RwLock<Arc<str>>,
-    members: RwLock<BTreeMap<NodeId, Known>>,
+    members: RwLock<BTreeMap<NodeId, KnownMember>>,
     /// Checksums of recently logged rejections, with their last occurrence.
     rejections: Mutex<BTreeMap<u32, Instant>>,
 }
 
-/// What the membership says of a member.
+/// A member's record from the newest membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct KnownMember {
     pub node: String,
     pub raft_address: String,
     pub store_id: String,
@@ -75,7 +75,7 @@ impl Local {
         self.me.load(Ordering::Acquire)
     }
 
-    /// Once, when a node that waited to be added was.
+    /// Sets the id of a node that has been added. Called once.
     pub(crate) fn set_me(&self, id: NodeId) {
         self.me.store(id, Ordering::Release);
     }
@@ -88,24 +88,22 @@ impl Local {
         *self.uuid.write() = uuid.into();
     }
 
-    /// The members by the newest membership that this node has.
-    pub(crate) fn set_members(&self, members: BTreeMap<NodeId, Known>) {
+    pub(crate) fn set_members(&self, members: BTreeMap<NodeId, KnownMember>) {
         *self.members.write() = members;
     }
 
-    /// The members without this one, by the newest membership; empty before there was one.
-    pub(crate) fn peers(&self) -> BTreeMap<NodeId, Known> {
+    /// Returns the other members of the newest membership; empty before there is one.
+    pub(crate) fn peers(&self) -> BTreeMap<NodeId, KnownMember> {
         let mut members = self.members.read().clone();
         members.remove(&self.me());
         members
     }
 
-    /// Where a member is reached now.
     pub(crate) fn address_of(&self, member: NodeId) -> Option<String> {
         self.members.read().get(&member).map(|known| known.raft_address.clone())
     }
 
-    /// The feature level of the newest membership, committed or not.
+    /// Returns the feature level of the newest membership, committed or not.
     pub(crate) fn feature_level(&self) -> u32 {
         self.members.read().values().map(|known| known.feature_level).fold(BASE, u32::max)
     }
@@ -123,7 +121,7 @@ impl Local {
         }
     }
 
-    /// Checks an invitation's header: whom it is for, this node may not know yet.
+    /// Checks an invitation's header, except for the receiver id, which this node may not know yet.
     pub(crate) fn check_inviting(
         &self,
         header: Option<&wire::RaftHeader>,
@@ -132,7 +130,7 @@ impl Local {
         self.check(header.as_ref(), Uuid::Any)
     }
 
-    /// Checks a message's header; the sender's id.
+    /// Checks a message's header and returns the sender's id.
     pub(crate) fn check(
         &self,
         header: Option<&wire::RaftHeader>,
@@ -142,36 +140,37 @@ impl Local {
         let wire::RaftHeader { cluster, group, group_uuid, from, to, store_id, max_feature_level, .. } =
             header.unwrap_or(&empty);
         let place = || format!("message from node {from} to group {}", self.group);
-        let differ = |what, expected: &str, found: &str| {
+        let mismatch = |what, expected: &str, found: &str| {
             let (expected, found) = (expected.to_owned(), found.to_owned());
             Err(IdentityMismatch { place: place(), what, expected, found })
         };
         if *cluster != self.cluster {
-            return differ("cluster", &self.cluster, cluster);
+            return mismatch("cluster", &self.cluster, cluster);
         }
         if *group != self.group {
-            return differ("group", &self.group, group);
+            return mismatch("group", &self.group, group);
         }
         let me = self.me();
         if *to != me {
-            return differ("node id", &me.to_string(), &to.to_string());
+            return mismatch("node id", &me.to_string(), &to.to_string());
         }
         let own = self.uuid();
         if uuid == Uuid::Equal && *own != **group_uuid {
-            return differ("group UUID", &own, group_uuid);
+            return mismatch("group UUID", &own, group_uuid);
         }
-        // A wiped member must be told that it was one: before it has a UUID its new store is no reason to refuse.
+        // A wiped member must be able to learn that it was one, so its new store id is accepted until it has
+        // a UUID.
         if uuid == Uuid::Equal
             && let Some(known) = self.members.read().get(from)
             && !known.store_id.is_empty()
             && known.store_id != *store_id
             && !seeded::has(Bug::WipedNodeReturns)
         {
-            return differ("store id", &known.store_id, store_id);
+            return mismatch("store id", &known.store_id, store_id);
         }
         let (supported, level) = (from_wire(*max_feature_level), self.feature_level());
         if uuid == Uuid::Equal && supported < level {
-            return differ("supported feature level", &format!("at least {level}"), &supported.to_string());
+            return mismatch("supported feature level", &format!("at least {level}"), &supported.to_string());
         }
         Ok(*from)
     }
@@ -186,8 +185,8 @@ impl Local {
         }
     }
 
-    /// Checks an answer of `peer`.
-    pub(crate) fn check_answer(
+    /// Checks that a response comes from `peer`.
+    pub(crate) fn check_response(
         &self,
         header: Option<&wire::RaftHeader>,
         peer: NodeId,
@@ -195,7 +194,7 @@ impl Local {
     ) -> Result<(), IdentityMismatch> {
         let from = self.check(header, uuid)?;
         if from != peer {
-            let place = format!("answer to group {}", self.group);
+            let place = format!("response to group {}", self.group);
             let (expected, found) = (peer.to_string(), from.to_string());
             return Err(IdentityMismatch { place, what: "node id", expected, found });
         }
@@ -203,8 +202,7 @@ impl Local {
     }
 }
 
-/// How a refused message is answered.
-pub(crate) fn refusal(mismatch: &IdentityMismatch) -> Status {
+pub(crate) fn rejection_status(mismatch: &IdentityMismatch) -> Status {
     Status::failed_precondition(mismatch.to_string())
 }
 
@@ -217,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_for_another_cluster_group_node_or_uuid_is_refused_naming_both() {
+    fn mismatched_header_is_rejected_with_both_values() {
         let (one, two) = (local(1), local(2));
         let good = one.header(2);
         assert_eq!(two.check(Some(&good), Uuid::Equal), Ok(1));
@@ -228,13 +226,13 @@ mod tests {
             ("group UUID", wire::RaftHeader { group_uuid: "x".into(), ..good.clone() }),
         ];
         for (what, header) in cases {
-            let refused = two.check(Some(&header), Uuid::Equal).expect_err("differs");
-            assert_eq!(refused.what, what);
-            assert!(refused.to_string().contains(&refused.expected), "{refused}");
-            assert!(refused.to_string().contains(&refused.found), "{refused}");
+            let error = two.check(Some(&header), Uuid::Equal).expect_err("differs");
+            assert_eq!(error.what, what);
+            assert!(error.to_string().contains(&error.expected), "{error}");
+            assert!(error.to_string().contains(&error.found), "{error}");
         }
         assert!(two.check(None, Uuid::Equal).is_err());
-        let known = Known { store_id: "other".into(), ..Known::default() };
+        let known = KnownMember { store_id: "other".into(), ..KnownMember::default() };
         two.set_members(BTreeMap::from([(1, known)]));
         assert_eq!(two.check(Some(&good), Uuid::Equal).expect_err("differs").what, "store id");
     }
@@ -244,15 +242,15 @@ mod tests {
         let (one, two) = (local(1), local(2));
         let old = wire::RaftHeader { max_feature_level: 0, feature_level: 0, ..one.header(2) };
         assert_eq!(two.check(Some(&old), Uuid::Equal), Ok(1));
-        two.set_members(BTreeMap::from([(1, Known { feature_level: 2, ..Known::default() })]));
+        two.set_members(BTreeMap::from([(1, KnownMember { feature_level: 2, ..KnownMember::default() })]));
         assert_eq!(two.check(Some(&old), Uuid::Equal).expect_err("too old").what, "supported feature level");
         assert_eq!(two.check(Some(&one.header(2)), Uuid::Equal), Ok(1));
     }
 
     #[test]
-    fn an_answer_of_another_member_is_refused() {
+    fn response_from_another_member_is_rejected() {
         let (one, two) = (local(1), local(2));
-        assert!(one.check_answer(Some(&two.header(1)), 2, Uuid::Equal).is_ok());
-        assert!(one.check_answer(Some(&two.header(1)), 3, Uuid::Equal).is_err());
+        assert!(one.check_response(Some(&two.header(1)), 2, Uuid::Equal).is_ok());
+        assert!(one.check_response(Some(&two.header(1)), 3, Uuid::Equal).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Members talk to each other here: three connections per peer (control, append, bulk), one listener per process for
-//! all its groups. Every message names its group, sender and receiver; every wait has a deadline.
+//! RPC between members: three connections per peer (control, append, bulk) and one listener per process for
+//! all groups. Every message names its group, sender and receiver; every wait has a deadline.
 
 pub(crate) mod client;
 pub(crate) mod connections;
@@ -17,9 +17,8 @@ mod revocable;
 mod server;
 pub(crate) mod transport;
 pub(crate) mod unfit;
-pub(crate) mod vote_probe;
 
-/// Largest message between nodes: a frame of 8 MiB and what goes with it.
+/// Largest message between nodes: an 8 MiB frame plus overhead.
 pub(crate) const MAX_MESSAGE: usize = 16 << 20;
 
 fn stopped(error: impl std::fmt::Display) -> tonic::Status {

@@ -42,7 +42,7 @@ impl Peer {
     }
 }
 
-/// Peers by address; as many as the memberships name.
+/// Connections by address, for every address that a membership has named.
 #[derive(Debug)]
 pub(crate) struct Peers {
     runtime: Handle,
@@ -54,7 +54,7 @@ impl Peers {
         Self { runtime, by_address: Mutex::default() }
     }
 
-    /// Connections are made on first use and again after they broke.
+    /// Returns the cached connections to `address`. They connect on first use and reconnect after a failure.
     pub(crate) fn get(&self, address: &str) -> Result<Arc<Peer>, String> {
         let mut by_address = self.by_address.lock();
         if let Some(peer) = by_address.get(address) {
@@ -65,13 +65,14 @@ impl Peers {
         Ok(peer)
     }
 
-    /// Connections to a process that is no member (yet); they end with the last use.
+    /// Returns uncached connections, for a process that is not yet a member.
     pub(crate) fn unlisted(&self, address: &str) -> Result<Arc<Peer>, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| format!("{address:?} is no address: {e}"))?
+            .map_err(|e| format!("invalid address {address:?}: {e}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            // Heartbeats notice a silent cut but do not end it: after it, TCP would wait about as long again.
+            // Without keepalives, TCP retransmission backoff would delay recovery by about the length of a
+            // partition.
             .http2_keep_alive_interval(Duration::from_secs(1))
             .keep_alive_timeout(Duration::from_secs(2))
             .keep_alive_while_idle(true);

@@ -1,7 +1,7 @@
-//! Which members' processes are there: one open call per member on the control connection (D10).
+//! Detects dead peer processes, using one long-lived stream per member on the control connection.
 //!
-//! A killed process ends the call at once, and a new connection to its port is refused. Only both together count:
-//! a broken connection alone is a network's matter and left to the timers.
+//! A peer counts as dead only if the stream ends and reconnecting fails with `ECONNREFUSED`. A broken
+//! connection alone may be a network fault and is left to the election timers.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -22,11 +22,10 @@ use crate::config::NodeId;
 use crate::types::Raft;
 
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-const REFUSAL_TIMEOUT: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// What is known of the members' processes.
 #[derive(Debug)]
 pub(crate) struct Presence {
     gone: Mutex<BTreeMap<NodeId, Instant>>,
@@ -40,13 +39,13 @@ impl Default for Presence {
 }
 
 impl Presence {
-    /// The process of `member` was seen to be gone within the last `age`.
+    /// Returns whether `member` was found dead within the last `age`.
     pub(crate) fn gone_within(&self, member: NodeId, age: Duration) -> bool {
         self.gone.lock().get(&member).is_some_and(|at| at.elapsed() <= age)
     }
 
-    /// Waits up to `patience` for the same.
-    pub(crate) async fn wait_gone(&self, member: NodeId, age: Duration, patience: Duration) -> bool {
+    /// Waits up to `timeout` for [`Self::gone_within`] to hold.
+    pub(crate) async fn wait_gone(&self, member: NodeId, age: Duration, timeout: Duration) -> bool {
         let mut changes = self.changed.subscribe();
         let seen = async {
             while !self.gone_within(member, age) {
@@ -55,25 +54,25 @@ impl Presence {
                 }
             }
         };
-        tokio::time::timeout(patience, seen).await.is_ok() && self.gone_within(member, age)
+        tokio::time::timeout(timeout, seen).await.is_ok() && self.gone_within(member, age)
     }
 
-    /// The member that went last, as a stream of changes.
+    /// Subscribes to the member that was most recently found dead.
     pub(crate) fn changes(&self) -> watch::Receiver<Option<NodeId>> {
         self.changed.subscribe()
     }
 
-    fn went(&self, member: NodeId) {
+    fn mark_down(&self, member: NodeId) {
         self.gone.lock().insert(member, Instant::now());
         self.changed.send_replace(Some(member));
     }
 
-    fn came(&self, member: NodeId) {
+    fn mark_up(&self, member: NodeId) {
         self.gone.lock().remove(&member);
     }
 }
 
-/// Watches the members of the newest membership, whoever they are by now, for as long as Raft runs.
+/// Watches the members of the newest membership for as long as Raft runs.
 pub(crate) async fn follow(endpoint: Arc<Endpoint>, raft: Raft) {
     let mut changes = raft.server_metrics();
     let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::<NodeId, (String, AbortHandle)>::new());
@@ -107,23 +106,23 @@ pub(crate) async fn follow(endpoint: Arc<Endpoint>, raft: Raft) {
 
 /// Watches one member until the group closes.
 async fn watch(endpoint: Arc<Endpoint>, member: NodeId, address: String) {
-    let mut pause = RETRY;
+    let mut backoff = RETRY;
     loop {
         let watched = async {
             match hold(&endpoint, member, &address).await {
-                // It was there and the call ended: is the process?
+                // An established stream ended: check whether the process is dead.
                 Ok(()) => {
-                    pause = RETRY;
-                    if refused(&address).await {
-                        endpoint.presence.went(member);
+                    backoff = RETRY;
+                    if is_port_closed(&address).await {
+                        endpoint.presence.mark_down(member);
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(group = %endpoint.local.group, "control call to node {member}: {error}");
-                    pause = (pause * 2).min(RETRY_MAX);
+                    tracing::debug!(group = %endpoint.local.group, member, error, "failed to open the liveness stream");
+                    backoff = (backoff * 2).min(RETRY_MAX);
                 }
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
         };
         tokio::select! {
             () = watched => {}
@@ -132,34 +131,39 @@ async fn watch(endpoint: Arc<Endpoint>, member: NodeId, address: String) {
     }
 }
 
-/// Opens the call and stays in it. `Ok` when it was open and ended.
+/// Holds the liveness stream open. Returns `Ok` if it was established and then ended.
 async fn hold(endpoint: &Endpoint, member: NodeId, address: &str) -> Result<(), String> {
     let request = wire::HoldRequest { header: Some(endpoint.local.header(member)) };
     let opened = async {
         endpoint.faults.pass(member).await;
         let mut control = endpoint.peers.get(address)?.control();
         let mut events = control.hold(request).await.map_err(|e| e.to_string())?.into_inner();
-        let first = events.message().await.map_err(|e| e.to_string())?.ok_or("ended at once")?;
-        endpoint.local.check_answer(first.header.as_ref(), member, Uuid::Equal).map_err(|e| e.to_string())?;
+        let first =
+            events.message().await.map_err(|e| e.to_string())?.ok_or("the stream ended immediately")?;
+        endpoint
+            .local
+            .check_response(first.header.as_ref(), member, Uuid::Equal)
+            .map_err(|e| e.to_string())?;
         Ok::<_, String>(events)
     };
     let mut events = tokio::time::timeout(OPEN_TIMEOUT, opened)
         .await
-        .map_err(|_| format!("not within {OPEN_TIMEOUT:?}"))??;
-    endpoint.presence.came(member);
+        .map_err(|_| format!("timed out after {OPEN_TIMEOUT:?}"))??;
+    endpoint.presence.mark_up(member);
     if let Some(raft) = endpoint.raft() {
-        // A member that is back is tried at once, not after its back-off.
+        // Retry a returning member immediately instead of after its backoff.
         raft.trigger().reset_backoff([member]).await.ok();
     }
     while let Ok(Some(wire::HoldEvent { header: _ })) = events.message().await {}
     Ok(())
 }
 
-/// A dying process may close its connections a moment before its listener.
-async fn refused(address: &str) -> bool {
-    for pause in [0, 5, 10, 20, 30] {
-        tokio::time::sleep(Duration::from_millis(pause)).await;
-        match tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await {
+/// Returns whether the port is closed. Retries, because a dying process may close its connections before its
+/// listener.
+async fn is_port_closed(address: &str) -> bool {
+    for backoff in [0, 5, 10, 20, 30] {
+        tokio::time::sleep(Duration::from_millis(backoff)).await;
+        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
             Ok(Err(_) | Ok(_)) => {}
             Err(_) => return false,

@@ -1,4 +1,4 @@
-//! A stream that its creator can take back from the task that polls it.
+//! A stream that its creator can revoke from the task that polls it.
 
 use std::sync::Arc;
 use std::task::Poll;

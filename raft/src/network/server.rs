@@ -1,4 +1,4 @@
-//! Handlers of the Raft port: check who is speaking, translate, hand over.
+//! Handlers of the Raft port: verify the sender, decode the request and dispatch it.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use super::convert;
 use super::divergence;
 use super::endpoint::Endpoint;
 use super::heartbeat;
-use super::local::{Uuid, refusal};
+use super::local::{Uuid, rejection_status};
 use super::stopped;
 use super::transport::Groups;
 use crate::config::NodeId;
@@ -29,7 +29,7 @@ use crate::read;
 use crate::snapshot::{receive, serve};
 use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// All groups of this process behind one listener.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ async fn decode_append(endpoint: &Endpoint, request: wire::AppendRequest) -> Res
 }
 
 impl Handlers {
-    /// The group that a message is for, and its sender.
+    /// Validates a header and returns the target group and the sender.
     fn group(
         &self,
         header: Option<&wire::RaftHeader>,
@@ -61,7 +61,7 @@ impl Handlers {
             self.groups.get(name).ok_or_else(|| Status::not_found(format!("no group {name:?} here")))?;
         let from = endpoint.local.check(header, uuid).map_err(|mismatch| {
             endpoint.local.log_rejection(&mismatch);
-            refusal(&mismatch)
+            rejection_status(&mismatch)
         })?;
         let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
         if let Err(error) =
@@ -73,26 +73,26 @@ impl Handlers {
         Ok((endpoint, from))
     }
 
-    async fn vote(&self, request: wire::VoteRequest, pre: bool) -> Answer<wire::VoteResponse> {
+    async fn vote(&self, request: wire::VoteRequest, pre: bool) -> RpcResult<wire::VoteResponse> {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::vote_request_from_wire(request).map_err(malformed)?;
         let allowed = endpoint.vote_guard.allows(request.last_log_id.as_ref().map(entry_id));
         let lost_synced = endpoint.vote_guard.lost_synced().map(|id| convert::log_id_to_wire(&log_id(id)));
         // A pre-vote changes nothing, so it also supplies the vote and the last log id for a rejection.
-        let answer = if pre || !allowed { raft.pre_vote(request).await } else { raft.vote(request).await };
-        let mut answer = answer.map_err(stopped)?;
-        answer.vote_granted &= allowed;
+        let response = if pre || !allowed { raft.pre_vote(request).await } else { raft.vote(request).await };
+        let mut response = response.map_err(stopped)?;
+        response.vote_granted &= allowed;
         endpoint.faults.pass(from).await;
         let (header, lease) = (endpoint.local.header(from), endpoint.clock.lease_now());
         Ok(Response::new(wire::VoteResponse {
             lost_synced,
-            ..convert::vote_response_to_wire(&answer, header, lease)
+            ..convert::vote_response_to_wire(&response, header, lease)
         }))
     }
 }
 
-/// Frames in one answer, bytes.
+/// Maximum bytes of frames in one response.
 const FETCH_BYTES: u64 = 1 << 20;
 
 #[tonic::async_trait]
@@ -100,15 +100,15 @@ impl RaftBulk for Handlers {
     async fn fetch_frames(
         &self,
         request: Request<wire::FetchFramesRequest>,
-    ) -> Answer<wire::FetchFramesResponse> {
+    ) -> RpcResult<wire::FetchFramesResponse> {
         let wire::FetchFramesRequest { header, from: offset, max_bytes } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let (log, files) = (endpoint.log(), owner(&endpoint)?.context().files.clone());
-        if log.is_none() && endpoint.damage.waiting_for().is_none() {
-            return Err(Status::unavailable("the group does not run here"));
+        if log.is_none() && endpoint.corruption.waiting_for().is_none() {
+            return Err(Status::unavailable("the group is not running on this node"));
         }
-        if endpoint.faults.keeps_frames() {
-            return Err(Status::unavailable("frames are kept back (a test)"));
+        if endpoint.faults.withholds_frames() {
+            return Err(Status::unavailable("frames are withheld by fault injection"));
         }
         let max = usize::try_from(max_bytes.clamp(1, FETCH_BYTES)).unwrap_or(1);
         let run = tokio::task::spawn_blocking(move || match log {
@@ -128,14 +128,14 @@ impl RaftBulk for Handlers {
     async fn open_snapshot(
         &self,
         request: Request<wire::OpenSnapshotRequest>,
-    ) -> Answer<Self::OpenSnapshotStream> {
+    ) -> RpcResult<Self::OpenSnapshotStream> {
         let wire::OpenSnapshotRequest { header, offer } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let group = owner(&endpoint)?;
-        let gone = || Status::failed_precondition(format!("snapshot offer {offer} is over"));
+        let expired = || Status::failed_precondition(format!("snapshot offer {offer} has expired"));
         let offer = match offer {
             0 => serve::offer_newest(group.context(), from).await?,
-            number => endpoint.offers.get(number).ok_or_else(gone)?,
+            number => endpoint.offers.get(number).ok_or_else(expired)?,
         };
         endpoint.faults.pass(from).await;
         Ok(Response::new(Box::pin(serve::manifest(&group, offer, endpoint.local.header(from)))))
@@ -144,7 +144,7 @@ impl RaftBulk for Handlers {
     async fn fetch_snapshot(
         &self,
         request: Request<wire::FetchSnapshotRequest>,
-    ) -> Answer<wire::FetchSnapshotResponse> {
+    ) -> RpcResult<wire::FetchSnapshotResponse> {
         let wire::FetchSnapshotRequest { header, offer, part, offset } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let data = serve::chunk(owner(&endpoint)?.context(), offer, part, offset).await?;
@@ -159,7 +159,7 @@ impl RaftBulk for Handlers {
     async fn install_snapshot(
         &self,
         request: Request<wire::InstallSnapshotRequest>,
-    ) -> Answer<Self::InstallSnapshotStream> {
+    ) -> RpcResult<Self::InstallSnapshotStream> {
         let request = request.into_inner();
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let group = owner(&endpoint)?;
@@ -173,48 +173,53 @@ fn owner(endpoint: &Endpoint) -> Result<Arc<dyn Owner>, Status> {
 
 #[tonic::async_trait]
 impl RaftControl for Handlers {
-    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> Answer<wire::AppendResponse> {
+    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
         let request = request.into_inner();
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let times = (request.lease_time, request.due_time);
         let request = decode_append(&endpoint, request).await?;
-        let result = heartbeat::answer(&endpoint, &raft, request).await?;
+        let result = heartbeat::respond(&endpoint, &raft, request).await?;
         if result.is_ok() {
             endpoint.clock.observe_leader(times);
         }
         endpoint.faults.pass(from).await;
         let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
         let unfit = endpoint.is_unfit();
-        let answer = convert::append_result_to_wire(result, header, wall);
-        Ok(Response::new(wire::AppendResponse { unfit, ..answer }))
+        let response = convert::append_result_to_wire(result, header, wall);
+        Ok(Response::new(wire::AppendResponse { unfit, ..response }))
     }
 
-    async fn request_vote(&self, request: Request<wire::VoteRequest>) -> Answer<wire::VoteResponse> {
+    async fn request_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.vote(request.into_inner(), false).await
     }
 
-    async fn request_pre_vote(&self, request: Request<wire::VoteRequest>) -> Answer<wire::VoteResponse> {
+    async fn request_pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.vote(request.into_inner(), true).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
-    ) -> Answer<wire::TransferLeaderResponse> {
+    ) -> RpcResult<wire::TransferLeaderResponse> {
         let request = request.into_inner();
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::transfer_from_wire(request).map_err(malformed)?;
         if *request.to_node_id() == endpoint.local.me() && endpoint.is_unfit() {
-            return Err(Status::failed_precondition("the log is damaged here: it must not lead"));
+            return Err(Status::failed_precondition(
+                "this member cannot lead: its log is not intact or it is out of capacity",
+            ));
         }
         let outcome = raft.handle_transfer_leader(request).await.map_err(stopped)?;
         endpoint.faults.pass(from).await;
         Ok(Response::new(convert::transfer_outcome_to_wire(&outcome, endpoint.local.header(from))))
     }
 
-    async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Answer<wire::ReadIndexResponse> {
+    async fn read_index(
+        &self,
+        request: Request<wire::ReadIndexRequest>,
+    ) -> RpcResult<wire::ReadIndexResponse> {
         use wire::read_index_response::Outcome;
         let wire::ReadIndexRequest { header } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
@@ -235,7 +240,7 @@ impl RaftControl for Handlers {
     async fn leader_gone(
         &self,
         request: Request<wire::LeaderGoneRequest>,
-    ) -> Answer<wire::LeaderGoneResponse> {
+    ) -> RpcResult<wire::LeaderGoneResponse> {
         let wire::LeaderGoneRequest { header, vote, last: _ } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
@@ -248,7 +253,7 @@ impl RaftControl for Handlers {
 
     type HoldStream = Pin<Box<dyn Stream<Item = Result<wire::HoldEvent, Status>> + Send>>;
 
-    async fn hold(&self, request: Request<wire::HoldRequest>) -> Answer<Self::HoldStream> {
+    async fn hold(&self, request: Request<wire::HoldRequest>) -> RpcResult<Self::HoldStream> {
         let wire::HoldRequest { header } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         endpoint.faults.pass(from).await;
@@ -261,37 +266,37 @@ impl RaftControl for Handlers {
         Ok(Response::new(Box::pin(first.chain(rest))))
     }
 
-    async fn probe(&self, request: Request<wire::ProbeRequest>) -> Answer<wire::ProbeResponse> {
+    async fn probe(&self, request: Request<wire::ProbeRequest>) -> RpcResult<wire::ProbeResponse> {
         let wire::ProbeRequest { header, members: _ } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
         endpoint.faults.pass(from).await;
         let health = Some(crate::health::report(owner(&endpoint)?.context(), from));
-        let response = endpoint.formation.answer_probe(endpoint.local.header(from));
+        let response = endpoint.bootstrap.probe_response(endpoint.local.header(from));
         Ok(Response::new(wire::ProbeResponse { health, ..response }))
     }
 
-    async fn invite(&self, request: Request<wire::InviteRequest>) -> Answer<wire::InviteResponse> {
+    async fn invite(&self, request: Request<wire::InviteRequest>) -> RpcResult<wire::InviteResponse> {
         let request = request.into_inner();
         let name = request.header.as_ref().map_or("", |header| header.group.as_str());
         let endpoint =
             self.groups.get(name).ok_or_else(|| Status::not_found(format!("no group {name:?} here")))?;
         let from = endpoint.local.check_inviting(request.header.as_ref()).map_err(|mismatch| {
-            tracing::warn!("refused: {mismatch}");
-            refusal(&mismatch)
+            tracing::warn!(%mismatch, "rejected an invitation");
+            rejection_status(&mismatch)
         })?;
-        let answer = endpoint.formation.invited(request, &endpoint.local).await;
+        let response = endpoint.bootstrap.handle_invite(request, &endpoint.local).await;
         endpoint.faults.pass(from).await;
-        Ok(Response::new(wire::InviteResponse { header: Some(endpoint.local.header(from)), ..answer }))
+        Ok(Response::new(wire::InviteResponse { header: Some(endpoint.local.header(from)), ..response }))
     }
 
     async fn propose_identity(
         &self,
         request: Request<wire::ProposeIdentityRequest>,
-    ) -> Answer<wire::ProposeIdentityResponse> {
+    ) -> RpcResult<wire::ProposeIdentityResponse> {
         let wire::ProposeIdentityRequest { header, identity } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
         let identity = identity.ok_or_else(|| Status::invalid_argument("no identity"))?;
-        let refused = endpoint.formation.accept(identity, &endpoint.local).await;
+        let refused = endpoint.bootstrap.accept(identity, &endpoint.local).await;
         endpoint.faults.pass(from).await;
         let header = Some(endpoint.local.header(from));
         let (ready, refused) = (refused.is_none(), refused.unwrap_or_default());
@@ -299,23 +304,25 @@ impl RaftControl for Handlers {
     }
 }
 
-/// (lease time, due time) of a stream's requests that Raft has not answered, in order. As many as Raft takes in advance.
-type Leases = Arc<Mutex<VecDeque<(u64, u64)>>>;
+/// (lease time, due time) of each request that awaits Raft's response, in order. Bounded by Raft's
+/// read-ahead.
+type PendingTimes = Arc<Mutex<VecDeque<(u64, u64)>>>;
 
-/// Why the incoming half of a stream ended before its time; told on the outgoing half.
-type BadInput = Arc<Mutex<Option<Status>>>;
+/// The error that ended the request stream, to be reported on the response stream.
+type InputError = Arc<Mutex<Option<Status>>>;
 
 impl Handlers {
-    /// Requests of one stream, checked one by one; the first bad one ends it.
+    /// Validates and decodes the requests of a stream. The first invalid one ends it.
     fn incoming(
         self,
         stream: Streaming<wire::AppendRequest>,
         first: wire::AppendRequest,
-        bad: BadInput,
-        leases: Leases,
+        input_error: InputError,
+        pending_times: PendingTimes,
     ) -> impl Stream<Item = AppendRequest> + Send + 'static {
         futures::stream::unfold((stream, Some(first)), move |(mut stream, first)| {
-            let (handlers, bad, leases) = (self.clone(), bad.clone(), leases.clone());
+            let (handlers, input_error, pending_times) =
+                (self.clone(), input_error.clone(), pending_times.clone());
             async move {
                 let request = match first {
                     Some(first) => first,
@@ -326,22 +333,22 @@ impl Handlers {
                     let times = (request.lease_time, request.due_time);
                     let request = decode_append(&endpoint, request).await?;
                     if !request.entries.is_empty() {
-                        endpoint.check_room()?;
+                        endpoint.check_capacity()?;
                     }
                     Ok::<_, Status>((times, request))
                 };
                 match converted.await {
                     Ok((times, request)) => {
-                        leases.lock().push_back(times);
+                        pending_times.lock().push_back(times);
                         Some((request, (stream, None)))
                     }
                     Err(status) => {
                         match status.code() {
-                            // A disk without room was told of already, and the leader tries again and again.
+                            // A full disk has been logged already, and the leader keeps retrying.
                             tonic::Code::Unavailable => tracing::debug!("append stream ended: {status}"),
                             _ => tracing::warn!("append stream ended: {status}"),
                         }
-                        *bad.lock() = Some(status);
+                        *input_error.lock() = Some(status);
                         None
                     }
                 }
@@ -354,27 +361,30 @@ impl Handlers {
 impl RaftAppend for Handlers {
     type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
 
-    async fn append(&self, request: Request<Streaming<wire::AppendRequest>>) -> Answer<Self::AppendStream> {
+    async fn append(
+        &self,
+        request: Request<Streaming<wire::AppendRequest>>,
+    ) -> RpcResult<Self::AppendStream> {
         let handlers = self.clone();
         let mut requests = request.into_inner();
-        // The answer's headers leave before the first request comes: the sender waits for them.
-        let answers = async move {
+        // Send the response headers before reading the first request: the sender waits for them.
+        let responses = async move {
             let Some(first) = requests.message().await? else { return Ok(None) };
             let (endpoint, from) = handlers.group(first.header.as_ref(), Uuid::Equal)?;
             let raft = endpoint.running()?;
-            let bad = BadInput::default();
-            let leases = Leases::default();
-            let incoming = handlers.incoming(requests, first, bad.clone(), leases.clone());
+            let input_error = InputError::default();
+            let pending_times = PendingTimes::default();
+            let incoming = handlers.incoming(requests, first, input_error.clone(), pending_times.clone());
             // Boxed, because the plain type would seem to borrow `raft`.
             let results: Results<_> = Box::pin(raft.stream_append(incoming));
-            Ok::<_, Status>(Some(outgoing(endpoint, from, results, bad, leases)))
+            Ok::<_, Status>(Some(outgoing(endpoint, from, results, input_error, pending_times)))
         };
-        let answers = futures::stream::once(answers).flat_map(|opened| match opened {
-            Ok(Some(answers)) => answers.left_stream(),
+        let responses = futures::stream::once(responses).flat_map(|opened| match opened {
+            Ok(Some(responses)) => responses.left_stream(),
             Ok(None) => futures::stream::empty().left_stream().right_stream(),
             Err(status) => futures::stream::iter([Err(status)]).right_stream().right_stream(),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -384,11 +394,12 @@ fn outgoing<E: std::fmt::Display + Send + 'static>(
     endpoint: Arc<Endpoint>,
     from: NodeId,
     results: Results<E>,
-    bad: BadInput,
-    leases: Leases,
+    input_error: InputError,
+    pending_times: PendingTimes,
 ) -> impl Stream<Item = Result<wire::AppendResponse, Status>> + Send + 'static {
     futures::stream::unfold(Some(results), move |results| {
-        let (endpoint, bad, leases) = (endpoint.clone(), bad.clone(), leases.clone());
+        let (endpoint, input_error, pending_times) =
+            (endpoint.clone(), input_error.clone(), pending_times.clone());
         async move {
             let mut results = results?;
             let next = tokio::select! {
@@ -397,19 +408,19 @@ fn outgoing<E: std::fmt::Display + Send + 'static>(
             };
             match next {
                 Some(Ok(result)) => {
-                    // Only a leader that Raft accepted says what time it is.
-                    let times = leases.lock().pop_front();
+                    // Trust the times only if Raft accepted the leader.
+                    let times = pending_times.lock().pop_front();
                     if let (Ok(_), Some(times)) = (&result, times) {
                         endpoint.clock.observe_leader(times);
                     }
                     endpoint.faults.pass(from).await;
                     let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
                     let unfit = endpoint.is_unfit();
-                    let answer = convert::append_result_to_wire(result, header, wall);
-                    Some((Ok(wire::AppendResponse { unfit, ..answer }), Some(results)))
+                    let response = convert::append_result_to_wire(result, header, wall);
+                    Some((Ok(wire::AppendResponse { unfit, ..response }), Some(results)))
                 }
                 Some(Err(fatal)) => Some((Err(stopped(fatal)), None)),
-                None => bad.lock().take().map(|status| (Err(status), None)),
+                None => input_error.lock().take().map(|status| (Err(status), None)),
             }
         }
     })

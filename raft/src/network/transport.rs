@@ -26,7 +26,7 @@ use super::server::Handlers;
 use crate::error::StartError;
 
 const WORKERS: usize = 2;
-/// A group of nine members with a connection per kind of call needs 24; further ones wait.
+/// A group of nine members with three connections per peer needs 24. Further connections wait.
 const CONNECTIONS_MAX: usize = 256;
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 const STREAM_WINDOW: u32 = 8 << 20;
@@ -72,7 +72,7 @@ impl Transport {
     /// Listens on `listen` (`host:port`, port 0 = any free one).
     ///
     /// # Errors
-    /// The address is none, or in use.
+    /// The address is invalid or in use.
     #[expect(clippy::unused_async, reason = "binding is a start-up step of an async server")]
     pub async fn bind(listen: &str) -> Result<Arc<Self>, StartError> {
         let failed = |e: std::io::Error| StartError::Transport(format!("Raft port {listen}: {e}"));
@@ -107,25 +107,25 @@ impl Transport {
         }))
     }
 
-    /// Where it listens.
+    /// Returns the listen address.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// Faults of what this process sends.
+    /// Returns the fault injector for outgoing messages.
     #[cfg(feature = "testkit")]
     #[must_use]
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Ends the listener and all that it has accepted, for good: the others see a process that is gone.
+    /// Permanently closes the listener and its connections, so that peers see a dead process.
     pub(crate) fn leave(&self) {
         self.sockets.end();
     }
 
-    /// The runtime of all Raft work.
+    /// Returns the runtime for all Raft tasks.
     pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }
@@ -134,7 +134,7 @@ impl Transport {
         let name = endpoint.local.group.clone();
         let mut by_name = self.groups.by_name.write();
         if by_name.contains_key(&name) {
-            return Err(StartError::Transport(format!("group {name} is served already")));
+            return Err(StartError::Transport(format!("group {name} is already registered")));
         }
         by_name.insert(name, endpoint);
         Ok(())
@@ -145,16 +145,16 @@ impl Transport {
         self.groups.by_name.write().remove(&endpoint.local.group);
     }
 
-    /// Ends the listener, all connections and the runtime. Groups must have been shut down before.
+    /// Stops the listener, all connections and the runtime. Shut down the groups first.
     pub async fn stop(&self) {
         let running = self.running.lock().take();
         let Some(Running { runtime, server, stop }) = running else { return };
         for endpoint in self.groups.by_name.read().values() {
             endpoint.close();
         }
-        // An error means that the server has ended by itself.
+        // An error means that the server has already stopped.
         stop.send(()).ok();
-        // What does not end by itself ends with the runtime.
+        // Shutting down the runtime cancels any remaining tasks.
         drop(tokio::time::timeout(STOP_TIMEOUT, server).await);
         runtime.shutdown_background();
     }
@@ -187,6 +187,6 @@ async fn serve(listener: Listener, handlers: Handlers, stopping: impl Future<Out
         .serve_with_incoming_shutdown(connections(listener, CONNECTIONS_MAX), stopping)
         .await;
     if let Err(error) = served {
-        tracing::error!("Raft port: {error}");
+        tracing::error!(%error, "Raft server failed");
     }
 }

@@ -1,4 +1,4 @@
-//! Members that must not lead at the moment, by their own word with each answer.
+//! Members that reported in their last response that they must not lead.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::config::NodeId;
 pub(crate) struct Unfit(Mutex<BTreeSet<NodeId>>);
 
 impl Unfit {
-    pub(crate) fn heard(&self, member: NodeId, unfit: bool) {
+    pub(crate) fn record(&self, member: NodeId, unfit: bool) {
         let mut members = self.0.lock();
         if unfit {
             members.insert(member);

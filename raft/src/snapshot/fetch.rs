@@ -1,4 +1,4 @@
-//! The receiver's side: a manifest, then what is missing here, chunk by chunk.
+//! Downloads a snapshot: the manifest, then the missing parts in chunks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,36 +18,35 @@ use crate::context::Context;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
 
-/// Bytes of one answer that are taken.
+/// Largest accepted chunk.
 const CHUNK_MAX: usize = 8 << 20;
 
-/// Why a snapshot did not come.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
-    /// The sender, or the way to it: another one may have it, or this one later.
+    /// The sender or the network failed. A retry or another member may succeed.
     #[error("{0}")]
     Peer(String),
-    /// The own disk has no room for it: what was staged is gone.
+    /// The local disk is full. The staged files have been deleted.
     #[error("{0}")]
-    Room(String),
-    /// The own disk failed: final.
+    NoSpace(String),
+    /// The local disk failed; fatal.
     #[error(transparent)]
-    Here(StoreError),
+    Local(StoreError),
 }
 
 fn peer_error(error: impl std::fmt::Display) -> FetchError {
     FetchError::Peer(error.to_string())
 }
 
-/// Whom a snapshot comes from.
+/// The member that supplies a snapshot.
 pub(crate) struct Sender {
     pub id: NodeId,
     pub peer: Arc<Peer>,
-    /// What the leader has announced; 0: whatever is the newest there.
+    /// The offer that the leader announced, or 0 for the sender's newest checkpoint.
     pub offer: u64,
 }
 
-/// Tells a blocking call that nobody waits for it any more.
+/// Cancels a blocking task when dropped.
 #[derive(Default)]
 struct Cancel(Arc<AtomicBool>);
 
@@ -57,31 +56,31 @@ impl Drop for Cancel {
     }
 }
 
-/// Fetches until everything is here and synced. `wanted` says whether that snapshot is of use. Cancelled by being dropped;
-/// goes on where it stopped.
+/// Downloads and syncs a snapshot that `validate` accepts. Dropping the future cancels it; the next attempt
+/// resumes.
 pub(crate) async fn fetch(
     cx: &Context,
     sender: &Sender,
     own: &CommitLog,
     progress: &Progress,
-    wanted: impl FnOnce(EntryId) -> Result<(), String>,
+    validate: impl FnOnce(EntryId) -> Result<(), String>,
 ) -> Result<Staging, FetchError> {
     let (offer, manifest) = open(cx, sender).await?;
-    wanted(manifest.snapshot).map_err(FetchError::Peer)?;
+    validate(manifest.snapshot).map_err(FetchError::Peer)?;
     let (snapshot, bytes) = (manifest.snapshot, manifest.bytes());
     let cancel = Cancel::default();
     let (files, own, cancelled) = (cx.files.clone(), own.clone(), cancel.0.clone());
-    // It reads all that is here already, which takes as long as the log is.
+    // Preparing reads all local data, which takes time proportional to the log size.
     let prepared = tokio::select! {
         prepared = blocking(move || Staging::prepare(&files, manifest, &own, &cancelled)) => prepared,
-        never = keep_offered(cx, sender, offer) => match never {},
+        never = keep_offer_alive(cx, sender, offer) => match never {},
     };
     let staging = clean_if_failed(cx, prepared)?;
     let missing = staging.missing().to_vec();
-    let lacking = missing.iter().map(|part| bytes_of(staging.manifest(), *part)).sum();
-    progress.expect(lacking);
+    let missing_bytes = missing.iter().map(|part| part_len(staging.manifest(), *part)).sum();
+    progress.expect(missing_bytes);
     tracing::info!(
-        group = %cx.config.group, from = sender.id, %snapshot, bytes, lacking, parts = missing.len(), "fetching a snapshot"
+        group = %cx.config.group, from = sender.id, %snapshot, bytes, missing_bytes, parts = missing.len(), "fetching a snapshot"
     );
     let staging = Arc::new(staging);
     for missing in missing {
@@ -91,25 +90,25 @@ pub(crate) async fn fetch(
     Arc::into_inner(staging).ok_or_else(|| peer_error("a chunk is still being written"))
 }
 
-/// A failed write or sync leaves pages that may not be on the disk: what was staged is never looked at again. Nor does it
-/// stay on a disk that is full.
+/// Deletes the staged files after a local failure: a failed write or sync makes them unreliable, and a full
+/// disk needs the space.
 fn clean_if_failed<T>(cx: &Context, result: Result<T, FetchError>) -> Result<T, FetchError> {
-    if let Err(FetchError::Here(_) | FetchError::Room(_)) = &result
+    if let Err(FetchError::Local(_) | FetchError::NoSpace(_)) = &result
         && let Err(error) = remove_staging(&cx.files)
     {
-        tracing::error!(group = %cx.config.group, "staged snapshot not removed: {error}");
+        tracing::error!(group = %cx.config.group, %error, "failed to delete the staged snapshot");
     }
     result
 }
 
-/// The blocking part of a transfer: only calls to the system are this member's fault.
+/// Runs blocking work. Only I/O errors count as local failures.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, FetchError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(error)) if error.is_no_space() => Err(FetchError::Room(error.to_string())),
-        Ok(Err(error @ StoreError::Io { .. })) => Err(FetchError::Here(error)),
+        Ok(Err(error)) if error.is_no_space() => Err(FetchError::NoSpace(error.to_string())),
+        Ok(Err(error @ StoreError::Io { .. })) => Err(FetchError::Local(error)),
         Ok(Err(error)) => Err(peer_error(error)),
         Err(error) => Err(peer_error(error)),
     }
@@ -124,19 +123,19 @@ async fn open(cx: &Context, sender: &Sender) -> Result<(u64, Manifest), FetchErr
         endpoint.faults.pass(sender.id).await;
         bulk.open_snapshot(request).await
     };
-    let silence = cx.config.timers.transfer_silence;
-    let silent = |_| peer_error(format!("no manifest within {silence:?}"));
-    let opened = tokio::time::timeout(silence, opened).await.map_err(silent)?;
+    let timeout = cx.config.timers.transfer_silence;
+    let timed_out = |_| peer_error(format!("no manifest within {timeout:?}"));
+    let opened = tokio::time::timeout(timeout, opened).await.map_err(timed_out)?;
     let mut parts = opened.map_err(peer_error)?.into_inner();
     let (mut incoming, mut first) = (Incoming::default(), true);
     loop {
-        let part = tokio::time::timeout(silence, parts.next()).await.map_err(silent)?;
+        let part = tokio::time::timeout(timeout, parts.next()).await.map_err(timed_out)?;
         let part = part.ok_or_else(|| peer_error("the manifest ends early"))?.map_err(peer_error)?;
         if std::mem::take(&mut first) {
-            let checked = endpoint.local.check_answer(part.header.as_ref(), sender.id, Uuid::Equal);
+            let checked = endpoint.local.check_response(part.header.as_ref(), sender.id, Uuid::Equal);
             checked.map_err(peer_error)?;
         }
-        if incoming.take(part).map_err(peer_error)? {
+        if incoming.push(part).map_err(peer_error)? {
             break;
         }
     }
@@ -144,15 +143,15 @@ async fn open(cx: &Context, sender: &Sender) -> Result<(u64, Manifest), FetchErr
     incoming.finish(meta.segment_size, meta.frame_limit).map_err(peer_error)
 }
 
-/// Tells the sender again and again that its offer is still needed. One that is gone is noticed by the first chunk.
-async fn keep_offered(cx: &Context, sender: &Sender, offer: u64) -> std::convert::Infallible {
+/// Periodically renews the offer. If it has expired, the first chunk request fails.
+async fn keep_offer_alive(cx: &Context, sender: &Sender, offer: u64) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(cx.config.timers.offer_unused / 10).await;
-        ask(cx, sender, offer, None, 0).await.ok();
+        request_chunk(cx, sender, offer, None, 0).await.ok();
     }
 }
 
-async fn ask(
+async fn request_chunk(
     cx: &Context,
     sender: &Sender,
     offer: u64,
@@ -163,15 +162,15 @@ async fn ask(
     let header = Some(endpoint.local.header(sender.id));
     let request = wire::FetchSnapshotRequest { header, offer, part, offset };
     let mut bulk = sender.peer.bulk();
-    let call = async {
+    let rpc = async {
         endpoint.faults.pass(sender.id).await;
         bulk.fetch_snapshot(request).await
     };
-    let silence = cx.config.timers.transfer_silence;
-    let answer = tokio::time::timeout(silence, call).await;
-    let answer = answer.map_err(|_| peer_error(format!("no byte for {silence:?}")))?;
-    let wire::FetchSnapshotResponse { header, data, crc } = answer.map_err(peer_error)?.into_inner();
-    endpoint.local.check_answer(header.as_ref(), sender.id, Uuid::Equal).map_err(peer_error)?;
+    let timeout = cx.config.timers.transfer_silence;
+    let response = tokio::time::timeout(timeout, rpc).await;
+    let response = response.map_err(|_| peer_error(format!("no byte for {timeout:?}")))?;
+    let wire::FetchSnapshotResponse { header, data, crc } = response.map_err(peer_error)?.into_inner();
+    endpoint.local.check_response(header.as_ref(), sender.id, Uuid::Equal).map_err(peer_error)?;
     let found = crc32c::crc32c(&data);
     if found != crc {
         return Err(peer_error(format!("a chunk with crc32c {found:08x}, expected {crc:08x}")));
@@ -186,22 +185,22 @@ async fn chunk(
     part: WirePart,
     offset: u64,
 ) -> Result<Bytes, FetchError> {
-    cx.endpoint.check_room().map_err(|status| FetchError::Room(status.message().to_owned()))?;
-    let data = ask(cx, sender, offer, Some(part), offset).await?;
+    cx.endpoint.check_capacity().map_err(|status| FetchError::NoSpace(status.message().to_owned()))?;
+    let data = request_chunk(cx, sender, offer, Some(part), offset).await?;
     if data.is_empty() || data.len() > CHUNK_MAX {
         return Err(peer_error(format!("a chunk of {} bytes, the limit is {CHUNK_MAX}", data.len())));
     }
     Ok(data)
 }
 
-fn bytes_of(manifest: &Manifest, part: Part) -> u64 {
+fn part_len(manifest: &Manifest, part: Part) -> u64 {
     match part {
         Part::Segment(at) => manifest.segments[at].end.0 - manifest.segments[at].base.0,
         Part::File(at) => manifest.files[at].len,
     }
 }
 
-/// What is still lacking of one part, appended to what is here.
+/// Downloads the rest of one part and appends it.
 async fn complete<W: PartWriter>(
     cx: &Context,
     sender: &Sender,
@@ -213,7 +212,10 @@ async fn complete<W: PartWriter>(
     while writer.at() < end {
         let data = chunk(cx, sender, offer, wire, writer.at()).await?;
         if data.len() as u64 > end - writer.at() {
-            return Err(peer_error(format!("a chunk of {} bytes behind the end of its part", data.len())));
+            return Err(peer_error(format!(
+                "a chunk of {} bytes extends past the end of its part",
+                data.len()
+            )));
         }
         progress.add(data.len() as u64);
         writer = blocking(move || writer.write(&data).map(|()| writer)).await?;

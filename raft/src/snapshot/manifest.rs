@@ -1,4 +1,4 @@
-//! The manifest on the wire: in parts, so that none is too long and the receiver sees that it goes on.
+//! Wire format of the manifest. It is sent in parts to bound the message size and to show progress.
 
 use mq_protocol::cluster as wire;
 use mq_store::commit_log::SegmentOutline;
@@ -10,7 +10,7 @@ use crate::membership::codec::{Malformed, role_to_wire};
 use crate::network::convert;
 use crate::types::{entry_id, log_id};
 
-/// Of the manifest and of everything that it lists.
+/// Format version of the manifest and of the files that it lists.
 pub(crate) const VERSION: u32 = 1;
 /// Segments or files in one part.
 pub(crate) const PART: usize = 1024;
@@ -35,7 +35,7 @@ pub(crate) fn file_to_wire(file: &ShippedFile) -> Option<wire::SnapshotFile> {
     Some(wire::SnapshotFile { path: path.to_str()?.to_owned(), len: *len, crc: *crc })
 }
 
-/// A manifest that comes in.
+/// Reassembles a manifest from its parts.
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
     head: Option<wire::SnapshotHead>,
@@ -44,14 +44,14 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Takes a part; true: it was the last one.
-    pub(crate) fn take(&mut self, part: wire::SnapshotPart) -> Result<bool, Malformed> {
+    /// Adds a part and returns whether it was the last one.
+    pub(crate) fn push(&mut self, part: wire::SnapshotPart) -> Result<bool, Malformed> {
         let wire::SnapshotPart { header: _, head, segments, files, complete } = part;
         match (&self.head, head) {
             (None, Some(head)) if head.version == VERSION => self.head = Some(head),
             (None, Some(head)) => {
                 return Err(Malformed(format!(
-                    "snapshot of version {}, {VERSION} is known here",
+                    "snapshot: unsupported version {}, expected {VERSION}",
                     head.version
                 )));
             }
@@ -75,7 +75,8 @@ impl Incoming {
         Ok(complete)
     }
 
-    /// Offer number and manifest, if it is one for a group with these constants, of a member that has a state.
+    /// Returns the offer number and the manifest. Rejects a snapshot from a witness or with different size
+    /// settings.
     pub(crate) fn finish(self, segment_size: u64, frame_limit: u32) -> Result<(u64, Manifest), Malformed> {
         let Self { head, segments, files } = self;
         let Some(head) = head else { return Err(Malformed("snapshot: no head".into())) };

@@ -1,12 +1,12 @@
-//! Snapshots: what this member has for one that is behind, how that gets it, and what the log may therefore give up.
+//! Snapshot transfer to lagging members, and log purging.
 //!
-//! A snapshot is a checkpoint of the state (D7), the ConsumeQueues up to it and the log's segments from their physical
-//! start to it. Nothing is copied to build one: the newest checkpoint is pinned.
+//! A snapshot consists of a state checkpoint at index S, the ConsumeQueues up to S, and the log segments from
+//! their physical start to S. Building one copies nothing; it pins the newest checkpoint.
 //!
 //! ```text
 //! leader                                      follower
-//! ship: offer, InstallSnapshot ────────────►  receive
-//! serve: manifest              ◄── OpenSnapshot ── fetch: what is here already? (staging, own log and queues)
+//! send: offer, InstallSnapshot ────────────►  receive
+//! serve: manifest              ◄── OpenSnapshot ── fetch: reuse staged files, the local log and queues
 //!        chunks                ◄── FetchSnapshot ─        …
 //!                                             receive: stop, intent, replace, start
 //!        entries from S + 1    ◄── OK ───────

@@ -1,4 +1,4 @@
-//! Snapshots that this member ships now: what they pin, and how fast they leave.
+//! Snapshots on offer to other members: their pinned data and their rate limit.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ use tokio::time::Instant;
 use crate::apply::Floor;
 use crate::config::NodeId;
 
-/// Snapshots that are shipped at the same time, each to another member.
+/// Maximum number of concurrent offers, each to a different member.
 const OFFERS_MAX: usize = 4;
-/// The receiver goes on with the log behind S: until the leader knows that, it is still needed.
-const AFTERWARDS: Duration = Duration::from_secs(10);
+/// Keeps the log after the snapshot pinned until replication to the receiver resumes.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Bytes of one chunk; a longer frame is a chunk of its own.
 const CHUNK: usize = 1 << 20;
 
-/// One snapshot on its way to one member.
+/// A snapshot offered to one member.
 #[derive(Debug)]
 pub(crate) struct Offer {
     pub number: u64,
@@ -36,17 +36,17 @@ pub(crate) struct Offer {
     expires: Mutex<Instant>,
 }
 
-/// All of them, of one group.
+/// All offers of a group.
 #[derive(Debug)]
 pub(crate) struct Offers {
     open: Mutex<(u64, BTreeMap<u64, Arc<Offer>>)>,
     bytes_per_second: u64,
-    /// One that nobody asks for is given up after this time.
+    /// An offer expires after this long without a request.
     unused: Duration,
     next_chunk: Mutex<Instant>,
 }
 
-/// Where an offer's files lie.
+/// The location of an offer's files.
 pub(crate) struct Source {
     pub log: CommitLog,
     pub fs: Arc<dyn FileSystem>,
@@ -54,7 +54,7 @@ pub(crate) struct Source {
 }
 
 impl Offers {
-    /// `first`: numbers begin there, so that they differ from those before a restart.
+    /// Offer numbers start at `first`, so that they differ from those before a restart.
     pub(crate) fn new(first: u64, bytes_per_second: u64, unused: Duration) -> Self {
         let open = Mutex::new((first.max(1), BTreeMap::new()));
         Self {
@@ -65,8 +65,8 @@ impl Offers {
         }
     }
 
-    /// Offers a pinned checkpoint to a member; what was offered to that one before is over. Reads headers of the log: not
-    /// on an async worker.
+    /// Offers a pinned checkpoint to a member, replacing any earlier offer to it. Blocks while it reads log
+    /// headers.
     pub(crate) fn offer(
         &self,
         receiver: NodeId,
@@ -81,7 +81,7 @@ impl Offers {
         offers.retain(|_, earlier| earlier.receiver != receiver);
         if offers.len() >= OFFERS_MAX {
             let (value, limit) = (offers.len() as u64 + 1, OFFERS_MAX as u64);
-            return Err(StoreError::Limit { what: "snapshots shipped at the same time", value, limit });
+            return Err(StoreError::Limit { what: "concurrent snapshot transfers", value, limit });
         }
         let number = *next;
         *next = next.wrapping_add(1).max(1);
@@ -91,16 +91,16 @@ impl Offers {
         Ok(offer)
     }
 
-    /// The offer of that number; it stays for another while.
+    /// Returns an offer and renews it.
     pub(crate) fn get(&self, number: u64) -> Option<Arc<Offer>> {
         let mut open = self.open.lock();
         retain(&mut open.1);
         let offer = open.1.get(&number).cloned()?;
-        offer.keep(self.unused);
+        offer.extend(self.unused);
         Some(offer)
     }
 
-    /// What all of them need of the log.
+    /// Returns the highest floor that keeps all offers valid.
     pub(crate) fn needed(&self) -> Option<Floor> {
         let mut open = self.open.lock();
         retain(&mut open.1);
@@ -109,12 +109,11 @@ impl Offers {
         Some(Floor { upto, offset })
     }
 
-    /// Raft stops here, or the files are about to be replaced.
     pub(crate) fn clear(&self) {
         self.open.lock().1.clear();
     }
 
-    /// Waits until so many more bytes may leave.
+    /// Waits until the rate limit allows `bytes` more.
     pub(crate) async fn pace(&self, bytes: usize) {
         let micros = (bytes as u64).saturating_mul(1_000_000) / self.bytes_per_second;
         let at = {
@@ -133,47 +132,46 @@ fn retain(offers: &mut BTreeMap<u64, Arc<Offer>>) {
 }
 
 impl Offer {
-    fn keep(&self, time: Duration) {
+    fn extend(&self, time: Duration) {
         *self.expires.lock() = Instant::now() + time;
     }
 
-    /// The receiver has it.
+    /// Shortens the offer's lifetime after the receiver has installed it.
     pub(crate) fn done(&self) {
-        self.keep(AFTERWARDS);
+        self.extend(GRACE_PERIOD);
     }
 
-    /// Nobody will ask for it.
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn expire(&self) {
         *self.expires.lock() = Instant::now();
     }
 
-    /// The files in the manifest's order, their checksums checked or made. Blocks.
+    /// Returns the files in manifest order, computing or verifying their checksums. Blocks.
     pub(crate) fn files(&self) -> impl Iterator<Item = Result<ShippedFile, StoreError>> + '_ {
         mq_store::snapshot::shipped_files(&*self.fs, &self.dir, &self.pin)
     }
 
-    /// Frames of a segment from `offset` on. Blocks; everything that leaves is checked.
+    /// Reads and verifies frames of a segment from `offset`. Blocks.
     pub(crate) fn segment(&self, at: usize, offset: u64) -> Result<Bytes, StoreError> {
         let Some(outline) = self.manifest.segments.get(at) else {
-            return Err(beyond("segment of the snapshot", at, self.manifest.segments.len()));
+            return Err(out_of_range("segment of the snapshot", at, self.manifest.segments.len()));
         };
-        let room = outline.end.0.saturating_sub(offset);
-        if offset < outline.base.0 || room == 0 {
+        let remaining = outline.end.0.saturating_sub(offset);
+        if offset < outline.base.0 || remaining == 0 {
             let (what, limit) = ("offset in a segment of the snapshot", outline.end.0);
             return Err(StoreError::Limit { what, value: offset, limit });
         }
-        let max = CHUNK.min(usize::try_from(room).unwrap_or(CHUNK));
+        let max = CHUNK.min(usize::try_from(remaining).unwrap_or(CHUNK));
         Ok(self.log.read_frames(LogOffset(offset), max)?.bytes)
     }
 
-    /// Bytes of a file from `offset` on. Blocks.
+    /// Reads a chunk of a file from `offset`. Blocks.
     pub(crate) fn file(&self, at: usize, offset: u64) -> Result<Bytes, StoreError> {
         let shipped = self.pin.shipped();
         let Some(file) = shipped.get(at) else {
-            return Err(beyond("file of the snapshot", at, shipped.len()));
+            return Err(out_of_range("file of the snapshot", at, shipped.len()));
         };
-        let room = file.len.saturating_sub(offset);
-        let mut bytes = vec![0; CHUNK.min(usize::try_from(room).unwrap_or(CHUNK))];
+        let remaining = file.len.saturating_sub(offset);
+        let mut bytes = vec![0; CHUNK.min(usize::try_from(remaining).unwrap_or(CHUNK))];
         let path = self.dir.join(&file.path);
         let read = self.fs.open(&path, OpenMode::Read)?.read_at(&mut bytes, offset)?;
         if read < bytes.len() {
@@ -184,12 +182,12 @@ impl Offer {
     }
 }
 
-fn beyond(what: &'static str, at: usize, count: usize) -> StoreError {
+fn out_of_range(what: &'static str, at: usize, count: usize) -> StoreError {
     StoreError::Limit { what, value: at as u64 + 1, limit: count as u64 }
 }
 
-/// No entry of the log is needed above this one.
-pub(crate) const NOTHING_SHIPPED: Floor = Floor { upto: LogIndex(u64::MAX), offset: LogOffset(u64::MAX) };
+/// The floor when no offer pins the log.
+pub(crate) const NO_PINS: Floor = Floor { upto: LogIndex(u64::MAX), offset: LogOffset(u64::MAX) };
 
 #[cfg(test)]
 mod tests {
@@ -208,10 +206,10 @@ mod tests {
         let (log, _) = CommitLog::open(files, CommitLogConfig::default(), None).expect("opens");
         let id = EntryId::new(1, 0);
         let entry = LogEntry::new(FrameKind::Blank, id, Bytes::new());
-        let (done, told) = std::sync::mpsc::channel();
+        let (done, flushed_rx) = std::sync::mpsc::channel();
         let entries = vec![AppendEntry { entry, expected_head_crc: None }];
         log.append(entries, Box::new(move |flushed| drop(done.send(flushed)))).expect("appends");
-        told.recv().expect("told").expect("flushed");
+        flushed_rx.recv().expect("callback runs").expect("flushed");
         let store =
             StateStore::open(fs.clone(), &dir.join("state"), &["rows"], Backend::Memory).expect("opens");
         let mut batch = WriteBatch::new();
@@ -224,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_that_asks_again_and_again_keeps_nobody_else_from_a_snapshot() {
+    async fn repeated_requests_from_one_member_do_not_starve_others() {
         let (fs, log, store) = group();
         let offers = Offers::new(1, 1 << 30, Duration::from_secs(300));
         let offer = |receiver| {
@@ -234,7 +232,7 @@ mod tests {
         let mut last = offer(2).expect("offered").number;
         for _ in 0..2 * OFFERS_MAX {
             let next = offer(2).expect("offered").number;
-            assert!(offers.get(last).is_none(), "the earlier one is over");
+            assert!(offers.get(last).is_none(), "the earlier offer is replaced");
             last = next;
         }
         for receiver in 3..2 + OFFERS_MAX as NodeId {
@@ -247,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_file_of_the_manifest_is_served_by_its_number_and_the_record_is_not() {
+    async fn serves_every_manifest_file_but_not_the_checkpoint_record() {
         let (fs, log, store) = group();
         let source = Source { log: log.clone(), fs, dir: PathBuf::from("/g") };
         let pin = Arc::new(store.pin().expect("a checkpoint"));

@@ -11,11 +11,11 @@ use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use crate::apply::decode_membership;
 use crate::types::{EncodedMembers, StoredMembers, TypeConfig, log_id};
 
-/// A checkpoint that stays until this is dropped.
+/// A checkpoint that is retained until this is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Pinned(pub Arc<CheckpointPin>);
 
-/// Builds by pinning: a checkpoint is made by the state itself, in its own time.
+/// Builds a snapshot by pinning a checkpoint; the state machine creates checkpoints on its own schedule.
 #[derive(Debug)]
 pub(crate) struct Builder {
     pub checkpoints: Option<Arc<StateStore>>,
@@ -30,7 +30,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// The newest checkpoint, pinned.
+/// Pins and returns the newest checkpoint.
 pub(crate) fn newest(store: &StateStore) -> Result<Option<SnapshotOf<TypeConfig, Pinned>>, io::Error> {
     let Some(pin) = store.pin() else { return Ok(None) };
     let last_membership = match pin.membership.is_empty() {
@@ -41,7 +41,7 @@ pub(crate) fn newest(store: &StateStore) -> Result<Option<SnapshotOf<TypeConfig,
     Ok(Some(SnapshotOf::<TypeConfig, Pinned> { meta, snapshot: Pinned(Arc::new(pin)) }))
 }
 
-/// The membership that a state has stored, or what is wrong with it.
+/// Decodes the membership stored in a state.
 pub(crate) fn stored_members(stored: &Bytes) -> Result<StoredMembers, String> {
     let malformed = |text: String| format!("stored membership: {text}");
     let (id, body) =

@@ -1,4 +1,4 @@
-//! How far the snapshots are that come in and go out now.
+//! Progress of snapshot transfers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::config::NodeId;
 use crate::view::TransferView;
 
-/// One transfer; it is over when this is dropped.
+/// Progress of one transfer, which is listed until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Progress {
     incoming: bool,
@@ -22,41 +22,41 @@ impl Progress {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes that this transfer has to bring.
+    /// Sets the total number of bytes to transfer.
     pub(crate) fn expect(&self, bytes: u64) {
         self.of.store(bytes, Ordering::Relaxed);
     }
 
-    /// As the receiver tells it.
-    pub(crate) fn told(&self, done: u64, of: u64) {
+    /// Records the progress that the receiver reported.
+    pub(crate) fn set(&self, done: u64, of: u64) {
         self.done.store(done, Ordering::Relaxed);
         self.of.store(of, Ordering::Relaxed);
     }
 
-    /// Bytes brought, of how many.
+    /// Returns (transferred, total) bytes.
     pub(crate) fn bytes(&self) -> (u64, u64) {
         (self.done.load(Ordering::Relaxed), self.of.load(Ordering::Relaxed))
     }
 }
 
-/// All of a group.
+/// All transfers of a group.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers(Mutex<Vec<Weak<Progress>>>);
 
 impl Transfers {
     pub(crate) fn begin(&self, incoming: bool, peer: NodeId) -> Arc<Progress> {
-        let begun = Arc::new(Progress { incoming, peer, done: AtomicU64::new(0), of: AtomicU64::new(0) });
+        let progress = Arc::new(Progress { incoming, peer, done: AtomicU64::new(0), of: AtomicU64::new(0) });
         let mut open = self.0.lock();
-        open.retain(|one| one.strong_count() > 0);
-        open.push(Arc::downgrade(&begun));
-        begun
+        open.retain(|progress| progress.strong_count() > 0);
+        open.push(Arc::downgrade(&progress));
+        progress
     }
 
     pub(crate) fn views(&self) -> Vec<TransferView> {
         let open = self.0.lock();
-        let view = |one: Arc<Progress>| {
-            let (done, of) = one.bytes();
-            TransferView { incoming: one.incoming, peer: one.peer, done, of }
+        let view = |progress: Arc<Progress>| {
+            let (done, of) = progress.bytes();
+            TransferView { incoming: progress.incoming, peer: progress.peer, done, of }
         };
         open.iter().filter_map(Weak::upgrade).map(view).collect()
     }
@@ -69,16 +69,16 @@ mod tests {
     #[test]
     fn transfers_are_seen_while_they_run() {
         let transfers = Transfers::default();
-        let (coming, going) = (transfers.begin(true, 2), transfers.begin(false, 3));
-        coming.expect(100);
-        coming.add(30);
-        coming.add(10);
-        going.told(5, 7);
+        let (inbound, outbound) = (transfers.begin(true, 2), transfers.begin(false, 3));
+        inbound.expect(100);
+        inbound.add(30);
+        inbound.add(10);
+        outbound.set(5, 7);
         let view = |incoming, peer, done, of| TransferView { incoming, peer, done, of };
         assert_eq!(transfers.views(), [view(true, 2, 40, 100), view(false, 3, 5, 7)]);
-        drop(coming);
+        drop(inbound);
         assert_eq!(transfers.views(), [view(false, 3, 5, 7)]);
-        drop(going);
+        drop(outbound);
         assert!(transfers.views().is_empty());
     }
 }

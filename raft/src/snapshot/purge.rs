@@ -1,11 +1,11 @@
-//! The log follows the retention floor: entries leave the Raft log, then their bytes leave the disk.
+//! Purges the Raft log up to the retention floor, then deletes its segments.
 //!
-//! What always holds:
-//! - Nothing above the older of the kept checkpoints is purged: when the newest one is damaged, a restart begins there.
-//!   With one checkpoint only, that is the older one.
-//! - Entries behind the snapshot that a running transfer ships stay, and so does every byte that it still reads.
-//! - The newest frame of items at or below the older checkpoint stays: it says how late the group's times are.
-//! - The purged mark is durable before the log's new beginning is, and that before a file is unlinked.
+//! Invariants:
+//! - Nothing after the oldest retained checkpoint is purged: a restart begins there if the newest one is
+//!   corrupt.
+//! - Entries after a snapshot that is being sent are kept, and so is every byte that the transfer reads.
+//! - The newest items frame at or before the oldest checkpoint is kept, because it restores the group clock.
+//! - The purge point is durable before the log's new start offset, and that before any file is unlinked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use std::time::Duration;
 use mq_store::commit_log::CommitLog;
 use mq_store::{LogIndex, StateStore, StoreError};
 
-use super::offers::NOTHING_SHIPPED;
+use super::offers::NO_PINS;
 use crate::apply::{Floor, RetentionFloor};
 use crate::context::Context;
 use crate::types::Raft;
 use tokio::time::Instant;
 
-/// A new checkpoint, or the end of a transfer, is seen within this time.
-const PACE: Duration = Duration::from_secs(1);
-/// A transfer that was cut off may go on within this time.
-const STAGED_FOR: Duration = Duration::from_secs(600);
+/// Interval for noticing a new checkpoint or a finished transfer.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An interrupted transfer can resume within this time.
+const STAGING_TTL: Duration = Duration::from_secs(600);
 
-/// Runs as long as this Raft does.
+/// Runs as long as this Raft instance.
 pub(crate) async fn follow(
     cx: &Context,
     retention: &RetentionFloor,
@@ -32,45 +32,45 @@ pub(crate) async fn follow(
     log: CommitLog,
     checkpoints: Arc<StateStore>,
 ) {
-    let mut noted = retention.watch();
-    let mut quiet_since = Instant::now();
+    let mut floors = retention.watch();
+    let mut idle_since = Instant::now();
     loop {
-        if let Err(error) = forget_staged(cx, &mut quiet_since).await {
-            tracing::warn!(group = %cx.config.group, "an old transfer's files are not removed: {error}");
+        if let Err(error) = expire_staging(cx, &mut idle_since).await {
+            tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
         }
-        let floor = *noted.borrow_and_update();
+        let floor = *floors.borrow_and_update();
         if let Some(floor) = floor
-            && let Err(error) = lower(cx, &raft, &log, &checkpoints, floor).await
+            && let Err(error) = purge_to_floor(cx, &raft, &log, &checkpoints, floor).await
         {
             match error {
                 StoreError::Io { .. } => cx.fatal.raise_store(&error),
                 StoreError::Stopped => {}
-                error => tracing::error!(group = %cx.config.group, "the log is not shortened: {error}"),
+                error => tracing::error!(group = %cx.config.group, %error, "failed to purge the log"),
             }
         }
         tokio::select! {
-            changed = noted.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(PACE) => {}
+            changed = floors.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// What a transfer has left that nobody goes on with: this member came by the entries in another way.
-async fn forget_staged(cx: &Context, quiet_since: &mut Instant) -> Result<(), StoreError> {
-    let Ok(_one) = cx.installing.try_lock() else {
-        *quiet_since = Instant::now();
+/// Deletes the files of an abandoned transfer, for example after this member caught up from the log.
+async fn expire_staging(cx: &Context, idle_since: &mut Instant) -> Result<(), StoreError> {
+    let Ok(_guard) = cx.installing.try_lock() else {
+        *idle_since = Instant::now();
         return Ok(());
     };
-    if quiet_since.elapsed() < STAGED_FOR {
+    if idle_since.elapsed() < STAGING_TTL {
         return Ok(());
     }
-    *quiet_since = Instant::now();
+    *idle_since = Instant::now();
     let files = cx.files.clone();
     let removed = tokio::task::spawn_blocking(move || mq_store::snapshot::remove_staging(&files)).await;
     removed.unwrap_or(Err(StoreError::Stopped))
 }
 
-async fn lower(
+async fn purge_to_floor(
     cx: &Context,
     raft: &Raft,
     log: &CommitLog,
@@ -78,13 +78,13 @@ async fn lower(
     floor: Floor,
 ) -> Result<(), StoreError> {
     let Some(oldest) = checkpoints.oldest_kept() else { return Ok(()) };
-    let shipped = cx.endpoint.offers.needed().unwrap_or(NOTHING_SHIPPED);
-    let upto = floor.upto.min(oldest.index).min(shipped.upto);
+    let pinned = cx.endpoint.offers.needed().unwrap_or(NO_PINS);
+    let upto = floor.upto.min(oldest.index).min(pinned.upto);
     if log.purged().is_none_or(|purged| purged.index < upto) {
         purge(raft, upto).await;
     }
-    let (offset, log) = (floor.offset.min(shipped.offset), log.clone());
-    // Most of the time nothing is to be given up; the newest frame of items is read from the disk.
+    let (offset, log) = (floor.offset.min(pinned.offset), log.clone());
+    // Usually there is nothing to delete; avoid the disk read for the newest items frame.
     if log.droppable_below(offset).is_none() {
         return Ok(());
     }
@@ -95,8 +95,8 @@ async fn lower(
     dropped.await.unwrap_or(Err(StoreError::Stopped))
 }
 
-/// openraft purges what a snapshot covers that it knows of, and on a leader what no replication reads: it may take some
-/// rounds. Its end, if that is the error, is told elsewhere.
+/// Requests a purge. openraft purges only entries that a known snapshot covers and no replication stream
+/// reads, so this may take several rounds. Errors mean that Raft stopped, which is reported elsewhere.
 async fn purge(raft: &Raft, upto: LogIndex) {
     use openraft::async_runtime::watch::WatchReceiver;
     let known = raft.metrics().borrow_watched().snapshot.map(|id| id.index);

@@ -1,7 +1,8 @@
-//! A snapshot is fetched, then installed while nothing of the group runs here.
+//! Receives a snapshot: downloads it, then installs it while the group is stopped.
 //!
-//! What always holds: OK is answered only when every byte up to S is durable here and the group runs on it. The leader's
-//! vote is durable before anything is replaced. Between the stop and the start nothing has the group's files open.
+//! Invariants: success is reported only when every byte up to the snapshot is durable and the group runs on
+//! it. The leader's vote is durable before anything is replaced. No file of the group is open between the
+//! stop and the start.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,14 +25,11 @@ use crate::context::{Owner, Running};
 use crate::network::convert;
 use crate::types::{Vote, entry_id};
 
-/// The leader is told this often that it goes on.
-const PACE: Duration = Duration::from_secs(1);
-/// The leader's heartbeat brings its vote before its snapshot; if not, it tries again.
-const VOTE_PATIENCE: Duration = Duration::from_secs(2);
-/// A log line says this often how far it is.
-const TOLD: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time to wait for a heartbeat to deliver the leader's vote. Afterwards the leader must retry.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How a call of the leader ended.
 enum Received {
     Installed(Vote),
     HigherVote(Vote),
@@ -39,24 +37,26 @@ enum Received {
 
 type Events = Pin<Box<dyn Stream<Item = Result<wire::InstallSnapshotEvent, Status>> + Send>>;
 
-/// The events of one call: progress, then the end. Dropping them ends the fetch, never an install that has begun.
+/// Returns the response stream: progress events, then the result. Dropping it cancels the download, but never
+/// an install.
 pub(crate) fn events(owner: Arc<dyn Owner>, from: NodeId, request: wire::InstallSnapshotRequest) -> Events {
     let cx = owner.context();
     let progress = cx.transfers.begin(true, from);
     let (header, group) = (cx.endpoint.local.header(from), cx.config.group.clone());
     let work = Box::pin(receive(owner, from, request, progress.clone()));
-    let told = Arc::new(Mutex::new(Instant::now()));
+    let last_logged = Arc::new(Mutex::new(Instant::now()));
     Box::pin(futures::stream::unfold(Some(work), move |work| {
-        let (progress, header, told, group) = (progress.clone(), header.clone(), told.clone(), group.clone());
+        let (progress, header, last_logged, group) =
+            (progress.clone(), header.clone(), last_logged.clone(), group.clone());
         async move {
             let mut work = work?;
             let end = tokio::select! {
                 end = &mut work => end,
-                () = tokio::time::sleep(PACE) => {
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     let (bytes, of) = progress.bytes();
-                    if told.lock().elapsed() >= TOLD {
-                        *told.lock() = Instant::now();
-                        tracing::info!(group, from, bytes, of, "a snapshot is on its way here");
+                    if last_logged.lock().elapsed() >= LOG_INTERVAL {
+                        *last_logged.lock() = Instant::now();
+                        tracing::info!(group, from, bytes, total = of, "receiving a snapshot");
                     }
                     let event = wire::InstallSnapshotEvent { header: Some(header), bytes, of, end: None };
                     return Some((Ok(event), Some(work)));
@@ -75,8 +75,8 @@ pub(crate) fn events(owner: Arc<dyn Owner>, from: NodeId, request: wire::Install
     }))
 }
 
-fn unavailable(why: impl std::fmt::Display) -> Status {
-    Status::unavailable(why.to_string())
+fn unavailable(reason: impl std::fmt::Display) -> Status {
+    Status::unavailable(reason.to_string())
 }
 
 async fn receive(
@@ -91,35 +91,35 @@ async fn receive(
     let leader = convert::vote_from_wire(vote).map_err(malformed)?;
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without a last entry"))?;
     let last = entry_id(&convert::log_id_from_wire(&last));
-    let running = cx.running().ok_or_else(|| unavailable("the group does not run here"))?;
-    if let Some(higher) = heard(&running, leader).await? {
+    let running = cx.running().ok_or_else(|| unavailable("the group is not running on this node"))?;
+    if let Some(higher) = await_vote(&running, leader).await? {
         return Ok(Received::HigherVote(higher));
     }
     if applied(&running).is_some_and(|applied| applied.index >= last.index) {
         return Ok(Received::Installed(leader));
     }
-    let Ok(mut no_room_until) = cx.installing.try_lock() else {
-        return Err(unavailable("another snapshot is on its way to this member"));
+    let Ok(mut retry_after) = cx.installing.try_lock() else {
+        return Err(unavailable("this member is already receiving a snapshot"));
     };
-    if no_room_until.is_some_and(|until| until > Instant::now()) {
-        return Err(Status::resource_exhausted("a snapshot found no room here a moment ago"));
+    if retry_after.is_some_and(|until| until > Instant::now()) {
+        return Err(Status::resource_exhausted("a recent snapshot ran out of disk space"));
     }
     let peer = cx.endpoint.peers.get(&raft_address).map_err(Status::invalid_argument)?;
     let sender = Sender { id: from, peer, offer };
-    let same = move |found: EntryId| match found == last {
+    let validate = move |found: EntryId| match found == last {
         true => Ok(()),
         false => Err(format!("the snapshot at {found} was sent, the one at {last} was announced")),
     };
-    let staging = match fetch(cx, &sender, &running.log, &progress, same).await {
+    let staging = match fetch(cx, &sender, &running.log, &progress, validate).await {
         Ok(staging) => staging,
-        Err(FetchError::Peer(why)) => return Err(unavailable(why)),
-        Err(FetchError::Room(why)) => {
-            tracing::error!(group = %cx.config.group, "no room for a snapshot: {why}");
-            // Each try would fill the disk again.
-            *no_room_until = Some(Instant::now() + cx.config.timers.transfer_silence * 2);
-            return Err(Status::resource_exhausted(why));
+        Err(FetchError::Peer(reason)) => return Err(unavailable(reason)),
+        Err(FetchError::NoSpace(reason)) => {
+            tracing::error!(group = %cx.config.group, reason, "not enough disk space for a snapshot");
+            // Each attempt would fill the disk again.
+            *retry_after = Some(Instant::now() + cx.config.timers.transfer_silence * 2);
+            return Err(Status::resource_exhausted(reason));
         }
-        Err(FetchError::Here(error)) => {
+        Err(FetchError::Local(error)) => {
             cx.fatal.raise_store(&error);
             return Err(unavailable(error));
         }
@@ -131,9 +131,9 @@ fn applied(running: &Running) -> Option<EntryId> {
     running.raft.metrics().borrow_watched().last_applied.as_ref().map(entry_id)
 }
 
-/// Waits until this member has saved the leader's vote; a later one, if it has that.
-async fn heard(running: &Running, leader: Vote) -> Result<Option<Vote>, Status> {
-    let deadline = Instant::now() + VOTE_PATIENCE;
+/// Waits until this member has the leader's vote. Returns its own vote if that is higher.
+async fn await_vote(running: &Running, leader: Vote) -> Result<Option<Vote>, Status> {
+    let deadline = Instant::now() + VOTE_TIMEOUT;
     loop {
         let vote = running.raft.metrics().borrow_watched().vote;
         if vote == leader {
@@ -143,22 +143,21 @@ async fn heard(running: &Running, leader: Vote) -> Result<Option<Vote>, Status> 
             return Ok(Some(vote));
         }
         if Instant::now() >= deadline {
-            return Err(unavailable(format!("vote {leader} of the sender was not heard here, {vote} was")));
+            return Err(unavailable(format!(
+                "the sender's vote {leader} has not arrived; the local vote is {vote}"
+            )));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// What became of a staged snapshot while the group stood still.
-enum Change {
+enum InstallOutcome {
     Installed,
-    /// The log came here meanwhile.
-    Caught,
-    /// A later leader was heard of meanwhile.
-    Outvoted(Vote),
-    /// The leader's vote was not saved.
-    Unsaved,
-    Refused(StoreError),
+    /// Replication reached the snapshot in the meantime.
+    CaughtUp,
+    HigherVote(Vote),
+    VoteNotSaved,
+    Failed(StoreError),
 }
 
 async fn install(
@@ -170,43 +169,47 @@ async fn install(
     let (raft, log) = (running.raft.clone(), running.log.clone());
     drop(running);
     let change = Arc::new(Mutex::new(None));
-    let noted = change.clone();
+    let slot = change.clone();
     let replace = move |files: &GroupFiles| {
         let snapshot = staging.manifest().snapshot;
         let applied = raft.metrics().borrow_watched().last_applied;
         let vote = files.vote().as_ref().and_then(crate::log::vote::from_record);
         let outcome = match (applied, vote) {
-            (Some(applied), _) if applied.index >= snapshot.index.0 => Change::Caught,
-            (_, Some(vote)) if vote > leader => Change::Outvoted(vote),
-            // Seen, and not saved when Raft stopped: not for this leader.
-            (_, vote) if vote != Some(leader) => Change::Unsaved,
+            (Some(applied), _) if applied.index >= snapshot.index.0 => InstallOutcome::CaughtUp,
+            (_, Some(vote)) if vote > leader => InstallOutcome::HigherVote(vote),
+            // Raft stopped before it saved the leader's vote.
+            (_, vote) if vote != Some(leader) => InstallOutcome::VoteNotSaved,
             _ => match staging.install(&log, files.vote()) {
-                Ok(()) => Change::Installed,
-                // Nothing was changed: the group goes on with what it has.
-                Err(error) if files.meta().is_some_and(|meta| meta.intent.is_none()) && not_final(&error) => {
-                    Change::Refused(error)
+                Ok(()) => InstallOutcome::Installed,
+                // Nothing was changed, so the group continues with its old files.
+                Err(error)
+                    if files.meta().is_some_and(|meta| meta.intent.is_none()) && is_recoverable(&error) =>
+                {
+                    InstallOutcome::Failed(error)
                 }
                 Err(error) => return Err(error),
             },
         };
-        *noted.lock() = Some(outcome);
+        *slot.lock() = Some(outcome);
         Ok(())
     };
-    // Not ended by the caller's going away: nothing is left half.
+    // Spawned, so that a cancelled request cannot leave the install half done.
     let restarted = owner.context().runtime.spawn(owner.clone().restart(Box::new(replace))).await;
     restarted.map_err(unavailable)?.map_err(unavailable)?;
     let outcome = change.lock().take();
     match outcome {
-        Some(Change::Installed | Change::Caught) => Ok(Received::Installed(leader)),
-        Some(Change::Outvoted(vote)) => Ok(Received::HigherVote(vote)),
-        Some(Change::Refused(error)) => Err(unavailable(error)),
-        Some(Change::Unsaved) => Err(unavailable("the sender's vote was not saved here in time")),
+        Some(InstallOutcome::Installed | InstallOutcome::CaughtUp) => Ok(Received::Installed(leader)),
+        Some(InstallOutcome::HigherVote(vote)) => Ok(Received::HigherVote(vote)),
+        Some(InstallOutcome::Failed(error)) => Err(unavailable(error)),
+        Some(InstallOutcome::VoteNotSaved) => {
+            Err(unavailable("the sender's vote was not saved here in time"))
+        }
         None => Err(unavailable("the group was not restarted")),
     }
 }
 
-/// A file that was counted on is gone, or there is no room for the last ones.
-fn not_final(error: &StoreError) -> bool {
+/// Returns whether the group can continue, as when a reused file has been deleted or the disk is full.
+fn is_recoverable(error: &StoreError) -> bool {
     match error {
         StoreError::Io { .. } => error.is_not_found() || error.is_no_space(),
         StoreError::Divergence { .. } => false,

@@ -1,4 +1,4 @@
-//! The leader's side: a follower needs entries that are purged, so it is told to fetch a snapshot.
+//! The leader's side: tells a follower that needs purged entries to fetch a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use crate::network::local::Uuid;
 use crate::network::peers::Peer;
 use crate::types::{TypeConfig, Vote, log_id};
 
-/// A transfer that failed is not tried again at once: opening one costs a look at every queue file.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay after a failed transfer, because starting one scans every queue file.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 type Outcome = Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>>;
 
-/// Lets `target` install the pinned checkpoint; returns when it has, or why not.
-pub(crate) async fn ship(
+/// Makes `target` install the pinned checkpoint and waits for the result.
+pub(crate) async fn send_snapshot(
     endpoint: &Arc<Endpoint>,
     target: NodeId,
     peer: Result<Arc<Peer>, String>,
@@ -35,55 +35,55 @@ pub(crate) async fn ship(
     snapshot: Pinned,
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Outcome {
-    let shipped = async {
-        let shipped = try_ship(endpoint, target, peer, vote, snapshot).await;
-        if let Err(why) = &shipped {
-            tracing::warn!(group = %endpoint.local.group, target, "snapshot not shipped: {why}");
-            tokio::time::sleep(PAUSE).await;
+    let result = async {
+        let result = try_send(endpoint, target, peer, vote, snapshot).await;
+        if let Err(reason) = &result {
+            tracing::warn!(group = %endpoint.local.group, target, %reason, "failed to send a snapshot");
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
-        shipped
+        result
     };
     tokio::select! {
-        shipped = shipped => match shipped {
+        result = result => match result {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
-            Err(Failed::Unreachable(why)) => {
-                Err(StreamingError::Unreachable(Unreachable::from_string(why)))
+            Err(SendError::Unreachable(reason)) => {
+                Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
             }
-            Err(Failed::Broken(why)) => Err(StreamingError::Network(NetworkError::from_string(why))),
+            Err(SendError::Broken(reason)) => Err(StreamingError::Network(NetworkError::from_string(reason))),
         },
         closed = cancel => Err(StreamingError::Closed(closed)),
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum SendError {
     #[error("{0}")]
     Unreachable(String),
     #[error("{0}")]
     Broken(String),
 }
 
-impl From<Status> for Failed {
+impl From<Status> for SendError {
     fn from(status: Status) -> Self {
         Self::Unreachable(status.to_string())
     }
 }
 
-async fn try_ship(
+async fn try_send(
     endpoint: &Arc<Endpoint>,
     target: NodeId,
     peer: Result<Arc<Peer>, String>,
     vote: Vote,
     Pinned(pin): Pinned,
-) -> Result<Vote, Failed> {
-    let peer = peer.map_err(Failed::Unreachable)?;
-    let owner = endpoint.owner().ok_or_else(|| Failed::Broken("the group is stopping".into()))?;
+) -> Result<Vote, SendError> {
+    let peer = peer.map_err(SendError::Unreachable)?;
+    let owner = endpoint.owner().ok_or_else(|| SendError::Broken("the group is stopping".into()))?;
     let cx = owner.context();
     let offer = serve::offer(cx, target, pin).await?;
     let installed = install(cx, target, &peer, vote, &offer).await;
     match &installed {
         Ok(_) => offer.done(),
-        Err(_) => offer.give_up(),
+        Err(_) => offer.expire(),
     }
     installed
 }
@@ -94,9 +94,9 @@ async fn install(
     peer: &Peer,
     vote: Vote,
     offer: &Offer,
-) -> Result<Vote, Failed> {
+) -> Result<Vote, SendError> {
     let endpoint = &cx.endpoint;
-    let me = cx.config.me().map_err(|error| Failed::Broken(error.to_string()))?;
+    let me = cx.config.me().map_err(|error| SendError::Broken(error.to_string()))?;
     let snapshot = offer.manifest.snapshot;
     let request = wire::InstallSnapshotRequest {
         header: Some(endpoint.local.header(target)),
@@ -105,29 +105,29 @@ async fn install(
         offer: offer.number,
         raft_address: me.raft_address.clone(),
     };
-    tracing::info!(group = %cx.config.group, target, %snapshot, "shipping a snapshot");
+    tracing::info!(group = %cx.config.group, target, %snapshot, "sending a snapshot");
     let mut bulk = peer.bulk();
     let opened = async {
         endpoint.faults.pass(target).await;
         bulk.install_snapshot(request).await
     };
-    let (silence, progress) = (cx.config.timers.transfer_silence, cx.transfers.begin(false, target));
-    let silent = |_| Failed::Broken(format!("node {target} was silent for {silence:?}"));
-    let mut events = tokio::time::timeout(silence, opened).await.map_err(silent)??.into_inner();
-    while let Some(event) = tokio::time::timeout(silence, events.next()).await.map_err(silent)? {
+    let (timeout, progress) = (cx.config.timers.transfer_silence, cx.transfers.begin(false, target));
+    let timed_out = |_| SendError::Broken(format!("node {target} did not respond for {timeout:?}"));
+    let mut events = tokio::time::timeout(timeout, opened).await.map_err(timed_out)??.into_inner();
+    while let Some(event) = tokio::time::timeout(timeout, events.next()).await.map_err(timed_out)? {
         let wire::InstallSnapshotEvent { header, bytes, of, end } = event?;
-        progress.told(bytes, of);
-        let checked = endpoint.local.check_answer(header.as_ref(), target, Uuid::Equal);
-        checked.map_err(|mismatch| Failed::Unreachable(mismatch.to_string()))?;
+        progress.set(bytes, of);
+        let checked = endpoint.local.check_response(header.as_ref(), target, Uuid::Equal);
+        checked.map_err(|mismatch| SendError::Unreachable(mismatch.to_string()))?;
         let vote = match end {
             None => continue,
             Some(End::Installed(vote)) => {
-                tracing::info!(group = %cx.config.group, target, %snapshot, "snapshot installed there");
+                tracing::info!(group = %cx.config.group, target, %snapshot, "follower installed the snapshot");
                 vote
             }
             Some(End::HigherVote(vote)) => vote,
         };
-        return convert::vote_from_wire(Some(vote)).map_err(|error| Failed::Broken(error.to_string()));
+        return convert::vote_from_wire(Some(vote)).map_err(|error| SendError::Broken(error.to_string()));
     }
-    Err(Failed::Broken(format!("node {target} ended the call")))
+    Err(SendError::Broken(format!("node {target} closed the stream")))
 }

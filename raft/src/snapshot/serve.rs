@@ -1,4 +1,4 @@
-//! The sender's side of a transfer: what a receiver asks for.
+//! Serves the manifest and the chunks of an offered snapshot.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,21 +19,21 @@ use crate::types::log_id;
 
 /// Parts of a manifest that wait to be sent.
 const PARTS_QUEUED: usize = 2;
-/// A part leaves after this time with the files that it has: silence would end the transfer.
-const PART_EVERY: Duration = Duration::from_millis(500);
+/// An incomplete part is sent after this time, so that the receiver does not time out.
+const PART_INTERVAL: Duration = Duration::from_millis(500);
 
-fn refused(error: &StoreError) -> Status {
+fn store_status(error: &StoreError) -> Status {
     match error {
         StoreError::Limit { .. } => Status::resource_exhausted(error.to_string()),
         error => Status::unavailable(error.to_string()),
     }
 }
 
-fn ended(error: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("the group ends: {error}"))
+fn stopping_status(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("the group is stopping: {error}"))
 }
 
-/// The newest checkpoint of this member, offered to another one.
+/// Offers this member's newest checkpoint to `receiver`.
 pub(crate) async fn offer_newest(cx: &Context, receiver: NodeId) -> Result<Arc<Offer>, Status> {
     let none = || Status::unavailable(format!("group {} has no checkpoint here yet", cx.config.group));
     let checkpoints = cx.endpoint.checkpoints().ok_or_else(none)?;
@@ -47,13 +47,14 @@ pub(crate) async fn offer(
     receiver: NodeId,
     pin: Arc<mq_store::CheckpointPin>,
 ) -> Result<Arc<Offer>, Status> {
-    let log = cx.endpoint.log().ok_or_else(|| Status::unavailable("the group does not run here"))?;
+    let log =
+        cx.endpoint.log().ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
     let (fs, dir) = (cx.fs.clone(), cx.config.dir.clone());
     let endpoint = cx.endpoint.clone();
     let offered =
         tokio::task::spawn_blocking(move || endpoint.offers.offer(receiver, pin, Source { log, fs, dir }))
             .await;
-    offered.map_err(ended)?.map_err(|error| refused(&error))
+    offered.map_err(stopping_status)?.map_err(|error| store_status(&error))
 }
 
 fn head(cx: &Context, offer: &Offer) -> wire::SnapshotHead {
@@ -71,7 +72,7 @@ fn head(cx: &Context, offer: &Offer) -> wire::SnapshotHead {
     }
 }
 
-/// The manifest in parts; files are read for their checksums, so parts come as that goes on.
+/// Streams the manifest while the file checksums are computed.
 pub(crate) fn manifest(
     owner: &Arc<dyn Owner>,
     offer: Arc<Offer>,
@@ -98,8 +99,8 @@ fn send_parts(
     offer: &Offer,
     parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>,
 ) {
-    for some in offer.manifest.segments.chunks(PART) {
-        let segments = some.iter().map(segment_to_wire).collect();
+    for batch in offer.manifest.segments.chunks(PART) {
+        let segments = batch.iter().map(segment_to_wire).collect();
         let part = wire::SnapshotPart { segments, ..wire::SnapshotPart::default() };
         if parts.blocking_send(Ok(part)).is_err() {
             return;
@@ -107,17 +108,17 @@ fn send_parts(
     }
     let (mut part, mut sent) = (wire::SnapshotPart::default(), Instant::now());
     for file in offer.files() {
-        if let Err(damage @ StoreError::StateDamaged { .. }) = &file {
-            super::recover::while_running(owner, damage);
+        if let Err(corruption @ StoreError::StateDamaged { .. }) = &file {
+            super::recover::while_running(owner, corruption);
         }
-        let file = file.map_err(|error| refused(&error)).and_then(|file| {
+        let file = file.map_err(|error| store_status(&error)).and_then(|file| {
             file_to_wire(&file).ok_or_else(|| Status::internal(format!("path {}", file.path.display())))
         });
         match file {
             Ok(file) => part.files.push(file),
             Err(status) => return drop(parts.blocking_send(Err(status))),
         }
-        if part.files.len() >= PART || sent.elapsed() >= PART_EVERY {
+        if part.files.len() >= PART || sent.elapsed() >= PART_INTERVAL {
             let offered = owner.context().endpoint.offers.get(offer.number).is_some();
             if !offered || parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
                 return;
@@ -129,7 +130,7 @@ fn send_parts(
     drop(parts.blocking_send(Ok(part)));
 }
 
-/// One chunk of an offer; without a part nothing, but the offer stays.
+/// Returns one chunk of an offer. Without a `part`, only renews the offer.
 pub(crate) async fn chunk(
     cx: &Context,
     number: u64,
@@ -137,14 +138,14 @@ pub(crate) async fn chunk(
     offset: u64,
 ) -> Result<bytes::Bytes, Status> {
     use wire::fetch_snapshot_request::Part;
-    let gone = || Status::failed_precondition(format!("snapshot offer {number} is over"));
-    let offer = cx.endpoint.offers.get(number).ok_or_else(gone)?;
+    let expired = || Status::failed_precondition(format!("snapshot offer {number} has expired"));
+    let offer = cx.endpoint.offers.get(number).ok_or_else(expired)?;
     let Some(part) = part else { return Ok(bytes::Bytes::new()) };
     let read = tokio::task::spawn_blocking(move || match part {
         Part::Segment(at) => offer.segment(at as usize, offset),
         Part::File(at) => offer.file(at as usize, offset),
     });
-    let bytes = read.await.map_err(ended)?.map_err(|error| refused(&error))?;
+    let bytes = read.await.map_err(stopping_status)?.map_err(|error| store_status(&error))?;
     cx.endpoint.offers.pace(bytes.len()).await;
     Ok(bytes)
 }

@@ -1,4 +1,4 @@
-//! Members on loopback that can be cut off, killed and started again on the same folders.
+//! A group on loopback whose members can be partitioned, killed and restarted.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,24 +32,24 @@ pub struct Member {
     pub transport: Option<Arc<Transport>>,
     /// Its group, while it runs.
     pub group: Option<RaftGroup>,
-    /// What its state machine has applied since its last start.
+    /// The entries applied since its last start.
     pub applied: AppliedLog,
-    /// What its state gives up of the log, while it runs.
+    /// Its retention floor, while it runs.
     pub retention: Arc<Mutex<Option<RetentionFloor>>>,
-    /// What stopped it.
+    /// The fatal error that stopped it.
     pub fatal: Arc<Mutex<Option<Fatal>>>,
 }
 
 /// Members 1…n of one group.
 #[derive(Debug)]
 pub struct Cluster {
-    /// By place: member id - 1.
+    /// Indexed by member id - 1.
     pub members: Vec<Member>,
     options: Options,
 }
 
 impl Cluster {
-    /// Settings for `n` members below `root`, each with a port of its own; nothing runs yet.
+    /// Configures `n` members under `root`, each with its own port, without starting them.
     ///
     /// # Errors
     /// No port is free.
@@ -68,14 +68,14 @@ impl Cluster {
             });
             transports.push(transport);
         }
-        let member = |(place, transport)| Member {
+        let member = |(position, transport)| Member {
             config: GroupConfig {
                 cluster: options.cluster.clone(),
                 group: "g".into(),
-                node_name: format!("b{}", place + 1),
+                node_name: format!("b{}", position + 1),
                 members: members.clone(),
                 join: false,
-                dir: root.join(format!("b{}", place + 1)).join("g"),
+                dir: root.join(format!("b{}", position + 1)).join("g"),
                 segment_size: options.segment_size,
                 frame_limit: options.frame_limit,
                 timers: options.timers.clone(),
@@ -91,7 +91,7 @@ impl Cluster {
         Ok(Self { members, options })
     }
 
-    /// The same, all started, with a leader that is ready.
+    /// Creates and starts `n` members, and waits for a ready leader.
     ///
     /// # Errors
     /// A member does not start.
@@ -104,14 +104,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A further node that waits to be added, started; its number here, which is not its id.
+    /// Starts a node that waits to be added. Returns its number in this cluster, which is not its node id.
     ///
     /// # Errors
     /// It does not start.
     pub async fn joining(&mut self) -> Result<u64, StartError> {
         let number = self.members.len() as u64 + 1;
         let transport = Transport::bind(&format!("127.0.0.1:{}", free_ports::<1>()[0])).await?;
-        let pattern = self.members[0].config.clone();
+        let template = self.members[0].config.clone();
         let own = MemberConfig {
             id: 1,
             node: format!("b{number}"),
@@ -120,13 +120,14 @@ impl Cluster {
             client_address: format!("client-{number}"),
             role: Role::Data,
         };
-        let root = pattern.dir.parent().and_then(std::path::Path::parent).unwrap_or(&pattern.dir).to_owned();
+        let root =
+            template.dir.parent().and_then(std::path::Path::parent).unwrap_or(&template.dir).to_owned();
         let config = GroupConfig {
             node_name: own.node.clone(),
             members: vec![own],
             join: true,
             dir: root.join(format!("b{number}")).join("g"),
-            ..pattern
+            ..template
         };
         self.members.push(Member {
             config,
@@ -140,7 +141,7 @@ impl Cluster {
         Ok(number)
     }
 
-    /// Where the node with that number listens.
+    /// Returns the Raft address of a node.
     #[must_use]
     pub fn address(&self, number: u64) -> String {
         let config = &self.member(number).config;
@@ -148,20 +149,20 @@ impl Cluster {
         own.map_or_else(String::new, |own| own.raft_address.clone())
     }
 
-    /// Id of the node with that number, while it runs.
+    /// Returns the id of a running node, or `number` if it is stopped.
     #[must_use]
     pub fn id_of(&self, number: u64) -> u64 {
         self.member(number).group.as_ref().map_or(number, RaftGroup::node_id)
     }
 
-    fn place(id: u64) -> usize {
+    fn position(id: u64) -> usize {
         usize::try_from(id - 1).unwrap_or(usize::MAX)
     }
 
     /// Member `id`.
     #[must_use]
     pub fn member(&self, id: u64) -> &Member {
-        &self.members[Self::place(id)]
+        &self.members[Self::position(id)]
     }
 
     /// The running group of member `id`.
@@ -173,19 +174,19 @@ impl Cluster {
         self.member(id).group.as_ref().expect("the member runs")
     }
 
-    /// Starts member `id` on its folder and port.
+    /// Starts member `id` with its directory and port.
     ///
     /// # Errors
-    /// What the group's start says.
+    /// The group fails to start.
     pub async fn start(&mut self, id: u64) -> Result<(), StartError> {
-        let place = Self::place(id);
-        let fs = self.options.file_systems.get(place).cloned();
+        let position = Self::position(id);
+        let fs = self.options.file_systems.get(position).cloned();
         let fs = fs.unwrap_or_else(|| Arc::new(OsFileSystem));
-        let clock = self.options.clocks.get(place).cloned();
+        let clock = self.options.clocks.get(position).cloned();
         let clock = clock.unwrap_or_else(|| Arc::new(SystemClock::new()));
         let leader_restore = self.options.leader_restore;
         let own_address = self.address(id);
-        let member = &mut self.members[place];
+        let member = &mut self.members[position];
         let transport = match member.transport.take() {
             Some(transport) => transport,
             None => bind_again(&own_address).await?,
@@ -199,7 +200,7 @@ impl Cluster {
             fs,
             clock,
             random: Random::from_os(),
-            on_fatal: Arc::new(move |why| *fatal.lock() = Some(why)),
+            on_fatal: Arc::new(move |error| *fatal.lock() = Some(error)),
         };
         let (every, retention) = (self.options.checkpoint_every, member.retention.clone());
         let make: MakeApply = Arc::new(move |deps| {
@@ -215,19 +216,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// The file layer of member `id` from its next start on.
+    /// Sets the file system that member `id` uses from its next start.
     pub fn set_file_system(&mut self, id: u64, fs: Arc<dyn FileSystem>) {
-        let place = Self::place(id);
+        let position = Self::position(id);
         let plain = || Arc::new(OsFileSystem) as Arc<dyn FileSystem>;
-        while self.options.file_systems.len() <= place {
+        while self.options.file_systems.len() <= position {
             self.options.file_systems.push(plain());
         }
-        self.options.file_systems[place] = fs;
+        self.options.file_systems[position] = fs;
     }
 
-    /// Stops member `id` as a killed process would: connections break, its port refuses.
+    /// Simulates a process kill: connections break and the port closes.
     pub async fn kill(&mut self, id: u64) {
-        let member = &mut self.members[Self::place(id)];
+        let member = &mut self.members[Self::position(id)];
         if let Some(transport) = member.transport.take() {
             transport.stop().await;
         }
@@ -236,9 +237,9 @@ impl Cluster {
         }
     }
 
-    /// Stops member `id` in order.
+    /// Shuts member `id` down gracefully.
     pub async fn shutdown(&mut self, id: u64) {
-        let member = &mut self.members[Self::place(id)];
+        let member = &mut self.members[Self::position(id)];
         if let Some(group) = member.group.take() {
             group.shutdown().await;
         }
@@ -254,7 +255,7 @@ impl Cluster {
         }
     }
 
-    /// Cuts member `id` off from all others, both ways.
+    /// Partitions member `id` from all others in both directions.
     pub fn isolate(&self, id: u64) {
         for other in 1..=self.members.len() as u64 {
             if other != id {
@@ -264,14 +265,14 @@ impl Cluster {
         }
     }
 
-    /// Nothing from `from` reaches `to` any more.
+    /// Blocks messages from `from` to `to`.
     pub fn cut(&self, from: u64, to: u64) {
         if let Some(transport) = &self.member(from).transport {
             transport.faults().cut(self.id_of(to));
         }
     }
 
-    /// All links work again.
+    /// Removes all link faults.
     pub fn heal(&self) {
         for member in &self.members {
             if let Some(transport) = &member.transport {
@@ -283,9 +284,9 @@ impl Cluster {
     /// Leadership of each running member.
     #[must_use]
     pub fn views(&self) -> Vec<(u64, Leadership)> {
-        let running = self.members.iter().enumerate().filter_map(|(place, member)| {
+        let running = self.members.iter().enumerate().filter_map(|(position, member)| {
             let group = member.group.as_ref()?;
-            Some((place as u64 + 1, group.leadership().borrow().clone()))
+            Some((position as u64 + 1, group.leadership().borrow().clone()))
         });
         running.collect()
     }
@@ -314,30 +315,30 @@ impl Cluster {
     /// Proposes one item with `body` at member `id` for `term`.
     ///
     /// # Errors
-    /// What `propose` says.
+    /// The proposal fails.
     pub async fn propose(&self, id: u64, term: Term, body: &[u8]) -> Result<Proposed, ProposeError> {
         let item = EncodedItem::new(1, 0, 1, &[body]);
         let deadline = Instant::now() + Duration::from_secs(5);
         self.group(id).propose(term, vec![item], deadline).await
     }
 
-    /// Proposes at whoever leads until it is confirmed; for bodies that may be stored twice.
+    /// Proposes at the current leader until acknowledged. The body may be stored more than once.
     ///
     /// # Panics
-    /// Not confirmed within ten seconds.
+    /// The proposal is not acknowledged within ten seconds.
     pub async fn propose_anywhere(&self, body: &[u8]) -> Proposed {
         let deadline = Instant::now() + Duration::from_secs(10);
         loop {
             let (id, term) = self.leader().await;
             match self.propose(id, term, body).await {
                 Ok(proposed) => return proposed,
-                Err(error) => assert!(Instant::now() < deadline, "not confirmed: {error}"),
+                Err(error) => assert!(Instant::now() < deadline, "not acknowledged: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// The state of member `id` gives up entries up to `upto` and bytes below `offset`, as an applied command would make it.
+    /// Raises the retention floor of member `id`, as an applied command would.
     pub fn raise_floor(&self, id: u64, upto: u64, offset: u64) {
         if let Some(retention) = &*self.member(id).retention.lock() {
             retention.raise(LogIndex(upto), LogOffset(offset));
@@ -365,14 +366,14 @@ impl Cluster {
     }
 }
 
-/// The port was this member's a moment ago.
+/// Binds a port that the member has just released, retrying while it is still in use.
 async fn bind_again(address: &str) -> Result<Arc<Transport>, StartError> {
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
         match Transport::bind(address).await {
             Ok(transport) => return Ok(transport),
-            Err(error) if tries == 100 => return Err(error),
-            Err(_) => tries += 1,
+            Err(error) if attempts == 100 => return Err(error),
+            Err(_) => attempts += 1,
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -1,4 +1,4 @@
-//! Are the replicas' logs equal, frame by frame?
+//! Compares the logs of replicas frame by frame.
 
 use mq_store::commit_log::{CommitLog, PlacedEntry};
 use mq_store::{LogIndex, StoreError};
@@ -8,15 +8,15 @@ use mq_store::{LogIndex, StoreError};
 pub struct Difference {
     /// Its index.
     pub index: u64,
-    /// The replica, by its place in the list.
+    /// Position of the replica in the list.
     pub replica: usize,
-    /// What it has.
+    /// That replica's frame.
     pub found: Option<Box<PlacedEntry>>,
-    /// What the first replica has.
+    /// The first replica's frame.
     pub expected: Option<Box<PlacedEntry>>,
 }
 
-/// Compares all frames up to `upto`: term, kind, times, body, place, chain. The frames, if they are equal.
+/// Returns the frames up to `upto` if they are identical in all logs, including offsets and chain values.
 ///
 /// # Errors
 /// The first difference; a frame that cannot be read counts as missing.
@@ -25,10 +25,10 @@ pub fn common_log(logs: &[CommitLog], upto: u64) -> Result<Vec<PlacedEntry>, Dif
     for index in 0..=upto {
         let mut read = logs.iter().map(|log| frame(log, index).ok().flatten());
         let expected = read.next().flatten();
-        for (place, found) in read.enumerate() {
+        for (position, found) in read.enumerate() {
             if found != expected || found.is_none() {
                 let (found, expected) = (found.map(Box::new), expected.map(Box::new));
-                return Err(Difference { index, replica: place + 1, found, expected });
+                return Err(Difference { index, replica: position + 1, found, expected });
             }
         }
         frames.extend(expected);

@@ -1,4 +1,4 @@
-//! A state machine with all that a real one keeps: key-value state, one queue, checkpoints.
+//! A test state machine with a key-value store, one queue and checkpoints, like a real one.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ const FAMILIES: &[&str] = &["items"];
 const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
 const ITEM_HEADER_LEN: u64 = 16;
 
-/// Keeps each item under its place, and a unit of each in a queue; a checkpoint every so many frames.
+/// Stores each item by frame index and item number, appends it to a queue, and checkpoints periodically.
 #[derive(Debug)]
 pub struct KeptState {
     store: Arc<StateStore>,
@@ -31,7 +31,7 @@ pub struct KeptState {
 }
 
 impl KeptState {
-    /// Opens at the newest checkpoint; `seen` shows it from outside.
+    /// Opens the newest checkpoint. `seen` exposes the applied items to the test.
     ///
     /// # Errors
     /// State, queues or log do not belong together.
@@ -40,26 +40,30 @@ impl KeptState {
         let store = StateStore::open(Arc::clone(&fs), &dir.join("state"), FAMILIES, Backend::Memory)?;
         store.check(&log, files.vote())?;
         let queues = QueueTable::open(fs, &dir.join("consumequeue"))?;
-        let mut kept = Vec::new();
+        let mut stored = Vec::new();
         store.state().scan(0, &[], None, &mut |key, value| {
-            let place = key.split_first_chunk::<8>().zip(key.last_chunk::<4>());
-            if let Some(((index, _), number)) = place {
-                let place = (u64::from_be_bytes(*index), u32::from_be_bytes(*number));
-                kept.push((place, Bytes::copy_from_slice(value)));
+            let key_parts = key.split_first_chunk::<8>().zip(key.last_chunk::<4>());
+            if let Some(((index, _), number)) = key_parts {
+                let key_parts = (u64::from_be_bytes(*index), u32::from_be_bytes(*number));
+                stored.push((key_parts, Bytes::copy_from_slice(value)));
             }
             true
         })?;
-        let next = QueueOffset(kept.len() as u64);
+        let next = QueueOffset(stored.len() as u64);
         let ends = (next.0 > 0).then_some((QUEUE, next)).into_iter().collect();
         queues.cut_to(&ends, &store.queue_ranges())?;
         seen.install(store.applied()?, store.membership()?.map(Bytes::from));
-        seen.fill(kept);
+        seen.fill(stored);
         let store = Arc::new(store);
         Ok(Self { store, queues, log, files, seen: seen.clone(), last: None, every, since: 0 })
     }
 
-    fn keep(&self, frame: &CommittedFrame, batch: &mut WriteBatch) -> Result<FrameResults, ApplyError> {
-        let mut answers = FrameResults::new();
+    fn apply_frame(
+        &self,
+        frame: &CommittedFrame,
+        batch: &mut WriteBatch,
+    ) -> Result<FrameResults, ApplyError> {
+        let mut results = FrameResults::new();
         match frame.kind {
             FrameKind::Membership => batch.set_membership(&encode_membership(frame)),
             FrameKind::Blank => {}
@@ -70,14 +74,14 @@ impl KeptState {
                     let size = item.body.len() as u32;
                     let at = self.seen.count() as u64;
                     self.queues.append(QUEUE, QueueOffset(at), Unit { offset, size, tag_hash: 0 })?;
-                    let place = frame.id.index.0;
-                    batch.put(0, &[&place.to_be_bytes()[..], &number.to_be_bytes()].concat(), &item.body);
-                    self.seen.fill([((place, number), item.body)]);
-                    answers.push(Bytes::copy_from_slice(&at.to_le_bytes()));
+                    let key_parts = frame.id.index.0;
+                    batch.put(0, &[&key_parts.to_be_bytes()[..], &number.to_be_bytes()].concat(), &item.body);
+                    self.seen.fill([((key_parts, number), item.body)]);
+                    results.push(Bytes::copy_from_slice(&at.to_le_bytes()));
                 }
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
     fn checkpoint(&mut self) -> Result<(), StoreError> {
@@ -99,7 +103,7 @@ impl Apply for KeptState {
     ) -> Result<(), ApplyError> {
         for frame in frames {
             let mut batch = WriteBatch::new();
-            results.push(self.keep(frame, &mut batch)?);
+            results.push(self.apply_frame(frame, &mut batch)?);
             batch.set_applied(frame.id);
             self.store.state().write(&batch)?;
             self.queues.publish()?;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::apply::{Apply, ApplyError, CommittedFrame, FrameResults, encode_membership};
 
-/// What a [`MapState`] has applied, seen from outside.
+/// A test's view of the entries that a [`MapState`] has applied.
 #[derive(Clone, Debug, Default)]
 pub struct AppliedLog {
     shared: Arc<Mutex<Shared>>,
@@ -21,7 +21,7 @@ pub struct AppliedLog {
 struct Shared {
     applied: Option<EntryId>,
     membership: Option<Bytes>,
-    /// Item bodies by their place: (frame, item number).
+    /// Item bodies by (frame index, item number).
     items: BTreeMap<(u64, u32), Bytes>,
     times: Vec<(u64, u64)>,
     levels: Vec<u32>,
@@ -47,7 +47,7 @@ impl AppliedLog {
         self.shared.lock().levels.clone()
     }
 
-    /// Replaces what was applied, as an installed snapshot does.
+    /// Replaces the applied state, as a snapshot install does.
     pub(crate) fn install(&self, applied: Option<EntryId>, membership: Option<Bytes>) {
         *self.shared.lock() = Shared { applied, membership, ..Shared::default() };
     }
@@ -77,21 +77,21 @@ impl AppliedLog {
     }
 }
 
-/// Answers each item with its number among all items ever applied.
+/// Returns each item's sequence number among all applied items as its result.
 #[derive(Debug, Default)]
 pub struct MapState {
     log: AppliedLog,
 }
 
 impl MapState {
-    /// An empty state and its view from outside.
+    /// Creates an empty state and its view.
     #[must_use]
     pub fn new() -> (Self, AppliedLog) {
         let log = AppliedLog::default();
         (Self { log: log.clone() }, log)
     }
 
-    /// An empty state that is seen through `log`, as after a restart of the group in place.
+    /// Creates an empty state that resets and reuses `log`, as after a restart in place.
     #[must_use]
     pub fn forgotten(log: &AppliedLog) -> Self {
         log.install(None, None);
@@ -115,15 +115,15 @@ impl Apply for MapState {
     ) -> Result<(), ApplyError> {
         let mut shared = self.log.shared.lock();
         for frame in frames {
-            let mut answers = FrameResults::new();
+            let mut item_results = FrameResults::new();
             match frame.kind {
                 FrameKind::Membership => shared.membership = Some(encode_membership(frame)),
                 FrameKind::Blank => {}
                 FrameKind::Items => {
                     for (number, item) in items(&frame.body).enumerate() {
                         let item = item?;
-                        let place = shared.items.len() as u64;
-                        answers.push(Bytes::copy_from_slice(&place.to_le_bytes()));
+                        let sequence = shared.items.len() as u64;
+                        item_results.push(Bytes::copy_from_slice(&sequence.to_le_bytes()));
                         let number = u32::try_from(number).unwrap_or(u32::MAX);
                         shared.items.insert((frame.id.index.0, number), item.body);
                     }
@@ -132,7 +132,7 @@ impl Apply for MapState {
                 }
             }
             shared.applied = Some(frame.id);
-            results.push(answers);
+            results.push(item_results);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What a test says about its cluster.
+//! Test cluster options.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use mq_store::fs::FileSystem;
 
 use crate::config::{Limits, Timers};
 
-/// What differs from a plain test cluster.
+/// Settings of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Cluster name.
@@ -26,7 +26,7 @@ pub struct Options {
     pub clocks: Vec<Arc<dyn Clock>>,
     /// States are [`super::KeptState`]s with a checkpoint every so many frames; else [`super::MapState`]s.
     pub checkpoint_every: Option<u64>,
-    /// Switches on what loses data (for the test that shows it).
+    /// Enables openraft's leader restore, for the test that shows it to lose data.
     pub leader_restore: bool,
 }
 

@@ -1,7 +1,7 @@
-//! openraft's own storage suite on the shipped log and writer.
+//! Runs openraft's storage suite on the production log and writer.
 //!
-//! Its state machine is the one of the tests, and its watermark says yes to everything: the suite applies entries
-//! that no log ever had.
+//! It uses the test state machine and a watermark that covers everything, because the suite applies entries
+//! that were never in a log.
 
 use std::io;
 use std::path::PathBuf;
@@ -43,9 +43,9 @@ impl FlushedWatermark for AlwaysFlushed {
     }
 }
 
-/// The shipped adapter over a map, with snapshots that are no more than their meta data: the suite wants some.
+/// The production adapter over a map, with metadata-only snapshots for the suite.
 struct Machine {
-    shipped: StateMachine,
+    adapter: StateMachine,
     applied: AppliedLog,
     newest: Arc<Mutex<Option<Meta>>>,
 }
@@ -72,14 +72,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), io::Error> {
-        self.shipped.applied_state().await
+        self.adapter.applied_state().await
     }
 
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        self.shipped.apply(entries).await
+        self.adapter.apply(entries).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -135,11 +135,11 @@ impl Builder {
         let level =
             crate::membership::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
                 .map_err(std::io::Error::other)?;
-        let (thread, shipped) =
+        let (thread, adapter) =
             ApplyThread::start("suite", Box::new(state), level, Arc::new(AlwaysFlushed), fatal.clone())?;
         let clock = GroupClock::new(Arc::new(SystemClock::new()));
         let storage = LogStorage::new(log, files, clock, fatal, Arc::default(), &Limits::default());
-        let machine = Machine { shipped, applied, newest: Arc::default() };
+        let machine = Machine { adapter, applied, newest: Arc::default() };
         Ok((thread, storage, machine))
     }
 }
