@@ -1,4 +1,4 @@
-//! D12: a group comes into being once, and nobody takes part under a wrong identity.
+//! A group bootstraps exactly once, and no node joins with a wrong identity.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,17 +9,17 @@ use mq_store::commit_log::{CommitLog, CommitLogConfig};
 use mq_store::fs::{FileSystem, OsFileSystem, create_dir_durably};
 use mq_store::{GroupFiles, GroupMeta, VoteRecord};
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(8);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_waits_and_says_for_whom() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn lone_node_waits_and_names_the_missing_members() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::new(3, dir.path().to_path_buf(), Options::default()).await.expect("settings");
     cluster.start(2).await.expect("it waits");
     until("names both", || {
@@ -45,8 +45,8 @@ async fn a_node_alone_waits_and_says_for_whom() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarts_in_the_middle_of_forming_still_form_one_group() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn restarts_during_bootstrap_still_form_one_group() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::new(3, dir.path().to_path_buf(), Options::default()).await.expect("settings");
     for round in 0..6u64 {
         for id in 1..=3 {
@@ -70,14 +70,14 @@ async fn restarts_in_the_middle_of_forming_still_form_one_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_member_of_a_formed_group_stops_with_code_72() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let last = cluster.propose_anywhere(b"kept").await.id.index.0;
     cluster.applied(last).await;
     cluster.kill(3).await;
     std::fs::remove_dir_all(&cluster.member(3).config.dir).expect("emptied");
-    cluster.start(3).await.expect("it looks around first");
+    cluster.start(3).await.expect("starts before probing its peers");
     until("stops", || cluster.member(3).fatal.lock().is_some()).await;
     let fatal = cluster.member(3).fatal.lock().clone().expect("just seen");
     assert!(matches!(fatal, Fatal::Identity { .. }), "{fatal}");
@@ -88,45 +88,45 @@ async fn a_wiped_member_of_a_formed_group_stops_with_code_72() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_log_or_of_another_cluster_does_not_start() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
     cluster.kill(1).await;
 
     cluster.members[0].config.cluster = "other".into();
-    let refused = cluster.start(1).await.expect_err("another cluster");
-    let StartError::Identity(mismatch) = &refused else { panic!("{refused}") };
+    let rejected = cluster.start(1).await.expect_err("another cluster");
+    let StartError::Identity(mismatch) = &rejected else { panic!("{rejected}") };
     assert_eq!(mismatch.what, "cluster");
-    assert!(refused.to_string().contains("other") && refused.to_string().contains("test"), "{refused}");
+    assert!(rejected.to_string().contains("other") && rejected.to_string().contains("test"), "{rejected}");
 
     cluster.members[0].config.cluster = "test".into();
     cluster.members[0].config.group = "h".into();
-    let refused = cluster.start(1).await.expect_err("another group");
-    assert!(matches!(&refused, StartError::Identity(m) if m.what == "group"), "{refused}");
+    let rejected = cluster.start(1).await.expect_err("another group");
+    assert!(matches!(&rejected, StartError::Identity(m) if m.what == "group"), "{rejected}");
 
     cluster.members[0].config.group = "g".into();
     std::fs::remove_dir_all(cluster.members[0].config.dir.join("commitlog")).expect("removed");
-    let refused = cluster.start(1).await.expect_err("no log");
-    assert!(matches!(&refused, StartError::Identity(m) if m.what == "content"), "{refused}");
-    assert!(refused.to_string().contains("no log"), "{refused}");
+    let rejected = cluster.start(1).await.expect_err("no log");
+    assert!(matches!(&rejected, StartError::Identity(m) if m.what == "content"), "{rejected}");
+    assert!(rejected.to_string().contains("no log"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_of_another_node_is_refused_naming_both() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn directory_of_another_node_is_rejected_with_both_ids() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     cluster.stop().await;
     cluster.members[0].config.dir = cluster.members[1].config.dir.clone();
-    let refused = cluster.start(1).await.expect_err("the folder of b2");
-    let StartError::Identity(mismatch) = &refused else { panic!("{refused}") };
+    let rejected = cluster.start(1).await.expect_err("the directory of b2");
+    let StartError::Identity(mismatch) = &rejected else { panic!("{rejected}") };
     assert_eq!((mismatch.what, &*mismatch.expected, &*mismatch.found), ("node id", "1", "2"));
 }
 
-/// The folder as a kill leaves it between `joined` and the first vote or entry.
+/// Creates the directory that a crash between `joined` and the first vote or entry leaves behind.
 fn killed_before_the_first_entry(dir: &std::path::Path, members: &[String], me: u64, uuid: &str) {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
-    create_dir_durably(&*fs, dir).expect("a folder");
+    create_dir_durably(&*fs, dir).expect("a directory");
     let files = Arc::new(GroupFiles::open(fs, dir).expect("new files"));
     let Options { cluster, segment_size, frame_limit, .. } = Options::default();
     let chain_start = crc32c::crc32c(uuid.as_bytes());
@@ -155,17 +155,17 @@ fn killed_before_the_first_entry(dir: &std::path::Path, members: &[String], me: 
         ..CommitLogConfig::default()
     };
     let (log, _) = CommitLog::open(files, config, None).expect("an empty log");
-    let (told, saved) = std::sync::mpsc::channel();
+    let (done, saved) = std::sync::mpsc::channel();
     let vote = VoteRecord { term: 0, node: me, committed: false };
-    log.save_vote(vote, Box::new(move |result| told.send(result).expect("somebody waits")));
-    saved.recv().expect("told").expect("saved");
+    log.save_vote(vote, Box::new(move |result| done.send(result).expect("the receiver exists")));
+    saved.recv().expect("done").expect("saved");
     log.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_first_member_killed_before_its_first_entry_still_forms_the_group() {
     for count in [1, 3] {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cluster =
             Cluster::new(count, dir.path().to_path_buf(), Options::default()).await.expect("settings");
         let config = cluster.member(1).config.clone();

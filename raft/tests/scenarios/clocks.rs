@@ -1,4 +1,4 @@
-//! Wall clocks that jump, strobe and differ: nothing but store times and due times sees them, and those never fall.
+//! Wall clocks that jump, strobe and differ affect only store time and due time, which never decrease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,17 +11,17 @@ use mq_store::commit_log::FrameKind;
 
 const HOUR: i64 = 3_600_000;
 
-/// The machine's clock with a wall clock that is wrong by a number of ms.
+/// The system clock with a wall clock offset in ms.
 #[derive(Debug, Default)]
-struct WrongClock(AtomicI64);
+struct SkewedClock(AtomicI64);
 
-impl WrongClock {
-    fn set(&self, wrong_by_ms: i64) {
-        self.0.store(wrong_by_ms, Ordering::SeqCst);
+impl SkewedClock {
+    fn set(&self, skew_ms: i64) {
+        self.0.store(skew_ms, Ordering::SeqCst);
     }
 }
 
-impl Clock for WrongClock {
+impl Clock for SkewedClock {
     fn wall_ms(&self) -> u64 {
         SystemClock.wall_ms().saturating_add_signed(self.0.load(Ordering::SeqCst))
     }
@@ -31,11 +31,11 @@ impl Clock for WrongClock {
     }
 }
 
-async fn cluster(folder: &std::path::Path) -> (Cluster, Vec<Arc<WrongClock>>) {
-    let clocks: Vec<Arc<WrongClock>> = (0..3).map(|_| Arc::default()).collect();
+async fn cluster(data_dir: &std::path::Path) -> (Cluster, Vec<Arc<SkewedClock>>) {
+    let clocks: Vec<Arc<SkewedClock>> = (0..3).map(|_| Arc::default()).collect();
     let shared = clocks.iter().map(|clock| clock.clone() as Arc<dyn Clock>).collect();
     let options = Options { clocks: shared, ..Options::default() };
-    (Cluster::started(3, folder.to_path_buf(), options).await.expect("starts"), clocks)
+    (Cluster::started(3, data_dir.to_path_buf(), options).await.expect("starts"), clocks)
 }
 
 /// (store time, lease time) of every frame of items, in log order.
@@ -51,19 +51,18 @@ fn times(cluster: &Cluster, id: u64) -> Vec<(u64, u64)> {
         .collect()
 }
 
-fn never_fall(times: &[(u64, u64)]) {
+fn assert_monotonic(times: &[(u64, u64)]) {
     for pair in times.windows(2) {
-        assert!(pair[0].0 <= pair[1].0, "store time fell: {pair:?}");
-        assert!(pair[0].1 <= pair[1].1, "lease time fell: {pair:?}");
+        assert!(pair[0].0 <= pair[1].0, "store time decreased: {pair:?}");
+        assert!(pair[0].1 <= pair[1].1, "lease time decreased: {pair:?}");
     }
 }
 
-/// RB-137: the leader's wall clock strobes by an hour either way. No election; lease time and due time go on as if nothing
-/// had happened.
+/// The leader's wall clock strobes by an hour in both directions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_wall_clock_strobes_elects_frees_and_releases_nothing_early() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (mut cluster, clocks) = cluster(folder.path()).await;
+async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time() {
+    let data_dir = tempfile::tempdir().expect("a directory");
+    let (mut cluster, clocks) = cluster(data_dir.path()).await;
     let (id, term) = cluster.leader().await;
     let group = cluster.group(id).clone();
     let wrong = &clocks[usize::try_from(id - 1).expect("small")];
@@ -74,24 +73,24 @@ async fn a_leader_whose_wall_clock_strobes_elects_frees_and_releases_nothing_ear
         cluster.propose(id, term, b"x").await.expect("the leader stays");
         tokio::time::sleep(Duration::from_millis(50)).await;
         let (now, right) = (group.due_time(), SystemClock.wall_ms());
-        assert!(now >= due, "due time fell from {due} to {now}");
+        assert!(now >= due, "due time decreased from {due} to {now}");
         assert!(now <= right, "due time is {} ms early", now - right);
         assert!(right - now < 2_000, "due time is {} ms late", right - now);
         due = now;
     }
     let elapsed = u64::try_from(began.elapsed().as_millis()).expect("short");
     let advanced = group.lease_now() - lease;
-    assert!(advanced.abs_diff(elapsed) < 100, "lease time went on by {advanced} ms in {elapsed} ms");
+    assert!(advanced.abs_diff(elapsed) < 100, "lease time advanced by {advanced} ms in {elapsed} ms");
     assert_eq!(cluster.leader().await, (id, term), "no election");
-    never_fall(&times(&cluster, id));
+    assert_monotonic(&times(&cluster, id));
     cluster.stop().await;
 }
 
-/// RB-138, RB-10 (the lease time): clocks at 0, +5 s and -5 s, leadership moved again and again under load.
+/// Clocks are skewed by 0, +5 s and -5 s while leadership moves repeatedly under load.
 #[tokio::test(flavor = "multi_thread")]
-async fn store_and_lease_times_never_fall_over_leader_changes_with_clocks_that_differ() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (mut cluster, clocks) = cluster(folder.path()).await;
+async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() {
+    let data_dir = tempfile::tempdir().expect("a directory");
+    let (mut cluster, clocks) = cluster(data_dir.path()).await;
     clocks[1].set(5_000);
     clocks[2].set(-5_000);
     let (mut leaders, mut killed) = (std::collections::BTreeSet::new(), 0);
@@ -111,7 +110,7 @@ async fn store_and_lease_times_never_fall_over_leader_changes_with_clocks_that_d
         } else {
             let to = id % 3 + 1;
             let deadline = Instant::now() + Duration::from_secs(5);
-            // Refused when the target is behind or away: then it stays, and the next round tries another.
+            // Fails if the target lags or is down; the next round tries another.
             drop(cluster.group(id).transfer_leadership(Some(to), deadline).await);
             (id, term) = cluster.leader().await;
         }
@@ -121,11 +120,11 @@ async fn store_and_lease_times_never_fall_over_leader_changes_with_clocks_that_d
     let (id, _) = cluster.leader().await;
     let elapsed = u64::try_from(began.elapsed().as_millis()).expect("short");
     let advanced = cluster.group(id).lease_now() - lease;
-    assert!(advanced.abs_diff(elapsed) < 500, "lease time went on by {advanced} ms in {elapsed} ms");
+    assert!(advanced.abs_diff(elapsed) < 500, "lease time advanced by {advanced} ms in {elapsed} ms");
     cluster.applied(last.id.index.0).await;
     let all: Vec<_> = (1..=3).map(|id| times(&cluster, id)).collect();
     assert!(all[0].len() >= 81, "{} frames", all[0].len());
     assert!(all.iter().all(|times| *times == all[0]), "the same on every member");
-    never_fall(&all[0]);
+    assert_monotonic(&all[0]);
     cluster.stop().await;
 }

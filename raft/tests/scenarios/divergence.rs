@@ -1,4 +1,4 @@
-//! A replica whose log differs where it must not stops, instead of going on in silence.
+//! A replica whose committed log diverges stops.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use mq_store::{
 
 use super::snapshots::until;
 
-/// Gives an entry of the log in `dir` another body under the same id, chain and all, and cuts what is behind it.
+/// Replaces an entry's body, keeping its id and a valid chain, and truncates the entries after it.
 fn replace_entry(dir: &std::path::Path, id: EntryId) {
     let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), dir).expect("files"));
     let meta = files.meta().expect("formed");
@@ -29,7 +29,7 @@ fn replace_entry(dir: &std::path::Path, id: EntryId) {
     let (sender, outcome) = std::sync::mpsc::channel();
     log.truncate_after(Some(LogIndex(id.index.0 - 1)), done(sender.clone()));
     outcome.recv().expect("done").expect("cut");
-    // Whole in itself, so that only the chain can tell.
+    // The log is self-consistent, so only comparing chains reveals the change.
     let mut body = BodyBuilder::new();
     body.push(&EncodedItem::new(1, 0, 1, &[b"something else"]));
     let body = body.finish();
@@ -40,8 +40,8 @@ fn replace_entry(dir: &std::path::Path, id: EntryId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_differs_stops_with_code_71_and_the_others_go_on() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn diverged_replica_stops_with_code_71_and_the_others_continue() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, _) = cluster.leader().await;
@@ -49,10 +49,10 @@ async fn a_replica_that_differs_stops_with_code_71_and_the_others_go_on() {
     cluster.applied(last.index.0).await;
     let follower = if leader == 1 { 2 } else { 1 };
     cluster.kill(follower).await;
-    let folder = cluster.member(follower).config.dir.clone();
-    tokio::task::spawn_blocking(move || replace_entry(&folder, last)).await.expect("replaced");
+    let data_dir = cluster.member(follower).config.dir.clone();
+    tokio::task::spawn_blocking(move || replace_entry(&data_dir, last)).await.expect("replaced");
     cluster.propose_anywhere(b"behind it").await;
-    cluster.start(follower).await.expect("it looks whole to itself");
+    cluster.start(follower).await.expect("its log is self-consistent");
     let deadline = Instant::now() + Duration::from_secs(8);
     while cluster.member(follower).fatal.lock().is_none() {
         assert!(Instant::now() < deadline, "the difference was not noticed");
@@ -62,7 +62,7 @@ async fn a_replica_that_differs_stops_with_code_71_and_the_others_go_on() {
     assert!(matches!(fatal, Fatal::Divergence { .. }), "{fatal}");
     assert_eq!(fatal.exit().code(), 71);
     assert_eq!(cluster.group(follower).status().state, GroupState::Stopped);
-    cluster.propose_anywhere(b"the others go on").await;
+    cluster.propose_anywhere(b"the others continue").await;
     cluster.stop().await;
 }
 
@@ -86,7 +86,7 @@ async fn a_member_does_not_acknowledge_an_id_that_it_holds_with_other_content() 
             (ahead..3).for_each(|n| replace_entry(&directory, EntryId::new(term.0, last.index.0 + n)));
         };
         tokio::task::spawn_blocking(forge).await.expect("replaced");
-        cluster.start(stale).await.expect("it looks whole to itself");
+        cluster.start(stale).await.expect("its log is self-consistent");
         if ahead > 0 {
             cluster.kill(third).await;
             let new =

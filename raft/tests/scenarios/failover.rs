@@ -1,12 +1,12 @@
-//! How long a group is without a leader, and what the two times do meanwhile.
+//! Failover time, and store time and lease time across a failover.
 
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_leaders_process_is_replaced_before_the_timers_could() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn dead_leader_is_replaced_before_the_election_timeout() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options::default();
     let by_timers = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
@@ -29,44 +29,44 @@ async fn a_dead_leaders_process_is_replaced_before_the_timers_could() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderly_stop_hands_over_first() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn graceful_shutdown_transfers_leadership_first() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options::default();
     let by_timers = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    cluster.propose(leader, term, b"before").await.expect("confirmed");
+    cluster.propose(leader, term, b"before").await.expect("acknowledged");
     let group = cluster.group(leader).clone();
     let began = Instant::now();
     let stopping = tokio::runtime::Handle::current().spawn(async move { group.shutdown().await });
     let (next, newer) = cluster.leader_after(term).await;
     let gap = began.elapsed();
     stopping.await.expect("stopped");
-    assert!(next != leader && gap < by_timers, "handed over after {gap:?}");
+    assert!(next != leader && gap < by_timers, "transferred after {gap:?}");
     assert!(cluster.member(leader).applied.stopped(), "its state got a last checkpoint");
-    cluster.propose(next, newer, b"after").await.expect("confirmed");
+    cluster.propose(next, newer, b"after").await.expect("acknowledged");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn times_never_fall_along_the_log_and_lease_time_goes_on_over_a_failover() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn times_are_monotonic_and_lease_time_continues_across_failover() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let first = cluster.propose_anywhere(b"first").await;
-    let answered = Instant::now();
+    let responded = Instant::now();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader).await;
     cluster.leader_after(term).await;
-    // Each entry got its time between its proposal and its answer.
-    let least = u64::try_from(answered.elapsed().as_millis()).expect("short");
+    // Each entry was timestamped between its proposal and its response.
+    let least = u64::try_from(responded.elapsed().as_millis()).expect("short");
     let second = cluster.propose_anywhere(b"second").await;
-    let most = u64::try_from(begun.elapsed().as_millis()).expect("short");
+    let most = u64::try_from(started_at.elapsed().as_millis()).expect("short");
     let lease = second.lease_time - first.lease_time;
     assert!(lease + 250 > least && lease < most + 250, "{lease} ms of lease time in {least} to {most} ms");
-    // All at once: only time that no member saw may be missing.
+    // Restart all members at once: lease time may pause only while none is running.
     cluster.stop().await;
     for id in 1..=3 {
         cluster.start(id).await.expect("restart");

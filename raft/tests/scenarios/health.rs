@@ -51,7 +51,7 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_says_so_also_after_a_restart() {
+async fn removed_member_reports_removal_even_after_a_restart() {
     let (_dir, mut cluster, ids) = healthy(3).await;
     let began = Instant::now();
     cluster.group(ids[0]).remove(ids[2], began + LIMIT).await.expect("removed");

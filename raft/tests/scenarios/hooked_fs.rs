@@ -1,4 +1,4 @@
-//! The system's files, with syncs that take as long, and writes that fail, as a test says.
+//! A file system wrapper with hooks that delay syncs and fail writes.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -14,8 +14,8 @@ pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
     /// Before each sync of a file, with the bytes written since the one before.
     fn before_sync(&self, _bytes: u64) {}
 
-    /// Before a folder is made.
-    fn before_folder(&self, _path: &Path) {}
+    /// Runs before a directory is created.
+    fn before_create_dir(&self, _path: &Path) {}
 
     /// Before bytes are written to a file.
     fn before_write(&self, _path: &Path) -> Result<()> {
@@ -82,7 +82,7 @@ impl FileSystem for HookedFs {
         Ok(Arc::new(HookedFile { file, hook, unsynced: AtomicU64::new(0) }))
     }
     fn create_dir_all(&self, path: &Path) -> Result<()> {
-        self.hook.before_folder(path);
+        self.hook.before_create_dir(path);
         OsFileSystem.create_dir_all(path)
     }
     fn read_dir(&self, path: &Path) -> Result<Vec<String>> {

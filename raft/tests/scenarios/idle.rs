@@ -1,4 +1,4 @@
-//! What an idle group costs. Measures the whole process, so it runs alone:
+//! CPU use of an idle group. Measures the whole process, so it must run alone:
 //! `cargo test -p mq-raft --test scenarios -- --ignored --nocapture idle`.
 
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ fn ticks() -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures the whole process: run it alone"]
 async fn an_idle_member_needs_less_than_three_percent_of_a_core() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options { timers: Timers::lan(), ..Options::default() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     cluster.propose_anywhere(b"one").await;

@@ -1,4 +1,4 @@
-//! A member that dies while a snapshot is being installed is a member when it starts again.
+//! A member recovers from a crash during a snapshot install.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +20,8 @@ fn copy(fs: &CrashingFs, from: &Path, to: &Path) {
     fs.sync_dir(to).expect("syncs");
 }
 
-/// Installs what is staged, on a disk of which everything fails from `call` on; how many calls there were.
+/// Installs the staged snapshot on a disk that fails from operation `call` on. Returns the number of
+/// operations.
 fn install_until(fs: &CrashingFs, dir: &Path, snapshot: EntryId, call: u64) -> u64 {
     let files = GroupFiles::open(Arc::new(fs.clone()), dir).expect("opens");
     let chain_start = files.meta().expect("it has an identity").chain_start;
@@ -30,7 +31,7 @@ fn install_until(fs: &CrashingFs, dir: &Path, snapshot: EntryId, call: u64) -> u
     fs.calls()
 }
 
-/// D8: the intent is rolled forward by the start of the group, whatever the crash left of the folders.
+/// Startup rolls the install intent forward from any intermediate directory state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_starts_again_after_a_crash_at_every_step_of_an_install() {
     let fs = CrashingFs::new();

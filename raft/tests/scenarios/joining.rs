@@ -1,4 +1,4 @@
-//! Nodes that come later: added, replaced, moved, and those that must not come.
+//! Adding, replacing and moving nodes, and rejecting the wrong ones.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,15 +7,15 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{GroupState, LATER_IDS, MemberError, Transport};
 use mq_runtime::exit::Exit;
 
-use super::purge::{begins_at, fill, options};
+use super::purge::{fill, options, wait_for_log_start};
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -36,36 +36,36 @@ fn voters(cluster: &Cluster, at: u64) -> BTreeSet<u64> {
     cluster.group(at).members().iter().filter(|member| member.voter).map(|member| member.id).collect()
 }
 
-/// Promotes as soon as the learner is current and the change that added it is over on this leader.
-async fn promoted(cluster: &Cluster, leader: u64, id: u64) {
+/// Promotes the learner once it has caught up and the change that added it has finished.
+async fn promote_when_ready(cluster: &Cluster, leader: u64, id: u64) {
     let deadline = soon();
-    while let Err(refused) = cluster.group(leader).promote(id, soon()).await {
+    while let Err(rejected) = cluster.group(leader).promote(id, soon()).await {
         let waits = matches!(
-            refused,
+            rejected,
             MemberError::TargetBehind { .. }
                 | MemberError::TargetSilent { .. }
                 | MemberError::ChangeInProgress
         );
-        assert!(waits && Instant::now() < deadline, "{refused}");
+        assert!(waits && Instant::now() < deadline, "{rejected}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Starts member `number` anew on an empty folder, waiting to be added.
+/// Restarts member `number` with an empty directory.
 async fn start_wiped(cluster: &mut Cluster, number: u64, join: bool) {
     let place = usize::try_from(number - 1).expect("small");
     let config = &mut cluster.members[place].config;
-    std::fs::remove_dir_all(&config.dir).expect("its folder");
+    std::fs::remove_dir_all(&config.dir).expect("its directory");
     config.join = join;
-    cluster.start(number).await.expect("an empty folder is no failure yet");
+    cluster.start(number).await.expect("an empty directory is no failure yet");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fresh_node_waits_is_added_catches_up_and_gets_a_vote() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn new_node_is_added_catches_up_and_is_promoted() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, last) = filled(3, &dir).await;
     let fourth = cluster.joining().await.expect("starts");
-    until("it says for whom it waits", || {
+    until("it reports that it waits to be added", || {
         let status = cluster.group(fourth).status();
         status.state == GroupState::Waiting && status.waiting_for.contains("addMember: b4")
     })
@@ -79,12 +79,12 @@ async fn a_fresh_node_waits_is_added_catches_up_and_gets_a_vote() {
     until("it learns", || cluster.group(fourth).status().state == GroupState::Learner).await;
     let again = cluster.group(leader).add_learner("b4", &cluster.address(fourth), soon()).await;
     assert_eq!(again, Err(MemberError::IsMember { node: "b4".into(), id: added.id }));
-    promoted(&cluster, leader, added.id).await;
+    promote_when_ready(&cluster, leader, added.id).await;
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3, added.id]));
     // It is the same member after a restart, without being asked to join again.
     cluster.kill(fourth).await;
     cluster.members[3].config.join = false;
-    cluster.start(fourth).await.expect("its folder is whole");
+    cluster.start(fourth).await.expect("its directory is intact");
     assert_eq!(cluster.id_of(fourth), added.id);
     // Its vote counts: with it and without another one there is a majority of four.
     let gone = leader % 3 + 1;
@@ -96,8 +96,8 @@ async fn a_fresh_node_waits_is_added_catches_up_and_gets_a_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_removed_whole_comes_back_as_itself() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn removed_member_with_intact_data_rejoins_with_its_id() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled(3, &dir).await;
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
@@ -109,24 +109,29 @@ async fn a_member_that_was_removed_whole_comes_back_as_itself() {
     let missed = cluster.propose_anywhere(b"without it").await.id.index.0;
     until("it is forgotten", || group.members().len() == 3).await;
     let again = group.add_learner("b4", &address, soon()).await.expect("added again");
-    assert_eq!(again.id, first.id, "the same folder is the same member");
+    assert_eq!(again.id, first.id, "the same directory is the same member");
     cluster.applied(missed).await;
     common_log(&cluster.logs(), missed).expect("one log");
     cluster.stop().await;
 }
 
-/// RB-23: an emptied member stops, and comes back under a new number only, through those that have not forgotten.
+/// A wiped member stops. It can return only with a new id, added by members that kept their data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_member_votes_for_nobody_and_nothing_confirmed_is_lost() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn wiped_member_does_not_vote_and_no_acknowledged_entry_is_lost() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled(3, &dir).await;
     let (leader, term) = cluster.leader().await;
     let [isolated, wiped] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("three")
     };
     cluster.isolate(isolated);
-    let m =
-        cluster.propose(leader, term, b"m").await.expect("confirmed by leader and the other one").id.index.0;
+    let m = cluster
+        .propose(leader, term, b"m")
+        .await
+        .expect("acknowledged by leader and the other one")
+        .id
+        .index
+        .0;
     cluster.kill(wiped).await;
     start_wiped(&mut cluster, wiped, false).await;
     let fatal = || cluster.member(wiped).fatal.lock().as_ref().map(|fatal| fatal.exit());
@@ -141,14 +146,14 @@ async fn a_wiped_member_votes_for_nobody_and_nothing_confirmed_is_lost() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(cluster.group(wiped).status().state, GroupState::Waiting);
-    cluster.start(leader).await.expect("its folder is whole");
+    cluster.start(leader).await.expect("its directory is intact");
     let (now, _) = cluster.leader().await;
     assert_eq!(now, leader, "the only one that has m");
-    // RB-130: taken back under a new number; the old one leaves.
+    // Add it with a new id and remove the old one.
     let address = cluster.address(wiped);
     let name = format!("b{wiped}");
     let added = cluster.group(now).add_learner(&name, &address, soon()).await.expect("it waits for it");
-    promoted(&cluster, now, added.id).await;
+    promote_when_ready(&cluster, now, added.id).await;
     cluster.group(now).remove(wiped, soon()).await.expect("the old number goes");
     assert_eq!(voters(&cluster, now), BTreeSet::from([leader, isolated, added.id]));
     let last = cluster.propose_anywhere(b"with all").await.id.index.0;
@@ -163,61 +168,59 @@ async fn a_wiped_member_votes_for_nobody_and_nothing_confirmed_is_lost() {
     cluster.stop().await;
 }
 
-/// RB-20
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_of_another_member_is_refused_naming_both() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn address_of_another_member_is_rejected_with_both_names() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled(3, &dir).await;
     let (leader, _) = cluster.leader().await;
     let group = cluster.group(leader).clone();
     let [one, other] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else { panic!("three") };
     let address = cluster.address(other);
-    let refused = group.add_learner(&format!("b{one}"), &address, soon()).await.expect_err("another node");
-    let text = refused.to_string();
-    assert!(matches!(refused, MemberError::NotInvited { .. }), "{text}");
+    let rejected = group.add_learner(&format!("b{one}"), &address, soon()).await.expect_err("another node");
+    let text = rejected.to_string();
+    assert!(matches!(rejected, MemberError::NotInvited { .. }), "{text}");
     assert!(text.contains(&format!("node b{other} with id {other}, not b{one}")), "{text}");
-    let refused = group.update_address(one, &address, soon()).await.expect_err("another node");
-    let text = refused.to_string();
-    assert!(matches!(refused, MemberError::NotThatMember { .. }), "{text}");
+    let rejected = group.update_address(one, &address, soon()).await.expect_err("another node");
+    let text = rejected.to_string();
+    assert!(matches!(rejected, MemberError::NotThatMember { .. }), "{text}");
     assert!(text.contains(&format!("node id is \"{one}\", expected \"{other}\"")), "{text}");
-    let refused = group.add_learner("b4", "127.0.0.1:1", soon()).await.expect_err("nobody");
-    assert!(refused.certainly_not_changed(), "{refused}");
+    let rejected = group.add_learner("b4", "127.0.0.1:1", soon()).await.expect_err("unreachable");
+    assert!(rejected.certainly_not_changed(), "{rejected}");
     // A member of a cluster of the same name, and a node that does not wait.
-    let foreign = tempfile::tempdir().expect("a temporary folder");
+    let foreign = tempfile::tempdir().expect("a temporary directory");
     let mut stranger =
         Cluster::started(1, foreign.path().to_path_buf(), Options::default()).await.expect("starts");
-    let refused = group.add_learner("b1", &stranger.address(1), soon()).await.expect_err("foreign");
-    assert!(refused.to_string().contains("not of"), "{refused}");
+    let rejected = group.add_learner("b1", &stranger.address(1), soon()).await.expect_err("foreign");
+    assert!(rejected.to_string().contains("not of"), "{rejected}");
     assert_eq!(group.members().len(), 3);
     stranger.stop().await;
     cluster.stop().await;
 }
 
-/// RB-21
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_node_under_a_living_number_stops_and_names_the_living_one() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn duplicate_node_stops_and_names_the_running_one() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled(3, &dir).await;
     let (leader, _) = cluster.leader().await;
-    // The settings of node 2 on a second machine: its own listener, an empty folder.
+    // The settings of node 2 on a second machine: its own listener, an empty directory.
     let number = cluster.joining().await.expect("starts");
     cluster.kill(number).await;
     let second = cluster.members[1].config.clone();
     let fresh = &mut cluster.members[3].config;
     let (own, place) = (std::mem::replace(&mut fresh.members, second.members), fresh.dir.clone());
-    std::fs::remove_dir_all(&place).expect("its folder");
+    std::fs::remove_dir_all(&place).expect("its directory");
     (fresh.join, fresh.node_name) = (false, "b2".to_owned());
     let transport = Transport::bind("127.0.0.1:0").await.expect("a port");
     cluster.members[3].transport = Some(transport);
-    cluster.start(number).await.expect("an empty folder");
+    cluster.start(number).await.expect("an empty directory");
     let fatal = || cluster.member(number).fatal.lock().as_ref().map(ToString::to_string);
     until("it stops", || fatal().is_some()).await;
     let text = fatal().expect("stopped");
-    let living = format!("the living node 2 (b2) answers at {}", cluster.address(2));
+    let living = format!("node 2 (b2) is already running at {}", cluster.address(2));
     assert!(text.contains(&living), "{text}");
     cluster.propose_anywhere(b"not affected").await;
     assert_eq!(cluster.group(leader).members().len(), 3);
-    // The number corrected, the same folder is enough.
+    // With corrected settings, the same directory can be reused.
     cluster.kill(number).await;
     let fresh = &mut cluster.members[3].config;
     (fresh.members, fresh.join, fresh.node_name) = (own, true, "b4".to_owned());
@@ -232,7 +235,7 @@ async fn a_second_node_under_a_living_number_stops_and_names_the_living_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_moved_is_reached_at_its_new_address() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled(3, &dir).await;
     let (leader, term) = cluster.leader().await;
     let moved = leader % 3 + 1;
@@ -243,40 +246,41 @@ async fn a_member_that_moved_is_reached_at_its_new_address() {
     cluster.members[place].config.members[place].raft_address.clone_from(&address);
     cluster.members[place].config.members[place].api_address = "elsewhere".to_owned();
     cluster.members[place].transport = Some(transport);
-    cluster.start(moved).await.expect("its folder is whole");
-    let missed = cluster.propose(leader, term, b"without it").await.expect("confirmed by two").id.index.0;
+    cluster.start(moved).await.expect("its directory is intact");
+    let missed = cluster.propose(leader, term, b"without it").await.expect("acknowledged by two").id.index.0;
     let group = cluster.group(leader).clone();
-    group.update_address(moved, &address, soon()).await.expect("it answers there");
+    group.update_address(moved, &address, soon()).await.expect("it responds there");
     cluster.applied(missed).await;
     let view = group.members().into_iter().find(|member| member.id == moved).expect("a member");
     assert_eq!((view.raft_address, view.api_address), (address.clone(), "elsewhere".to_owned()));
     group.update_address(moved, &address, soon()).await.expect("nothing to change");
     // The third one knows it, too: with the moved one it is a majority.
     let third = (1..=3).find(|id| *id != leader && *id != moved).expect("three");
-    until("told", || cluster.group(third).members().iter().any(|member| member.raft_address == address))
-        .await;
+    until("the address is replicated", || {
+        cluster.group(third).members().iter().any(|member| member.raft_address == address)
+    })
+    .await;
     cluster.kill(leader).await;
     cluster.leader_after(term).await;
     cluster.propose_anywhere(b"by the two").await;
     cluster.stop().await;
 }
 
-/// RB-130: what a fresh node would need from the beginning was given up; it gets state and log as they are now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fresh_node_joins_a_group_whose_log_begins_later() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn new_node_joins_a_group_with_a_purged_log() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let last = fill(&cluster, "before", 140).await;
     let floor = 2 * (64 << 10);
     for id in 1..=3 {
         cluster.raise_floor(id, u64::MAX, floor);
-        begins_at(&cluster, id, floor).await;
+        wait_for_log_start(&cluster, id, floor).await;
     }
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
     let added =
         cluster.group(leader).add_learner("b4", &cluster.address(fourth), soon()).await.expect("added");
-    // Receiving a snapshot replaces the log; while that happens there is none to ask.
+    // The log is unavailable while a snapshot replaces it.
     let has = |cluster: &Cluster, index: u64| {
         let applied = cluster.member(fourth).applied.applied();
         applied.is_some_and(|applied| applied.index.0 >= index)
@@ -285,13 +289,13 @@ async fn a_fresh_node_joins_a_group_whose_log_begins_later() {
     until("its log is open", || cluster.group(fourth).log().is_some()).await;
     let log = cluster.group(fourth).log().expect("open");
     assert_eq!(log.physical_start().0, floor, "by a snapshot");
-    promoted(&cluster, leader, added.id).await;
+    promote_when_ready(&cluster, leader, added.id).await;
     cluster.kill(fourth).await;
-    cluster.start(fourth).await.expect("starts on what was installed");
+    cluster.start(fourth).await.expect("starts from the installed snapshot");
     assert_eq!(cluster.id_of(fourth), added.id);
     cluster.kill(leader % 3 + 1).await;
     let last = cluster.propose_anywhere(b"with its vote").await.id.index.0;
-    until("it goes on", || has(&cluster, last)).await;
+    until("it applies new entries", || has(&cluster, last)).await;
     assert_eq!(cluster.member(fourth).applied.items(), cluster.member(leader).applied.items());
     for member in &cluster.members {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());

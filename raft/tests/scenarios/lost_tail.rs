@@ -100,7 +100,7 @@ async fn assert_recovers(mut cluster: Cluster, with_message: bool) {
 async fn the_group_waits_for_the_only_intact_copy() {
     let cases = [Fault::BodyByte, Fault::HeaderByte, Fault::Zeroed, Fault::Torn].map(async |fault| {
         let (_dir, mut cluster, [a, b, c]) = one_intact_copy(fault).await;
-        // The second start finds a clean log: only the durable record says what happened.
+        // The second start finds a clean log: only the durable record shows the loss.
         start(&mut cluster, &[b]).await;
         cluster.kill(b).await;
         start(&mut cluster, &[b, c]).await;
@@ -217,27 +217,27 @@ async fn a_single_member_starts_with_an_old_corrupt_message_at_the_end_of_a_term
 #[derive(Debug)]
 struct Full;
 
-impl mq_raft::Room for Full {
-    fn propose(&self) -> Result<(), mq_raft::NoRoom> {
+impl mq_raft::CapacityCheck for Full {
+    fn propose(&self) -> Result<(), mq_raft::CapacityExceeded> {
         Ok(())
     }
 
-    fn append(&self) -> Result<(), mq_raft::NoRoom> {
-        Err(mq_raft::NoRoom { what: "free bytes", value: 0, limit: 1 })
+    fn append(&self) -> Result<(), mq_raft::CapacityExceeded> {
+        Err(mq_raft::CapacityExceeded { what: "free bytes", value: 0, limit: 1 })
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fast_election_waits_too() {
     let (_dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
-    cluster.group(c).watch_room(std::sync::Arc::new(Full));
+    cluster.group(c).set_capacity_check(std::sync::Arc::new(Full));
     let offset = cluster.group(a).status().log_end.0;
     cluster.propose_anywhere(MESSAGE).await;
     cluster.kill(b).await;
     inject(&cluster, b, &(offset..offset), Fault::BodyByte);
     cluster.cut(a, b);
     start(&mut cluster, &[b]).await;
-    cluster.group(b).watch_room(std::sync::Arc::new(Full));
+    cluster.group(b).set_capacity_check(std::sync::Arc::new(Full));
     cluster.heal();
     until("B reaches the leader", 10, || cluster.group(b).status().waiting_for.starts_with("replication"))
         .await;
@@ -287,7 +287,8 @@ async fn the_override_elects_without_the_intact_copy() {
     assert_recovers(cluster, false).await;
 }
 
-/// A restored directory shows no sign of what it lost. The member that still has the entries must keep them and say so.
+/// A restored directory shows no sign of its loss. The member that still has the entries must keep them and
+/// report the conflict.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
     let cases = [false, true].map(async |term_is_reused| {

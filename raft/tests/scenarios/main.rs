@@ -1,13 +1,15 @@
-//! Scenarios of whole groups, one per file, in one program (linking it once is what a test costs here).
+//! Scenario tests of whole groups, in one binary because linking dominates their build time.
 
-mod bit_rot;
+mod backpressure;
 mod bootstrap;
 mod clocks;
+mod corruption;
+mod disk_full;
+mod disk_stall;
 mod divergence;
 mod failover;
 mod feature_level;
-mod fences;
-mod hanging_disk;
+mod fencing;
 mod health;
 mod hooked_fs;
 mod idle;
@@ -17,12 +19,10 @@ mod latency;
 mod leader_restore;
 mod load;
 mod lost_tail;
-mod members;
+mod membership;
 mod power_cut;
-mod pressure;
 mod purge;
 mod restart_in_place;
-mod room;
 mod single_node;
 mod snapshot_faults;
 mod snapshots;

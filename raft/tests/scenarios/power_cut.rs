@@ -1,4 +1,4 @@
-//! Members on disks that lose what was not synced.
+//! Members on disks that lose unsynced writes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,29 +15,29 @@ fn options(disks: &[CrashingFs]) -> Options {
     Options { file_systems, ..Options::default() }
 }
 
-/// Proposes until the group stops; what was confirmed, which `count` counts meanwhile.
+/// Proposes until the group stops, and returns the acknowledged bodies. Updates `count` as it goes.
 async fn load(group: RaftGroup, name: String, count: Arc<AtomicU64>) -> Vec<String> {
     let term = group.leadership().borrow().term;
-    let mut confirmed = Vec::new();
+    let mut acknowledged = Vec::new();
     for number in 0.. {
         let body = format!("{name}-{number}");
         let item = EncodedItem::new(1, 0, 1, &[body.as_bytes()]);
         let deadline = Instant::now() + Duration::from_secs(1);
         match group.propose(term, vec![item], deadline).await {
-            Ok(_) => confirmed.push(body),
+            Ok(_) => acknowledged.push(body),
             Err(_) => break,
         }
         count.fetch_add(1, Ordering::Relaxed);
     }
-    confirmed
+    acknowledged
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_confirmed_is_lost_when_all_members_lose_power_at_once() {
+async fn no_acknowledged_write_is_lost_when_all_members_lose_power() {
     let mut disks: Vec<_> = (0..3).map(|_| CrashingFs::new()).collect();
     let mut cluster =
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
-    let mut confirmed = Vec::new();
+    let mut acknowledged = Vec::new();
     for round in 0..3u64 {
         let (leader, _) = cluster.leader().await;
         let count = Arc::new(AtomicU64::new(0));
@@ -49,19 +49,19 @@ async fn nothing_confirmed_is_lost_when_all_members_lose_power_at_once() {
             .collect();
         let end = Instant::now() + Duration::from_secs(10);
         while count.load(Ordering::Relaxed) < 60 + 40 * round {
-            assert!(Instant::now() < end, "round {round}: only {count:?} confirmations");
+            assert!(Instant::now() < end, "round {round}: only {count:?} acknowledgements");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // Killed first, cut later: the page cache of a killed process counts for nothing.
+        // Kill first, then cut the power, which discards the page cache.
         for (place, disk) in disks.iter_mut().enumerate() {
             let seed = 100 * round + place as u64;
             *disk = if round == 1 { disk.kill().power_cut(seed) } else { disk.power_cut(seed) };
         }
-        let before = confirmed.len();
+        let before = acknowledged.len();
         for load in loads {
-            confirmed.extend(load.await.expect("load"));
+            acknowledged.extend(load.await.expect("load"));
         }
-        assert!(confirmed.len() > before, "the power went while confirmations came");
+        assert!(acknowledged.len() > before, "the power went while acknowledgements came");
         cluster.stop().await;
         for (place, disk) in disks.iter().enumerate() {
             let id = place as u64 + 1;
@@ -74,7 +74,7 @@ async fn nothing_confirmed_is_lost_when_all_members_lose_power_at_once() {
     common_log(&cluster.logs(), last).expect("equal logs");
     for member in &cluster.members {
         let items: std::collections::BTreeSet<_> = member.applied.items().into_iter().collect();
-        for body in &confirmed {
+        for body in &acknowledged {
             assert!(items.contains(body.as_bytes()), "{body} is lost");
         }
     }
@@ -87,30 +87,30 @@ async fn a_failed_sync_stops_the_leader_with_code_70_and_the_others_elect() {
     let mut cluster =
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    cluster.propose(leader, term, b"before").await.expect("confirmed");
+    cluster.propose(leader, term, b"before").await.expect("acknowledged");
     disks[usize::try_from(leader - 1).expect("small")].fail(Failure::ForEver(0));
     let failed = cluster.propose(leader, term, b"during").await;
-    failed.expect_err("its own disk has it not");
+    failed.expect_err("the local sync failed");
     let (next, newer) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
     let fatal = cluster.member(leader).fatal.lock().clone().expect("reported");
     assert!(matches!(fatal, Fatal::Disk { .. }) && fatal.exit().code() == 70, "{fatal}");
-    cluster.propose(next, newer, b"after").await.expect("confirmed");
+    cluster.propose(next, newer, b"after").await.expect("acknowledged");
     cluster.stop().await;
 }
 
-/// A core that is gone takes no part in anything: the process must not go on as if it were there.
+/// The process must not keep running without its Raft core.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_the_core_ends_the_group_and_the_others_elect() {
     let disks: Vec<_> = (0..3).map(|_| CrashingFs::new()).collect();
     let mut cluster =
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    cluster.propose(leader, term, b"before").await.expect("confirmed");
+    cluster.propose(leader, term, b"before").await.expect("acknowledged");
     cluster.group(leader).panic_core().await;
     let (next, newer) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
-    cluster.propose(next, newer, b"after").await.expect("confirmed");
+    cluster.propose(next, newer, b"after").await.expect("acknowledged");
     let end = Instant::now() + Duration::from_secs(5);
     while cluster.member(leader).fatal.lock().is_none() && Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! The log is shortened as far as the state says, and no further than checkpoints and times allow.
+//! The log is purged up to the retention floor, but no further than checkpoints and the group clock allow.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ pub fn options() -> Options {
     Options { segment_size: SEGMENT, checkpoint_every: Some(10), ..Options::default() }
 }
 
-/// Confirms `count` items of 4 KiB; the index of the last one.
+/// Commits `count` items of 4 KiB and returns the index of the last one.
 pub async fn fill(cluster: &Cluster, name: &str, count: u32) -> u64 {
     let mut last = 0;
     for number in 0..count {
@@ -22,7 +22,7 @@ pub async fn fill(cluster: &Cluster, name: &str, count: u32) -> u64 {
 }
 
 /// Waits until the log of member `id` begins at or above `from`.
-pub async fn begins_at(cluster: &Cluster, id: u64, from: u64) -> CommitLog {
+pub async fn wait_for_log_start(cluster: &Cluster, id: u64, from: u64) -> CommitLog {
     let deadline = Instant::now() + Duration::from_secs(10);
     let log = cluster.group(id).log().expect("formed");
     while log.physical_start().0 < from {
@@ -34,14 +34,14 @@ pub async fn begins_at(cluster: &Cluster, id: u64, from: u64) -> CommitLog {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_follows_the_floor_up_to_the_older_checkpoint_and_survives_restarts() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let last = fill(&cluster, "a", 80).await;
     let wanted = 3 * SEGMENT;
     for id in 1..=3 {
-        // More than there is: what is kept anyway is decided by the checkpoints.
+        // Raise the floor past the end of the log, so that the checkpoints limit the purge.
         cluster.raise_floor(id, u64::MAX, wanted);
-        let log = begins_at(&cluster, id, wanted).await;
+        let log = wait_for_log_start(&cluster, id, wanted).await;
         assert_eq!(log.physical_start().0, wanted);
         let purged = log.purged().expect("purged").index.0;
         assert!(purged <= last, "{purged}");
@@ -61,11 +61,11 @@ async fn the_log_follows_the_floor_up_to_the_older_checkpoint_and_survives_resta
         assert_eq!(member.applied.items().len(), 100);
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
     }
-    assert!(cluster.group(1).lease_now() >= lease, "times go on");
+    assert!(cluster.group(1).lease_now() >= lease, "lease time continues");
     for id in 1..=3 {
         cluster.raise_floor(id, u64::MAX, u64::MAX);
     }
-    let log = begins_at(&cluster, 1, wanted + SEGMENT).await;
+    let log = wait_for_log_start(&cluster, 1, wanted + SEGMENT).await;
     assert!(
         log.last_items(None).expect("readable").is_some(),
         "the newest times stay, whatever is asked for"

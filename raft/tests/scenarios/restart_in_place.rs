@@ -1,4 +1,4 @@
-//! A group that is started again on its folder while its process and its handle live on.
+//! Restarting a group while its process and its handle stay alive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,23 +8,23 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let changes = Arc::new(AtomicUsize::new(0));
-    let mut confirmed = Vec::new();
+    let mut acknowledged = Vec::new();
     for round in 0..3 {
         for number in 0..10 {
             let body = format!("{round}-{number}");
             cluster.propose_anywhere(body.as_bytes()).await;
-            confirmed.push(body);
+            acknowledged.push(body);
         }
         let (leader, _) = cluster.leader().await;
-        // A follower, then the leader: somebody leads again, maybe the same one.
+        // Restart a follower, then the leader, which may be re-elected.
         for id in [leader % 3 + 1, leader] {
             let (group, changes) = (cluster.group(id).clone(), changes.clone());
             let restart = group.restart_in_place(move |files| {
-                assert!(files.meta().is_some_and(|meta| meta.joined), "its own folder");
+                assert!(files.meta().is_some_and(|meta| meta.joined), "its own directory");
                 changes.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             });
@@ -37,7 +37,7 @@ async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
     common_log(&cluster.logs(), last).expect("equal logs");
     for member in &cluster.members {
         let items = member.applied.items();
-        for body in &confirmed {
+        for body in &acknowledged {
             assert!(items.iter().any(|item| item == body.as_bytes()), "{body} is missing");
         }
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
@@ -47,18 +47,18 @@ async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarted() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
     let (_, term) = cluster.leader().await;
     let group = cluster.group(1).clone();
-    let why = || mq_store::StoreError::corrupt("staging".as_ref(), 0, "a segment", "nothing");
-    let failed = group.restart_in_place(move |_| Err(why())).await;
+    let error_fn = || mq_store::StoreError::corrupt("staging".as_ref(), 0, "a segment", "nothing");
+    let failed = group.restart_in_place(move |_| Err(error_fn())).await;
     failed.expect_err("the change failed");
     assert!(cluster.member(1).fatal.lock().is_some(), "the group has stopped");
     cluster.propose(1, term, b"late").await.expect_err("nothing is taken any more");
     group.restart_in_place(|_| panic!("not called")).await.expect_err("stopped");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     cluster.stop().await;
-    assert!(begun.elapsed() < Duration::from_secs(5), "its end waits for nothing");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "shutdown does not block");
 }

@@ -8,13 +8,13 @@ use mq_store::{EncodedItem, Term};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_member_forms_serves_and_keeps_everything_over_a_restart() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
     let uuid = cluster.group(1).uuid();
     let (_, term) = cluster.leader().await;
     for number in 0..50u32 {
-        cluster.propose(1, term, &number.to_le_bytes()).await.expect("confirmed");
+        cluster.propose(1, term, &number.to_le_bytes()).await.expect("acknowledged");
     }
     let barrier = cluster.group(1).read_barrier(Instant::now() + Duration::from_secs(2)).await;
     assert!(barrier.expect("a quorum of one").0 >= 50);
@@ -41,8 +41,8 @@ async fn one_member_forms_serves_and_keeps_everything_over_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_before_the_log_are_typed_and_certain() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn admission_errors_are_typed_and_definite() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
     let (_, term) = cluster.leader().await;

@@ -1,4 +1,4 @@
-//! What ends a transfer of a snapshot for a while: a link that goes black, a disk without room.
+//! Snapshot transfers interrupted by a partition or a full disk.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -11,14 +11,17 @@ use mq_raft::{Timers, TransferView};
 use mq_store::{OsFileSystem, StoreError};
 
 use super::hooked_fs::{Hook, HookedFs};
-use super::purge::{begins_at, options};
-use super::snapshots::{SEGMENT, caught_up, equal, files_below, half_way, kept, left_behind, slow, until};
+use super::purge::{options, wait_for_log_start};
+use super::snapshots::{
+    SEGMENT, assert_converged, assert_reused, caught_up, files_below, make_lagging_follower, slow,
+    start_partial_transfer, until,
+};
 
-/// In place of 30 s.
-const SILENCE: Duration = Duration::from_secs(2);
+/// Replaces the default of 30 s.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn impatient() -> Options {
-    Options { timers: Timers { transfer_silence: SILENCE, ..Timers::test() }, ..slow() }
+fn short_timeouts() -> Options {
+    Options { timers: Timers { transfer_silence: STALL_TIMEOUT, ..Timers::test() }, ..slow() }
 }
 
 fn transfer(cluster: &Cluster, id: u64, incoming: bool) -> Option<TransferView> {
@@ -26,15 +29,15 @@ fn transfer(cluster: &Cluster, id: u64, incoming: bool) -> Option<TransferView> 
     transfers.into_iter().find(|transfer| transfer.incoming == incoming)
 }
 
-/// RB-6: neither end waits for ever, nor holds anything back; what had come is used when the link is whole again.
+/// Both ends time out and release their resources. Received data is reused after the link heals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_over_a_link_that_goes_black_is_given_up_and_goes_on_later() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn partitioned_transfer_times_out_and_resumes_later() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), impatient()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
+        Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
-    half_way(&mut cluster, follower).await;
+    start_partial_transfer(&mut cluster, follower).await;
     let seen = transfer(&cluster, follower, true).expect("it runs");
     assert_eq!(seen.peer, leader);
     assert!(0 < seen.done && seen.done < seen.of, "bytes done and of how many: {seen:?}");
@@ -44,51 +47,55 @@ async fn a_transfer_over_a_link_that_goes_black_is_given_up_and_goes_on_later() 
     })
     .await;
     cluster.isolate(follower);
-    let black = Instant::now();
+    let partitioned_at = Instant::now();
     let staged = || std::fs::read_dir(cluster.member(follower).config.dir.join("staging")).is_ok();
     until("the follower gives up", 8, || transfer(&cluster, follower, true).is_none()).await;
-    assert!(black.elapsed() + Duration::from_millis(500) >= SILENCE, "not before: {:?}", black.elapsed());
-    assert!(staged(), "what had come stays");
-    let confirmed = cluster.propose(leader, term, b"meanwhile").await.expect("the others are two").id.index.0;
-    // The offer is over: retention is not held back by somebody who is not there.
+    assert!(
+        partitioned_at.elapsed() + Duration::from_millis(500) >= STALL_TIMEOUT,
+        "not before: {:?}",
+        partitioned_at.elapsed()
+    );
+    assert!(staged(), "received data is kept");
+    let acknowledged =
+        cluster.propose(leader, term, b"meanwhile").await.expect("the others are two").id.index.0;
+    // The offer expires, so an unreachable member does not block retention.
     cluster.raise_floor(leader, u64::MAX, 3 * SEGMENT);
-    begins_at(&cluster, leader, 3 * SEGMENT).await;
+    wait_for_log_start(&cluster, leader, 3 * SEGMENT).await;
     assert!(cluster.member(follower).fatal.lock().is_none());
     cluster.heal();
-    caught_up(&cluster, follower, last.max(confirmed)).await;
+    caught_up(&cluster, follower, last.max(acknowledged)).await;
     until("no transfer is left", 10, || transfer(&cluster, follower, true).is_none()).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// RB-6: a short black-out costs nothing that had come.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_had_come_before_a_black_out_is_not_fetched_again() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn data_received_before_a_partition_is_not_fetched_again() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), impatient()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
-    let staged = half_way(&mut cluster, follower).await;
+        Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    let staged = start_partial_transfer(&mut cluster, follower).await;
     cluster.isolate(follower);
     until("the follower gives up", 8, || transfer(&cluster, follower, true).is_none()).await;
     cluster.heal();
     caught_up(&cluster, follower, last).await;
-    kept(&cluster, follower, &staged);
-    equal(&cluster).await;
+    assert_reused(&cluster, follower, &staged);
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// No room for staged files, everything else works.
+/// Fails writes of staged files with `ENOSPC`.
 #[derive(Debug, Default)]
-struct NoRoom {
+struct CapacityExceeded {
     full: AtomicBool,
-    refused: AtomicBool,
+    rejected: AtomicBool,
 }
 
-impl Hook for NoRoom {
+impl Hook for CapacityExceeded {
     fn before_write(&self, path: &Path) -> Result<(), StoreError> {
         if self.full.load(Ordering::Relaxed) && path.iter().any(|part| part == "staging") {
-            self.refused.store(true, Ordering::Relaxed);
+            self.rejected.store(true, Ordering::Relaxed);
             // ENOSPC
             return Err(StoreError::io("pwritev", path, std::io::Error::from_raw_os_error(28)));
         }
@@ -96,24 +103,23 @@ impl Hook for NoRoom {
     }
 }
 
-/// RB-6, RB-34: a snapshot that does not fit leaves nothing behind, stops nobody, and comes when there is room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_room_leaves_nothing_behind_and_comes_when_there_is_room() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), impatient()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
+        Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
-    let disk = Arc::new(NoRoom::default());
+    let disk = Arc::new(CapacityExceeded::default());
     disk.full.store(true, Ordering::Relaxed);
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
-    cluster.start(follower).await.expect("starts on its old folder");
-    until("a staged file finds no room", 15, || disk.refused.load(Ordering::Relaxed)).await;
+    cluster.start(follower).await.expect("starts on its old directory");
+    until("a staged file hits ENOSPC", 15, || disk.rejected.load(Ordering::Relaxed)).await;
     let staging = cluster.member(follower).config.dir.join("staging");
-    until("what was staged is gone", 10, || !staging.exists()).await;
-    // It is a member all the same: it hears its leader, and stays.
+    until("the staged files are deleted", 10, || !staging.exists()).await;
+    // It remains a member and keeps following the leader.
     for number in 0..10_u32 {
-        cluster.propose(leader, term, &number.to_le_bytes()).await.expect("confirmed");
+        cluster.propose(leader, term, &number.to_le_bytes()).await.expect("acknowledged");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let status = cluster.group(follower).status();
@@ -122,44 +128,45 @@ async fn a_snapshot_without_room_leaves_nothing_behind_and_comes_when_there_is_r
     disk.full.store(false, Ordering::Relaxed);
     caught_up(&cluster, follower, last).await;
     cluster.set_file_system(follower, Arc::new(OsFileSystem));
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// A disk on which the first look at what a transfer has here already takes twice [`SILENCE`].
+/// A disk on which scanning the local data for a transfer takes twice [`STALL_TIMEOUT`].
 #[derive(Debug, Default)]
-struct LongLook(AtomicBool);
+struct SlowScan(AtomicBool);
 
-impl Hook for LongLook {
-    fn before_folder(&self, path: &Path) {
+impl Hook for SlowScan {
+    fn before_create_dir(&self, path: &Path) {
         if path.iter().any(|part| part == "staging") && !self.0.swap(true, Ordering::Relaxed) {
-            std::thread::sleep(2 * SILENCE);
+            std::thread::sleep(2 * STALL_TIMEOUT);
         }
     }
 }
 
-/// RB-6: a receiver reads all of its log before it asks for the first byte.
+/// A receiver reads its whole log before it requests the first chunk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_offer_stays_while_its_receiver_compares_what_it_has() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let options = Options { timers: Timers { offer_unused: SILENCE, ..Timers::test() }, ..slow() };
+async fn offer_stays_valid_while_the_receiver_scans_its_files() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let options = Options { timers: Timers { offer_unused: STALL_TIMEOUT, ..Timers::test() }, ..slow() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
-    let disk = Arc::new(LongLook::default());
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    let disk = Arc::new(SlowScan::default());
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
-    cluster.start(follower).await.expect("starts on its old folder");
+    cluster.start(follower).await.expect("starts on its old directory");
     until("it compares", 15, || disk.0.load(Ordering::Relaxed)).await;
-    until("bytes come", 15, || transfer(&cluster, follower, true).expect("the same transfer").done > 0).await;
+    until("data arrives", 15, || transfer(&cluster, follower, true).expect("the same transfer").done > 0)
+        .await;
     caught_up(&cluster, follower, last).await;
     cluster.stop().await;
 }
 
-/// P11: files of the state are checked before they leave, and their damage keeps nobody from a snapshot.
+/// State files are verified before they are sent, and corruption does not prevent the transfer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_checkpoints_are_damaged_gets_a_new_state_and_so_does_who_is_behind() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
     let state = cluster.member(leader).config.dir.join("state");
     let rows = files_below(&state)
@@ -169,11 +176,11 @@ async fn a_leader_whose_checkpoints_are_damaged_gets_a_new_state_and_so_does_who
         let file = std::fs::OpenOptions::new().write(true).open(path).expect("a checkpoint's file");
         file.write_all_at(&[bytes[2_000] ^ 1], 2_000).expect("written");
     }
-    cluster.start(follower).await.expect("starts on its old folder");
+    cluster.start(follower).await.expect("starts on its old directory");
     cluster.leader_after(term).await;
     for id in [follower, leader] {
         caught_up(&cluster, id, last).await;
     }
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }

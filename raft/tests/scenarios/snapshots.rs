@@ -1,4 +1,4 @@
-//! A member that needs what the others have purged gets their state, queues and log, whatever happens on the way.
+//! A member that needs purged entries receives the state, queues and log as a snapshot, despite faults.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use mq_raft::Limits;
 use mq_raft::testkit::{Cluster, Options, common_log};
 
-use super::purge::{begins_at, fill, options};
+use super::purge::{fill, options, wait_for_log_start};
 
 pub const SEGMENT: u64 = 64 << 10;
-/// Slow enough that something can happen on the way of half a megabyte.
+/// Slow enough to inject a fault during a transfer of half a megabyte.
 const SLOW: u64 = 200 << 10;
 
 pub fn slow() -> Options {
@@ -19,8 +19,8 @@ pub fn slow() -> Options {
     Options { limits, ..options() }
 }
 
-/// Kills a follower, writes, and purges what it needs. (the follower, what everybody has to hold)
-pub async fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
+/// Kills a follower, writes, and purges the entries that it needs. Returns the follower and the last index.
+pub async fn make_lagging_follower(cluster: &mut Cluster) -> (u64, u64) {
     fill(cluster, "before", 10).await;
     let (leader, _) = cluster.leader().await;
     let follower = leader % 3 + 1;
@@ -28,7 +28,7 @@ pub async fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
     let last = fill(cluster, "while", 130).await;
     for id in (1..=3).filter(|id| *id != follower) {
         cluster.raise_floor(id, u64::MAX, 2 * SEGMENT);
-        begins_at(cluster, id, 2 * SEGMENT).await;
+        wait_for_log_start(cluster, id, 2 * SEGMENT).await;
     }
     (follower, last)
 }
@@ -64,15 +64,15 @@ pub fn files_below(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Everything runs, and everything is on every disk.
+/// Returns whether all members are running and have flushed every entry.
 fn settled(cluster: &Cluster) -> bool {
     let logs = cluster.logs();
     let flushed = |log: &mq_store::CommitLog| log.watermark().flushed() >= log.last();
     logs.len() == 3 && logs.iter().all(|log| log.end() == logs[0].end() && flushed(log))
 }
 
-/// Everything that a reader could see is equal on all members, and nobody stopped.
-pub async fn equal(cluster: &Cluster) {
+/// Asserts that all members have identical readable data and that none has stopped.
+pub async fn assert_converged(cluster: &Cluster) {
     until("every member has everything", 10, || settled(cluster)).await;
     let first = cluster.member(1);
     let queues = |id| {
@@ -105,13 +105,12 @@ pub async fn equal(cluster: &Cluster) {
     }
 }
 
-/// RB-6
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_whose_log_was_purged_catches_up_without_new_writes() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
-    cluster.start(follower).await.expect("starts on its old folder");
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    cluster.start(follower).await.expect("starts on its old directory");
     caught_up(&cluster, follower, last).await;
     let log = cluster.group(follower).log().expect("formed");
     assert!(log.purged().is_some_and(|purged| purged.index.0 > 20), "by a snapshot: {:?}", log.purged());
@@ -119,16 +118,16 @@ async fn a_follower_whose_log_was_purged_catches_up_without_new_writes() {
     // It is a full member: it survives a restart, holds new entries, can lead.
     let last = fill(&cluster, "after", 5).await;
     cluster.kill(follower).await;
-    cluster.start(follower).await.expect("starts on what was installed");
+    cluster.start(follower).await.expect("starts from the installed snapshot");
     caught_up(&cluster, follower, last).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let (leader, term) = cluster.leader().await;
     cluster.group(leader).transfer_leadership(Some(follower), deadline).await.expect("it has everything");
     let (now, _) = cluster.leader_after(term).await;
     assert_eq!(now, follower);
     fill(&cluster, "led", 5).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
@@ -152,67 +151,64 @@ fn inodes(dir: &Path) -> BTreeMap<String, u64> {
 }
 
 /// Starts the follower and waits until some segments are on its disk.
-pub async fn half_way(cluster: &mut Cluster, follower: u64) -> BTreeMap<String, u64> {
-    cluster.start(follower).await.expect("starts on its old folder");
+pub async fn start_partial_transfer(cluster: &mut Cluster, follower: u64) -> BTreeMap<String, u64> {
+    cluster.start(follower).await.expect("starts on its old directory");
     until("some segments came", 15, || staged_segments(cluster, follower).len() >= 3).await;
     staged_segments(cluster, follower)
 }
 
-pub fn kept(cluster: &Cluster, follower: u64, staged: &BTreeMap<String, u64>) {
+pub fn assert_reused(cluster: &Cluster, follower: u64, staged: &BTreeMap<String, u64>) {
     let now = inodes(&cluster.member(follower).config.dir.join("commitlog"));
     let same = staged.iter().filter(|(name, inode)| now.get(*name) == Some(inode)).count();
-    assert_eq!(same, staged.len(), "what had come is what was installed: {staged:?}, {now:?}");
+    assert_eq!(same, staged.len(), "the staged segments were reused: {staged:?}, {now:?}");
 }
 
-/// RB-6 (cut during the transfer)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_goes_on_after_the_receiver_was_killed() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn transfer_resumes_after_the_receiver_is_killed() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
-    let staged = half_way(&mut cluster, follower).await;
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    let staged = start_partial_transfer(&mut cluster, follower).await;
     cluster.kill(follower).await;
     assert_eq!(cluster.group(follower % 3 + 1).log().expect("formed").physical_start().0, 2 * SEGMENT);
     cluster.start(follower).await.expect("starts with half a snapshot");
     caught_up(&cluster, follower, last).await;
-    kept(&cluster, follower, &staged);
-    equal(&cluster).await;
+    assert_reused(&cluster, follower, &staged);
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// RB-6 (another leader during the transfer)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_goes_on_from_the_next_leader() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn transfer_resumes_from_the_next_leader() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
-    let (follower, last) = left_behind(&mut cluster).await;
-    let staged = half_way(&mut cluster, follower).await;
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    let staged = start_partial_transfer(&mut cluster, follower).await;
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader).await;
     let (next, _) = cluster.leader_after(term).await;
     assert_ne!(next, follower, "it lacks entries");
     caught_up(&cluster, follower, last).await;
-    kept(&cluster, follower, &staged);
+    assert_reused(&cluster, follower, &staged);
     cluster.start(leader).await.expect("starts again");
     let last = fill(&cluster, "after", 5).await;
     cluster.applied(last).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// RB-6 (retention during the transfer)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retention_waits_for_what_a_transfer_still_reads() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn retention_keeps_data_that_a_transfer_still_reads() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
-    let (follower, _) = left_behind(&mut cluster).await;
-    half_way(&mut cluster, follower).await;
+    let (follower, _) = make_lagging_follower(&mut cluster).await;
+    start_partial_transfer(&mut cluster, follower).await;
     let (leader, _) = cluster.leader().await;
     cluster.raise_floor(leader, u64::MAX, 5 * SEGMENT);
     for number in 0..40_u32 {
         cluster.propose_anywhere(format!("more-{number:0>4000}").as_bytes()).await;
     }
-    // Two looks at the floor later nothing is gone, and the entries behind S are there.
+    // After two purge rounds nothing is deleted, and the entries after the snapshot still exist.
     tokio::time::sleep(Duration::from_millis(2_200)).await;
     let log = cluster.group(leader).log().expect("formed");
     let arriving = staged_segments(&cluster, follower).len();
@@ -220,19 +216,18 @@ async fn retention_waits_for_what_a_transfer_still_reads() {
     assert_eq!(log.physical_start().0, 2 * SEGMENT, "the transfer's bytes stay");
     let last = cluster.propose_anywhere(b"last").await.id.index.0;
     caught_up(&cluster, follower, last).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// A fresh node gets what its group has no entries for any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_added_later_starts_from_a_snapshot() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     fill(&cluster, "before", 80).await;
     for id in 1..=3 {
         cluster.raise_floor(id, u64::MAX, 2 * SEGMENT);
-        begins_at(&cluster, id, 2 * SEGMENT).await;
+        wait_for_log_start(&cluster, id, 2 * SEGMENT).await;
     }
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
@@ -245,7 +240,7 @@ async fn a_node_that_is_added_later_starts_from_a_snapshot() {
     assert_eq!(log.physical_start().0, 2 * SEGMENT, "by a snapshot");
     assert_eq!(cluster.member(fourth).applied.items(), cluster.member(1).applied.items());
     until("it may vote", 10, || log.last().or(log.purged()).is_some_and(|id| id.index.0 >= last)).await;
-    cluster.group(leader).promote(added.id, deadline()).await.expect("it is current");
+    cluster.group(leader).promote(added.id, deadline()).await.expect("it is caught up");
     cluster.kill(fourth).await;
     cluster.members[3].config.join = false;
     cluster.start(fourth).await.expect("starts again");
@@ -255,80 +250,80 @@ async fn a_node_that_is_added_later_starts_from_a_snapshot() {
     cluster.stop().await;
 }
 
-/// Flips a bit in every checkpoint; how many there are.
-fn spoil(dir: &Path) -> usize {
+/// Flips a bit in every checkpoint and returns their number.
+fn corrupt_checkpoints(dir: &Path) -> usize {
     let states = files_below(&dir.join("state")).into_iter();
     let states = states.filter(|(path, _)| path.file_name().is_some_and(|name| name == "state"));
-    let spoilt = states.map(|(path, bytes)| {
+    let corrupted = states.map(|(path, bytes)| {
         let at = bytes.len() / 2;
         let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a checkpoint");
         file.write_all_at(&[bytes[at] ^ 8], at as u64).expect("writable");
     });
-    spoilt.count()
+    corrupted.count()
 }
 
-/// D7: a state that cannot be used comes from another member; what this one has confirmed stays in its log.
+/// An unusable state is fetched from another member, and acknowledged entries stay in the local log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_state_is_fetched_and_the_logs_tail_stays() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn corrupt_state_is_fetched_and_the_log_tail_is_kept() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     fill(&cluster, "before", 60).await;
     let (leader, _) = cluster.leader().await;
     let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.kill(other).await;
-    // Confirmed by leader and follower only: the follower must not forget them.
+    // Only the leader and this follower have these entries, so the follower must keep them.
     let last = fill(&cluster, "by two", 25).await;
     cluster.kill(follower).await;
     let segments = inodes(&cluster.member(follower).config.dir.join("commitlog"));
-    assert!(spoil(&cluster.member(follower).config.dir) >= 2, "both checkpoints");
+    assert!(corrupt_checkpoints(&cluster.member(follower).config.dir) >= 2, "both checkpoints");
     cluster.start(other).await.expect("starts, far behind");
     cluster.start(follower).await.expect("its state came from another member");
     let log = cluster.group(follower).log().expect("formed");
-    assert!(log.end() >= cluster.group(leader).log().expect("formed").end(), "nothing confirmed is gone");
+    assert!(log.end() >= cluster.group(leader).log().expect("formed").end(), "nothing acknowledged is gone");
     let now = inodes(&cluster.member(follower).config.dir.join("commitlog"));
-    assert_eq!(now, segments, "its own segments, nothing was shipped");
+    assert_eq!(now, segments, "its own segments, none was transferred");
     cluster.applied(last).await;
     fill(&cluster, "after", 5).await;
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_of_one_with_a_damaged_state_says_so_and_stops() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn single_member_with_corrupt_state_fails_to_start() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(1, dir.path().to_path_buf(), options()).await.expect("one member");
     fill(&cluster, "only", 40).await;
     cluster.raise_floor(1, u64::MAX, SEGMENT);
-    begins_at(&cluster, 1, SEGMENT).await;
+    wait_for_log_start(&cluster, 1, SEGMENT).await;
     cluster.kill(1).await;
-    let folder = cluster.member(1).config.dir.clone();
-    assert!(spoil(&folder) >= 2, "both checkpoints");
-    let before = files_below(&folder);
-    let begun = Instant::now();
-    let error = cluster.start(1).await.expect_err("its state is nowhere");
-    assert!(begun.elapsed() < Duration::from_secs(5), "nobody is waited for");
+    let data_dir = cluster.member(1).config.dir.clone();
+    assert!(corrupt_checkpoints(&data_dir) >= 2, "both checkpoints");
+    let before = files_below(&data_dir);
+    let started_at = Instant::now();
+    let error = cluster.start(1).await.expect_err("no intact state exists");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert_eq!(error.exit() as i32, mq_runtime::exit::Exit::Damage as i32);
     assert!(error.to_string().contains("cannot be used"), "{error}");
-    let after = files_below(&folder);
+    let after = files_below(&data_dir);
     let log = |files: &BTreeMap<PathBuf, Vec<u8>>| {
-        let log = files.iter().filter(|(path, _)| path.starts_with(folder.join("commitlog")));
+        let log = files.iter().filter(|(path, _)| path.starts_with(data_dir.join("commitlog")));
         log.map(|(path, bytes)| (path.clone(), bytes.clone())).collect::<Vec<_>>()
     };
     assert!(log(&before) == log(&after), "nothing was touched");
-    // With the folder of the state gone altogether likewise: it is never started empty on a log without its beginning.
-    std::fs::remove_dir_all(folder.join("state")).expect("removable");
-    cluster.start(1).await.expect_err("its state is nowhere");
+    // The same without a state directory: an empty state must never start on a purged log.
+    std::fs::remove_dir_all(data_dir.join("state")).expect("removable");
+    cluster.start(1).await.expect_err("no intact state exists");
     cluster.stop().await;
 }
 
-/// Keeps the helper of this file honest: equal logs by the frames themselves, where all of them are there.
+/// Cross-checks this file's comparison helper frame by frame, on logs that are not purged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_floor_the_log_stays_whole() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let last = fill(&cluster, "whole", 40).await;
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     common_log(&cluster.logs(), last).expect("equal logs from the first entry on");
-    equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }

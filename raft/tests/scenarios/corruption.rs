@@ -1,4 +1,4 @@
-//! A flipped bit in one member's log costs the group nothing.
+//! Corruption in one member's log is repaired without data loss.
 
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -12,8 +12,8 @@ use mq_store::{LogIndex, StoreError};
 use super::purge::fill;
 use super::snapshots::until;
 
-/// Flips a bit in the body of entry `index` of member `id`, which does not run any more.
-fn flip(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
+/// Flips a bit in the body of the frame at `offset` on member `id`.
+fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
     let size = cluster.member(id).config.segment_size;
     let base = offset - offset % size;
     let path = cluster.member(id).config.dir.join("commitlog").join(format!("{base:020}"));
@@ -25,11 +25,11 @@ fn flip(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
     path
 }
 
-async fn filled(members: u64, dir: &std::path::Path) -> (Cluster, u64, u64) {
-    filled_with(members, dir, Options { segment_size: 64 << 10, ..Options::default() }).await
+async fn filled_cluster(members: u64, dir: &std::path::Path) -> (Cluster, u64, u64) {
+    filled_cluster_with(members, dir, Options { segment_size: 64 << 10, ..Options::default() }).await
 }
 
-async fn filled_with(members: u64, dir: &std::path::Path, options: Options) -> (Cluster, u64, u64) {
+async fn filled_cluster_with(members: u64, dir: &std::path::Path, options: Options) -> (Cluster, u64, u64) {
     let cluster = Cluster::started(members, dir.to_path_buf(), options).await.expect("starts");
     let mut last = 0;
     for number in 0..60_u32 {
@@ -41,15 +41,15 @@ async fn filled_with(members: u64, dir: &std::path::Path, options: Options) -> (
     (cluster, last, placed.offset.0)
 }
 
-/// Little of the log is in memory: reads meet the disk.
+/// Returns options with a small ring buffer, so that reads go to the disk.
 fn small_ring() -> Options {
     let mut options = Options { segment_size: 64 << 10, ..Options::default() };
     options.limits.ring_bytes = 64 << 10;
     options
 }
 
-/// All go on, with the same log, and none has stopped.
-async fn are_equal(cluster: &Cluster) {
+/// Asserts that all members keep running and have identical logs.
+async fn assert_converged(cluster: &Cluster) {
     let after = cluster.propose_anywhere(b"after").await.id.index.0;
     cluster.applied(after).await;
     common_log(&cluster.logs(), after).expect("equal logs");
@@ -58,19 +58,18 @@ async fn are_equal(cluster: &Cluster) {
     }
 }
 
-/// RB-30 (a member whose damage recovery finds)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_in_the_middle_of_one_log_is_fetched_from_another_member() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, _, offset) = filled(3, dir.path()).await;
+async fn recovery_repairs_flipped_bit_from_a_peer() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, _, offset) = filled_cluster(3, dir.path()).await;
     let (leader, _) = cluster.leader().await;
     let follower = leader % 3 + 1;
     cluster.kill(follower).await;
-    let path = flip(&cluster, follower, offset);
+    let path = flip_bit(&cluster, follower, offset);
     let before = std::fs::read(&path).expect("readable");
     cluster.start(follower).await.expect("repaired, it starts");
     assert_ne!(std::fs::read(&path).expect("readable"), before, "the segment was repaired");
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     for member in &cluster.members {
         assert_eq!(member.applied.items().len(), 61);
     }
@@ -78,26 +77,25 @@ async fn a_flipped_bit_in_the_middle_of_one_log_is_fetched_from_another_member()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_another_member_a_damaged_group_does_not_start_and_says_where() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, _, offset) = filled(1, dir.path()).await;
+async fn corrupt_single_member_fails_to_start_and_reports_the_location() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, _, offset) = filled_cluster(1, dir.path()).await;
     cluster.kill(1).await;
-    let path = flip(&cluster, 1, offset);
+    let path = flip_bit(&cluster, 1, offset);
     let before = std::fs::read(&path).expect("readable");
-    let begun = Instant::now();
-    let error = cluster.start(1).await.expect_err("damaged").to_string();
-    assert!(begun.elapsed() < Duration::from_secs(5), "nobody is waited for");
+    let started_at = Instant::now();
+    let error = cluster.start(1).await.expect_err("corrupt").to_string();
+    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert!(error.contains(&path.display().to_string()), "{error}");
     assert_eq!(std::fs::read(&path).expect("readable"), before, "nothing was touched");
     cluster.stop().await;
 }
 
-/// D11: damage that a read finds on the leader while the group runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_reads_damage_hands_over_does_not_stand_again_and_is_repaired_while_it_runs() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, last, offset) = filled_with(3, dir.path(), small_ring()).await;
-    // The lowest number stands first when the next leader dies, if it stands at all.
+async fn leader_that_reads_corruption_steps_down_and_is_repaired_online() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, last, offset) = filled_cluster_with(3, dir.path(), small_ring()).await;
+    // The lowest id campaigns first when the next leader dies, if it is eligible.
     let (leader, _) = cluster.leader().await;
     let soon = || Instant::now() + Duration::from_secs(5);
     if leader != 1 {
@@ -108,25 +106,25 @@ async fn a_leader_that_reads_damage_hands_over_does_not_stand_again_and_is_repai
     for other in [2, 3] {
         cluster.member(other).transport.as_ref().expect("runs").faults().keep_frames(true);
     }
-    flip(&cluster, 1, offset);
+    flip_bit(&cluster, 1, offset);
     let log = cluster.group(1).log().expect("formed");
     let read = || log.read(LogIndex(last / 2), LogIndex(last / 2 + 1), 1);
     assert!(matches!(read(), Err(StoreError::Damaged { .. })), "the flipped bit is noticed");
     let (next, term) = cluster.leader_after(term).await;
-    assert_ne!(next, 1, "leadership is handed over");
+    assert_ne!(next, 1, "leadership is transferred");
     cluster.propose_anywhere(b"by the next leader").await;
-    let refused =
+    let rejected =
         cluster.group(next).transfer_leadership(Some(1), Instant::now() + Duration::from_millis(300));
-    assert!(refused.await.is_err(), "it is not fit to lead");
+    assert!(rejected.await.is_err(), "it is not eligible to lead");
     cluster.kill(next).await;
     let third = 5 - next;
     let deadline = soon();
     while !cluster.views().iter().any(|(id, view)| *id == third && view.ready && view.term > term) {
-        assert!(!cluster.group(1).leadership().borrow().me, "it leads with a damaged log");
+        assert!(!cluster.group(1).leadership().borrow().me, "it leads with a corrupt log");
         assert!(Instant::now() < deadline, "{:?}", cluster.views());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    assert!(matches!(read(), Err(StoreError::Damaged { .. })), "nobody has sent the range yet");
+    assert!(matches!(read(), Err(StoreError::Damaged { .. })), "no peer has sent the range yet");
     cluster.member(third).transport.as_ref().expect("runs").faults().keep_frames(false);
     while read().is_err() {
         assert!(Instant::now() < deadline, "not repaired");
@@ -136,7 +134,7 @@ async fn a_leader_that_reads_damage_hands_over_does_not_stand_again_and_is_repai
     cluster.applied(after).await;
     let mut moved = cluster.group(third).transfer_leadership(Some(1), soon()).await;
     for _ in 0..10 {
-        // Its next answer says that it is fit again.
+        // Its next response reports that it is eligible again.
         if moved.is_ok() {
             break;
         }
@@ -151,49 +149,48 @@ async fn a_leader_that_reads_damage_hands_over_does_not_stand_again_and_is_repai
     cluster.stop().await;
 }
 
-/// D11: damage that replication finds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fresh_member_gets_the_whole_log_although_the_leaders_is_damaged() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, last, offset) = filled_with(3, dir.path(), small_ring()).await;
+async fn new_member_gets_the_whole_log_despite_corruption_on_the_leader() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, last, offset) = filled_cluster_with(3, dir.path(), small_ring()).await;
     let (leader, term) = cluster.leader().await;
-    flip(&cluster, leader, offset);
+    flip_bit(&cluster, leader, offset);
     let fourth = cluster.joining().await.expect("starts");
     let until = Instant::now() + Duration::from_secs(5);
     cluster.group(leader).add_learner("b4", &cluster.address(fourth), until).await.expect("added");
     cluster.applied(last).await;
     let (_, newer) = cluster.leader_after(term).await;
-    assert!(newer > term, "leadership was handed over");
-    are_equal(&cluster).await;
+    assert!(newer > term, "leadership was transferred");
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// A member that came later knows whom to ask before its log is open, although its settings name itself only.
+/// An added member knows its peers before its log is open, although its settings list only itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_member_that_came_later_starts_with_frames_of_the_others() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, last, offset) = filled(3, dir.path()).await;
+async fn added_member_repairs_its_log_at_startup() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, last, offset) = filled_cluster(3, dir.path()).await;
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
     let until = Instant::now() + Duration::from_secs(5);
     cluster.group(leader).add_learner("b4", &cluster.address(fourth), until).await.expect("added");
     cluster.applied(last).await;
     cluster.kill(fourth).await;
-    let path = flip(&cluster, fourth, offset);
+    let path = flip_bit(&cluster, fourth, offset);
     let before = std::fs::read(&path).expect("readable");
     cluster.start(fourth).await.expect("repaired, it starts");
     assert_ne!(std::fs::read(&path).expect("readable"), before, "the segment was repaired");
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// P11, D11: blocks that the disk does not give back are damage like flipped bits: on a leader while it runs, and at a start.
+/// Unreadable blocks count as corruption, both on a running leader and at startup.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreadable_blocks_are_fetched_from_another_member_and_stop_nobody() {
+async fn unreadable_blocks_are_repaired_without_stopping_a_member() {
     let disks: Vec<_> = (0..3).map(|_| CrashingFs::new()).collect();
     let file_systems = disks.iter().map(|disk| Arc::new(disk.clone()) as Arc<dyn FileSystem>).collect();
     let options = Options { file_systems, ..small_ring() };
-    let (mut cluster, last, offset) = filled_with(3, "/data".as_ref(), options).await;
+    let (mut cluster, last, offset) = filled_cluster_with(3, "/data".as_ref(), options).await;
     let break_block = |cluster: &Cluster, id: u64| {
         let size = cluster.member(id).config.segment_size;
         let name = format!("{:020}", offset - offset % size);
@@ -207,7 +204,7 @@ async fn unreadable_blocks_are_fetched_from_another_member_and_stop_nobody() {
     let found = read().expect_err("unreadable");
     assert!(matches!(found, StoreError::Damaged { .. }), "{found}");
     let (next, _) = cluster.leader_after(term).await;
-    assert_ne!(next, leader, "leadership is handed over");
+    assert_ne!(next, leader, "leadership is transferred");
     let deadline = Instant::now() + Duration::from_secs(10);
     while let Err(error) = read() {
         assert!(Instant::now() < deadline, "not repaired: {error}");
@@ -217,27 +214,27 @@ async fn unreadable_blocks_are_fetched_from_another_member_and_stop_nobody() {
     cluster.kill(restarted).await;
     break_block(&cluster, restarted);
     cluster.start(restarted).await.expect("repaired, it starts");
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// D11: a long damaged range, here over two segments, comes in pieces, each proven.
+/// The corrupt range spans two segments.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_that_does_not_fit_into_memory_is_repaired_piece_by_piece() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn large_corrupt_range_is_repaired_in_chunks() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut options = Options { segment_size: 64 << 10, ..Options::default() };
     options.limits.repair_bytes = 16 << 10;
-    let (mut cluster, last, offset) = filled_with(3, dir.path(), options).await;
+    let (mut cluster, last, offset) = filled_cluster_with(3, dir.path(), options).await;
     let (leader, _) = cluster.leader().await;
     let follower = leader % 3 + 1;
     cluster.kill(follower).await;
     let size = cluster.member(follower).config.segment_size;
-    let (base, rubbish) = (offset - offset % size, vec![0xA5; 50_000]);
+    let (base, garbage) = (offset - offset % size, vec![0xA5; 50_000]);
     for (base, from) in [(base, size / 2), (base + size, 0)] {
         let path = cluster.member(follower).config.dir.join("commitlog").join(format!("{base:020}"));
         let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a segment");
-        let room = usize::try_from(size - from).expect("small").min(rubbish.len());
-        file.write_all_at(&rubbish[..room], from).expect("written");
+        let len = usize::try_from(size - from).expect("small").min(garbage.len());
+        file.write_all_at(&garbage[..len], from).expect("written");
     }
     cluster.start(follower).await.expect("repaired, it starts");
     let after = cluster.propose_anywhere(b"after").await.id.index.0;
@@ -251,12 +248,12 @@ async fn a_range_that_does_not_fit_into_memory_is_repaired_piece_by_piece() {
     cluster.stop().await;
 }
 
-/// P11: a flipped bit in the last batch, or an older copy of the newest segment, takes entries from a member that it has
-/// confirmed to the leader that still leads.
+/// A flipped bit in the last batch, or an older copy of the newest segment, loses entries that the member has
+/// acknowledged to the current leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leader() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, ..) = filled_with(3, dir.path(), Options::default()).await;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, ..) = filled_cluster_with(3, dir.path(), Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let follower = leader % 3 + 1;
     let segment = cluster.member(follower).config.dir.join("commitlog").join(format!("{:020}", 0));
@@ -272,11 +269,11 @@ async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leade
             let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("its segment");
             file.set_len(older_end).expect("cut");
         } else {
-            flip(&cluster, follower, offset);
+            flip_bit(&cluster, follower, offset);
         }
         cluster.start(follower).await.expect("it looks like a torn tail");
         cluster.applied(last).await;
-        are_equal(&cluster).await;
+        assert_converged(&cluster).await;
         assert_eq!(cluster.leader().await, (leader, term));
     }
     cluster.stop().await;
@@ -284,43 +281,43 @@ async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leade
 
 /// Recovery does not read bodies below the checkpoint; Raft's start reads some of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_below_the_checkpoint_that_the_start_meets_is_fetched_by_the_same_start() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let (mut cluster, ..) = filled_with(3, dir.path(), super::purge::options()).await;
+async fn corruption_below_the_checkpoint_is_repaired_during_startup() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut cluster, ..) = filled_cluster_with(3, dir.path(), super::purge::options()).await;
     let follower = cluster.leader().await.0 % 3 + 1;
     cluster.shutdown(follower).await;
-    flip(&cluster, follower, 0);
+    flip_bit(&cluster, follower, 0);
     cluster.start(follower).await.expect("repaired, it starts");
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_start_with_different_corrupt_entries_repair_each_other() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, last, _) = filled_with(2, dir.path(), small_ring()).await;
+    let (mut cluster, last, _) = filled_cluster_with(2, dir.path(), small_ring()).await;
     let log = cluster.group(1).log().expect("formed");
     let offset = |index| log.read(LogIndex(index), LogIndex(index + 1), 1).expect("reads")[0].offset.0;
     let last_of_segment =
         (0..last).map(offset).take_while(|offset| *offset < 64 << 10).last().expect("entries");
     for (id, offset) in [(1, last_of_segment), (2, offset(last - 5))] {
         cluster.kill(id).await;
-        flip(&cluster, id, offset);
+        flip_bit(&cluster, id, offset);
     }
     for id in [1, 2] {
         cluster.start(id).await.expect("starts or waits");
     }
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_waits_for_its_first_entry_stops_cleanly() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, ..) = filled_with(2, dir.path(), super::purge::options()).await;
+    let (mut cluster, ..) = filled_cluster_with(2, dir.path(), super::purge::options()).await;
     cluster.kill(1).await;
     cluster.kill(2).await;
-    flip(&cluster, 1, 0);
+    flip_bit(&cluster, 1, 0);
     cluster.start(1).await.expect("waits");
     assert!(cluster.group(1).status().waiting_for.starts_with("an intact copy from b2"));
     cluster.shutdown(1).await;
@@ -328,6 +325,6 @@ async fn a_member_that_waits_for_its_first_entry_stops_cleanly() {
     for id in [1, 2] {
         cluster.start(id).await.expect("starts or waits");
     }
-    are_equal(&cluster).await;
+    assert_converged(&cluster).await;
     cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Terms: nothing for an old one enters, and no term ever has two leaders.
+//! Term fencing: proposals for an old term are rejected, and no term has two leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ async fn record(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_term_has_two_leaders_while_links_are_cut_and_healed() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn no_term_has_two_leaders_across_partitions() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let stop = Arc::new(AtomicBool::new(false));
@@ -56,27 +56,27 @@ async fn no_term_has_two_leaders_while_links_are_cut_and_healed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proposal_for_an_old_term_is_refused_also_by_a_node_that_leads_again() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (first, old) = cluster.leader().await;
     let deadline = || Instant::now() + Duration::from_secs(5);
-    cluster.group(first).transfer_leadership(None, deadline()).await.expect("handed over");
+    cluster.group(first).transfer_leadership(None, deadline()).await.expect("transferred");
     let (second, middle) = cluster.leader_after(old).await;
     assert_ne!(first, second);
     cluster.group(second).transfer_leadership(Some(first), deadline()).await.expect("handed back");
     let (third, new) = cluster.leader_after(middle).await;
     assert_eq!(third, first);
     for stale in [old, middle] {
-        let refused = cluster.propose(first, stale, b"stale").await.expect_err("an old term");
-        assert!(matches!(refused, ProposeError::NotLeader { .. }), "{refused}");
-        assert!(refused.certainly_not_stored());
+        let rejected = cluster.propose(first, stale, b"stale").await.expect_err("an old term");
+        assert!(matches!(rejected, ProposeError::NotLeader { .. }), "{rejected}");
+        assert!(rejected.certainly_not_stored());
     }
     cluster.propose(first, new, b"new").await.expect("the present term");
     let follower = second;
-    let refused = cluster.propose(follower, new, b"elsewhere").await.expect_err("a follower");
-    let ProposeError::NotLeader { leader: Some(leader) } = refused else { panic!("{refused}") };
+    let rejected = cluster.propose(follower, new, b"elsewhere").await.expect_err("a follower");
+    let ProposeError::NotLeader { leader: Some(leader) } = rejected else { panic!("{rejected}") };
     assert_eq!((leader.id, leader.api_address), (first, format!("api-{first}")));
     let items: Vec<_> = cluster.member(first).applied.items();
     assert_eq!(items, ["new"]);
@@ -84,26 +84,26 @@ async fn a_proposal_for_an_old_term_is_refused_also_by_a_node_that_leads_again()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_confirmed_and_the_refusal_is_typed() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn without_quorum_proposals_fail_with_typed_errors() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);
     let until = Instant::now() + Duration::from_secs(3);
-    let mut refused = false;
-    while Instant::now() < until && !refused {
+    let mut rejected = false;
+    while Instant::now() < until && !rejected {
         let item = EncodedItem::new(1, 0, 1, &[b"lost"]);
         let deadline = Instant::now() + Duration::from_millis(200);
         match cluster.group(leader).propose(term, vec![item], deadline).await {
-            Ok(proposed) => panic!("confirmed without a majority: {proposed:?}"),
-            Err(ProposeError::NoQuorum) => refused = true,
+            Ok(proposed) => panic!("acknowledged without a majority: {proposed:?}"),
+            Err(ProposeError::NoQuorum) => rejected = true,
             Err(error) => {
                 assert_eq!(error, ProposeError::Unknown(Lost::Deadline), "proposed before it noticed")
             }
         }
     }
-    assert!(refused, "the leader notices that it has no majority");
+    assert!(rejected, "the leader notices that it has no majority");
     let barrier = cluster.group(leader).read_barrier(Instant::now() + Duration::from_millis(500)).await;
     barrier.expect_err("no read without a majority");
     cluster.heal();

@@ -1,4 +1,4 @@
-//! Senders that are ten times faster than all disks: bounded, typed, without a change of the leader, nothing lost.
+//! Backpressure when senders are ten times faster than the disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
 
-/// Bytes a second that each disk takes.
+/// Throughput of each disk in bytes per second.
 const DISK: u64 = 4 << 20;
 const BODY: usize = 32 << 10;
 const SENDERS: u64 = 256;
 const LENGTH: Duration = Duration::from_secs(10);
-/// What a group needs to learn how slow its disks are.
-const LEARNING: Duration = Duration::from_secs(3);
+/// Time for the admission window to adapt to the disks.
+const WARM_UP: Duration = Duration::from_secs(3);
 /// A broker's longest wait for a commit.
 const WAIT: Duration = Duration::from_millis(1_900);
 
@@ -40,8 +40,8 @@ struct Seen {
     offered: AtomicU64,
     busy: AtomicU64,
     late: Mutex<Vec<ProposeError>>,
-    confirmed: Mutex<BTreeSet<u64>>,
-    begun: Mutex<BTreeSet<u64>>,
+    acknowledged: Mutex<BTreeSet<u64>>,
+    started_at: Mutex<BTreeSet<u64>>,
 }
 
 async fn send(group: RaftGroup, term: Term, seen: Arc<Seen>, sender: u64, began: Instant) {
@@ -54,17 +54,17 @@ async fn send(group: RaftGroup, term: Term, seen: Arc<Seen>, sender: u64, began:
         let items = vec![EncodedItem::new(1, 0, 1, &[&body])];
         seen.offered.fetch_add(1, Ordering::Relaxed);
         match group.propose(term, items, Instant::now() + WAIT).await {
-            Ok(_) => drop(seen.confirmed.lock().insert(number)),
+            Ok(_) => drop(seen.acknowledged.lock().insert(number)),
             Err(error @ ProposeError::Busy { .. }) if error.certainly_not_stored() => {
                 seen.busy.fetch_add(1, Ordering::Relaxed);
-                // Ten times as many as the disk takes, not as many as this machine can refuse.
+                // Offer ten times the disk throughput, not as much as this machine can reject.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => {
                 if !error.certainly_not_stored() {
-                    seen.begun.lock().insert(number);
+                    seen.started_at.lock().insert(number);
                 }
-                if began.elapsed() > LEARNING + WAIT {
+                if began.elapsed() > WARM_UP + WAIT {
                     seen.late.lock().push(error);
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -73,11 +73,11 @@ async fn send(group: RaftGroup, term: Term, seen: Arc<Seen>, sender: u64, began:
     }
 }
 
-/// P13: all that is refused is refused as busy, before it was proposed; what is kept in memory stays below the limits; the
-/// leader stays; every confirmed item is on every member afterwards.
+/// Every rejection is `Busy` and precedes the proposal, memory stays within the limits, the leader does not
+/// change, and every acknowledged item reaches every member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn senders_ten_times_faster_than_the_disks_are_held_off_and_lose_nothing() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn overload_is_rejected_as_busy_and_loses_nothing() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let slow = Arc::new(Slow::default());
     let layers = (0..3).map(|_| HookedFs::layer(slow.clone())).collect();
     let options = Options { file_systems: layers, segment_size: 64 << 20, ..Options::default() };
@@ -104,17 +104,17 @@ async fn senders_ten_times_faster_than_the_disks_are_held_off_and_lose_nothing()
     }
     slow.on.store(false, Ordering::Relaxed);
     let (offered, busy) = (seen.offered.load(Ordering::Relaxed), seen.busy.load(Ordering::Relaxed));
-    let (confirmed, begun) = (seen.confirmed.lock().clone(), seen.begun.lock().clone());
-    let sent = confirmed.len() as u64;
+    let (acknowledged, started_at) = (seen.acknowledged.lock().clone(), seen.started_at.lock().clone());
+    let sent = acknowledged.len() as u64;
     println!(
-        "{offered} offered, {sent} confirmed, {busy} busy, {} unknown, window {least_window}",
-        begun.len()
+        "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {least_window}",
+        started_at.len()
     );
-    assert!(offered >= 5 * sent && busy > 0, "{offered} offered, {sent} confirmed: no pressure");
-    assert!(sent * BODY as u64 >= DISK, "{sent} confirmed in {LENGTH:?}: hardly any");
+    assert!(offered >= 5 * sent && busy > 0, "{offered} offered, {sent} acknowledged: no pressure");
+    assert!(sent * BODY as u64 >= DISK, "{sent} acknowledged in {LENGTH:?}: hardly any");
     let late = seen.late.lock().clone();
-    assert!(late.is_empty(), "{} neither confirmed nor busy, such as {:?}", late.len(), late.first());
-    assert!(least_window < 8 << 20, "the group has learned: {least_window}");
+    assert!(late.is_empty(), "{} neither acknowledged nor busy, such as {:?}", late.len(), late.first());
+    assert!(least_window < 8 << 20, "the window adapted: {least_window}");
 
     let last = cluster.propose_anywhere(b"afterwards").await;
     assert_eq!(last.id.term, term, "the leader stayed");
@@ -126,14 +126,14 @@ async fn senders_ten_times_faster_than_the_disks_are_held_off_and_lose_nothing()
         let once: BTreeSet<_> = kept.iter().copied().collect();
         assert_eq!(once.len(), kept.len(), "stored once");
         assert!(
-            confirmed.is_subset(&once),
+            acknowledged.is_subset(&once),
             "{} of {} are missing",
-            confirmed.difference(&once).count(),
+            acknowledged.difference(&once).count(),
             sent
         );
         assert!(
-            once.iter().all(|number| confirmed.contains(number) || begun.contains(number)),
-            "refused, stored"
+            once.iter().all(|number| acknowledged.contains(number) || started_at.contains(number)),
+            "rejected, stored"
         );
     }
     cluster.stop().await;

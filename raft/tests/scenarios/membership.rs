@@ -1,4 +1,4 @@
-//! Changes of the members of running groups: each step is safe or is refused by its reason.
+//! Membership changes in running groups: each step is either safe or rejected with a specific error.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -36,23 +36,22 @@ fn others(n: u64, leader: u64) -> Vec<u64> {
     (1..=n).filter(|id| *id != leader).collect()
 }
 
-/// RB-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_member_confirms_nothing_and_elects_nobody() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn removed_member_counts_for_neither_commits_nor_elections() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [removed, kept] = others(3, leader)[..] else { panic!("three members") };
     cluster.group(leader).remove(removed, soon()).await.expect("a majority stays");
     assert_eq!(voters(&cluster, leader), BTreeSet::from([leader, kept]));
-    cluster.propose(leader, term, b"by the two that are left").await.expect("confirmed");
+    cluster.propose(leader, term, b"by the two that are left").await.expect("acknowledged");
     // The removed one and the leader were a majority of the old members.
     cluster.kill(kept).await;
     let alone = cluster.propose(leader, term, b"not by the removed one").await;
-    assert!(alone.is_err(), "confirmed with a removed member: {alone:?}");
-    // Started again, it still knows the old membership and would like to elect.
+    assert!(alone.is_err(), "acknowledged with a removed member: {alone:?}");
+    // After a restart it still has the old membership and tries to campaign.
     cluster.kill(removed).await;
-    cluster.start(removed).await.expect("its folder is whole");
+    cluster.start(removed).await.expect("its directory is intact");
     let began = Instant::now();
     while began.elapsed() < Duration::from_millis(2500) {
         assert!(cluster.views().iter().all(|(id, view)| *id != removed || !view.me), "it leads");
@@ -66,33 +65,36 @@ async fn a_removed_member_confirms_nothing_and_elects_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_step_that_would_cost_the_majority_is_refused_and_changes_nothing() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn change_that_would_lose_quorum_is_rejected() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [up, down] = others(3, leader)[..] else { panic!("three members") };
-    let refused = cluster.group(up).remove(down, soon()).await.expect_err("only the leader can");
-    assert!(matches!(refused, MemberError::NotLeader { leader: Some(ref l) } if l.id == leader), "{refused}");
-    let refused = cluster.group(leader).remove(leader, soon()).await.expect_err("it leads");
-    assert_eq!(refused, MemberError::Leads { id: leader });
+    let rejected = cluster.group(up).remove(down, soon()).await.expect_err("only the leader can");
+    assert!(
+        matches!(rejected, MemberError::NotLeader { leader: Some(ref l) } if l.id == leader),
+        "{rejected}"
+    );
+    let rejected = cluster.group(leader).remove(leader, soon()).await.expect_err("it leads");
+    assert_eq!(rejected, MemberError::Leads { id: leader });
     cluster.kill(down).await;
     tokio::time::sleep(Options::default().timers.election_max * 3).await;
-    for refused in
+    for rejected in
         [cluster.group(leader).remove(up, soon()).await, cluster.group(leader).demote(up, soon()).await]
     {
-        assert_eq!(refused, Err(MemberError::MajorityAtRisk { current: 1, voters: 2, needed: 2 }));
+        assert_eq!(rejected, Err(MemberError::MajorityAtRisk { current: 1, voters: 2, needed: 2 }));
     }
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3]));
     cluster.group(leader).remove(down, soon()).await.expect("the one that is down may go");
-    cluster.propose(leader, term, b"of two").await.expect("confirmed");
+    cluster.propose(leader, term, b"of two").await.expect("acknowledged");
     cluster.group(leader).remove(up, soon()).await.expect("down to one");
-    cluster.propose(leader, term, b"of one").await.expect("confirmed");
+    cluster.propose(leader, term, b"of one").await.expect("acknowledged");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_is_behind_gets_no_vote_and_one_that_is_current_does() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn learner_is_promoted_only_when_caught_up() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut options = Options::default();
     options.limits.apply_lag = 8;
     let mut cluster = started(3, &dir, options).await;
@@ -102,19 +104,19 @@ async fn a_learner_that_is_behind_gets_no_vote_and_one_that_is_current_does() {
     until("it learns", || cluster.group(learner).status().state == GroupState::Learner).await;
     cluster.cut(leader, learner);
     for number in 0..20u8 {
-        cluster.propose(leader, term, &[number]).await.expect("confirmed without it");
+        cluster.propose(leader, term, &[number]).await.expect("acknowledged without it");
     }
-    let refused = cluster.group(leader).promote(learner, soon()).await.expect_err("behind");
-    let MemberError::TargetBehind { id, behind, limit } = refused else { panic!("{refused}") };
+    let rejected = cluster.group(leader).promote(learner, soon()).await.expect_err("behind");
+    let MemberError::TargetBehind { id, behind, limit } = rejected else { panic!("{rejected}") };
     assert!(id == learner && behind > limit && limit == 8, "{behind} of {limit}");
     cluster.heal();
-    let last = cluster.propose(leader, term, b"after").await.expect("confirmed").id.index.0;
+    let last = cluster.propose(leader, term, b"after").await.expect("acknowledged").id.index.0;
     cluster.applied(last).await;
     let group = cluster.group(leader);
     let deadline = soon();
-    while let Err(refused) = group.promote(learner, soon()).await {
-        let waits = matches!(refused, MemberError::TargetBehind { .. } | MemberError::TargetSilent { .. });
-        assert!(waits && Instant::now() < deadline, "{refused}");
+    while let Err(rejected) = group.promote(learner, soon()).await {
+        let waits = matches!(rejected, MemberError::TargetBehind { .. } | MemberError::TargetSilent { .. });
+        assert!(waits && Instant::now() < deadline, "{rejected}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3]));
@@ -125,8 +127,8 @@ async fn a_learner_that_is_behind_gets_no_vote_and_one_that_is_current_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_changes_at_the_same_time_each_is_made_whole_or_refused() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn concurrent_changes_are_each_applied_or_rejected() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
     let (leader, _) = cluster.leader().await;
     let targets = others(5, leader);
@@ -135,8 +137,8 @@ async fn of_changes_at_the_same_time_each_is_made_whole_or_refused() {
     let demoted: BTreeSet<_> =
         targets.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok()).map(|(id, _)| *id).collect();
     assert!(!demoted.is_empty(), "{outcomes:?}");
-    for refused in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
-        assert!(refused.certainly_not_changed(), "{refused}");
+    for rejected in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
+        assert!(rejected.certainly_not_changed(), "{rejected}");
     }
     let left: BTreeSet<_> = (1..=5).filter(|id| !demoted.contains(id)).collect();
     assert_eq!(voters(&cluster, leader), left);
@@ -146,49 +148,49 @@ async fn of_changes_at_the_same_time_each_is_made_whole_or_refused() {
     cluster.stop().await;
 }
 
-/// RB-17
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_to_a_current_member_or_stays_with_a_reason() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn leadership_transfer_requires_a_caught_up_target() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [behind, current] = others(3, leader)[..] else { panic!("three members") };
     cluster.cut(leader, behind);
-    cluster.propose(leader, term, b"not on all").await.expect("confirmed by two");
+    cluster.propose(leader, term, b"not on all").await.expect("acknowledged by two");
     for (target, wait) in [(behind, 300), (9, 100)] {
         let deadline = Instant::now() + Duration::from_millis(wait);
-        let refused = cluster.group(leader).transfer_leadership(Some(target), deadline).await;
-        let Err(TransferError::NoTarget(why)) = refused else { panic!("{refused:?}") };
+        let rejected = cluster.group(leader).transfer_leadership(Some(target), deadline).await;
+        let Err(TransferError::NoTarget(why)) = rejected else { panic!("{rejected:?}") };
         assert!(why.contains(&format!("node {target}")), "{why}");
     }
     let began = Instant::now();
-    cluster.propose(leader, term, b"it still leads").await.expect("confirmed");
+    cluster.propose(leader, term, b"it still leads").await.expect("acknowledged");
     cluster.heal();
-    cluster.group(leader).transfer_leadership(Some(current), soon()).await.expect("it is current");
+    cluster.group(leader).transfer_leadership(Some(current), soon()).await.expect("it is caught up");
     cluster.propose_anywhere(b"the next one").await;
     assert!(began.elapsed() < Duration::from_secs(2), "interrupted for {:?}", began.elapsed());
     assert_eq!(cluster.leader_after(term).await.0, current);
     cluster.stop().await;
 }
 
-/// RB-17: neither a member that has just fallen silent nor one that is long gone holds proposals up until the deadline.
+/// An unresponsive target must not block proposals until the deadline, whether it failed recently or long
+/// ago.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_go_on_while_a_transfer_waits_for_its_target() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn proposals_continue_while_a_transfer_waits_for_its_target() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let behind = others(3, leader)[0];
     cluster.cut(leader, behind);
-    cluster.propose(leader, term, b"not on all").await.expect("confirmed by two");
+    cluster.propose(leader, term, b"not on all").await.expect("acknowledged by two");
     for _ in 0..2 {
         let began = Instant::now();
         let transfer =
             cluster.group(leader).transfer_leadership(Some(behind), began + Duration::from_secs(3));
-        let (refused, gap) = tokio::join!(biased; transfer, async {
+        let (rejected, gap) = tokio::join!(biased; transfer, async {
             cluster.propose_anywhere(b"meanwhile").await;
             began.elapsed()
         });
-        assert!(matches!(refused, Err(TransferError::NoTarget(_))), "{refused:?}");
+        assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
         assert!(gap < Duration::from_secs(2), "interrupted for {gap:?}");
     }
     cluster.stop().await;
@@ -196,22 +198,22 @@ async fn proposals_go_on_while_a_transfer_waits_for_its_target() {
 
 /// In an idle group a dead member has the whole log, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_not_handed_to_a_dead_member() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn leadership_is_not_transferred_to_a_dead_member() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [dead, living] = others(3, leader)[..] else { panic!("three members") };
     cluster.kill(dead).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let refused = cluster.group(leader).transfer_leadership(Some(dead), Instant::now()).await;
-    assert!(matches!(refused, Err(TransferError::NoTarget(_))), "{refused:?}");
-    cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other one is current");
+    let rejected = cluster.group(leader).transfer_leadership(Some(dead), Instant::now()).await;
+    assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
+    cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other one is caught up");
     assert_eq!(cluster.leader_after(term).await.0, living);
     cluster.stop().await;
 }
 
-/// RB-26: the gap that proposals see when the leader stops in order. On disks in memory, because other tests keep the
-/// real one busy; `mqjepsen gaps` measures it with real ones.
+/// Uses in-memory disks, because other tests keep the real one busy. `mqjepsen gaps` measures the gap on real
+/// disks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     let file_systems = (0..3).map(|_| Arc::new(CrashingFs::new()) as Arc<dyn FileSystem>).collect();
@@ -222,12 +224,12 @@ async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     let mut gaps = Vec::new();
     for round in 0..5u8 {
         let (leader, term) = cluster.leader().await;
-        cluster.propose(leader, term, &[round]).await.expect("confirmed");
+        cluster.propose(leader, term, &[round]).await.expect("acknowledged");
         let before = Instant::now();
         let group = cluster.group(leader).clone();
         let stopping = tokio::runtime::Handle::current().spawn(async move { group.shutdown().await });
         let (next, newer) = cluster.leader_after(term).await;
-        cluster.propose(next, newer, b"by the next").await.expect("confirmed");
+        cluster.propose(next, newer, b"by the next").await.expect("acknowledged");
         gaps.push(before.elapsed());
         stopping.await.expect("stopped");
         cluster.shutdown(leader).await;
@@ -241,30 +243,28 @@ async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     cluster.stop().await;
 }
 
-/// RB-18
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_alone_returns_without_a_change_of_the_leader() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn isolated_member_rejoins_without_a_leader_change() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let alone = others(3, leader)[0];
     cluster.isolate(alone);
     for number in 0..20u8 {
-        cluster.propose(leader, term, &[number]).await.expect("confirmed without it");
+        cluster.propose(leader, term, &[number]).await.expect("acknowledged without it");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.heal();
-    let last = cluster.propose(leader, term, b"healed").await.expect("confirmed").id.index.0;
+    let last = cluster.propose(leader, term, b"healed").await.expect("acknowledged").id.index.0;
     cluster.applied(last).await;
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert_eq!(cluster.leader().await, (leader, term), "the leader changed");
     cluster.stop().await;
 }
 
-/// RB-27
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_members_work_with_two_of_them_down() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let follower = others(5, leader)[0];
@@ -281,8 +281,12 @@ async fn five_members_work_with_two_of_them_down() {
     cluster.stop().await;
 }
 
-/// All (term, leader) that a member claims for itself from now on.
-fn claims(cluster: &Cluster, id: u64, seen: &std::sync::Arc<parking_lot::Mutex<BTreeSet<(Term, u64)>>>) {
+/// Records every term in which a member claims to be the leader.
+fn record_leader_claims(
+    cluster: &Cluster,
+    id: u64,
+    seen: &std::sync::Arc<parking_lot::Mutex<BTreeSet<(Term, u64)>>>,
+) {
     let (mut leadership, seen) = (cluster.group(id).leadership(), seen.clone());
     tokio::runtime::Handle::current().spawn(async move {
         loop {
@@ -297,28 +301,29 @@ fn claims(cluster: &Cluster, id: u64, seen: &std::sync::Arc<parking_lot::Mutex<B
     });
 }
 
-/// At least so many terms had a leader, each one only, and everybody has all that was confirmed.
-async fn one_leader_a_term(
+/// Asserts that at least `least` terms had exactly one leader, and that all members have every acknowledged
+/// entry.
+async fn assert_one_leader_per_term(
     mut cluster: Cluster,
     seen: &BTreeSet<(Term, u64)>,
     least: usize,
-    confirmed: usize,
+    acknowledged: usize,
 ) {
     let terms: BTreeSet<_> = seen.iter().map(|(term, _)| *term).collect();
     assert!(terms.len() >= least, "a leader per round: {seen:?}");
     assert_eq!(terms.len(), seen.len(), "two leaders in a term: {seen:?}");
-    assert!(cluster.members.iter().all(|member| member.applied.items().len() >= confirmed));
+    assert!(cluster.members.iter().all(|member| member.applied.items().len() >= acknowledged));
     cluster.stop().await;
 }
 
-/// D10: answers to `LeaderGone` that are cut off or come late cost elections, never a second leader of a term.
+/// Lost or delayed `LeaderGone` responses may cause extra elections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fast_elections_under_cuts_and_delays_never_make_two_leaders_of_a_term() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
     let seen = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
-    (1..=5).for_each(|id| claims(&cluster, id, &seen));
-    let mut confirmed = 1;
+    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &seen));
+    let mut acknowledged = 1;
     for round in 0..4u64 {
         let (leader, term) = cluster.leader().await;
         let rest = others(5, leader);
@@ -328,7 +333,7 @@ async fn fast_elections_under_cuts_and_delays_never_make_two_leaders_of_a_term()
                 0 => cluster.cut(*from, to),
                 number => {
                     let faults = cluster.member(*from).transport.as_ref().expect("it runs").faults();
-                    // Below, at and above the time for which a yes holds.
+                    // Delays below, at and above the lifetime of a confirmation.
                     faults.delay(to, Duration::from_millis([0, 40, 99, 140][number as usize]));
                 }
             }
@@ -338,48 +343,48 @@ async fn fast_elections_under_cuts_and_delays_never_make_two_leaders_of_a_term()
         cluster.heal();
         cluster.leader_after(term).await;
         cluster.start(leader).await.expect("restart");
-        claims(&cluster, leader, &seen);
+        record_leader_claims(&cluster, leader, &seen);
         let last = cluster.propose_anywhere(&round.to_le_bytes()).await.id.index.0;
-        confirmed += 1;
+        acknowledged += 1;
         cluster.applied(last).await;
         common_log(&cluster.logs(), last).expect("one log");
     }
     let seen = seen.lock().clone();
-    one_leader_a_term(cluster, &seen, 5, confirmed).await;
+    assert_one_leader_per_term(cluster, &seen, 5, acknowledged).await;
 }
 
-/// D10: a yes to `LeaderGone` that the network repeats for later votes makes several stand at once and without cause; it costs
-/// elections, never a second leader of a term, and nothing confirmed.
+/// Replayed `LeaderGone` confirmations make several members campaign at once. That causes extra elections,
+/// but loses no acknowledged entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_answers_to_leader_gone_never_make_two_leaders_of_a_term() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn replayed_leader_gone_responses_keep_one_leader_per_term() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
     let seen = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
-    (1..=5).for_each(|id| claims(&cluster, id, &seen));
-    let mut confirmed = 1;
+    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &seen));
+    let mut acknowledged = 1;
     for round in 0..6u64 {
         let (leader, term) = cluster.leader().await;
         for id in others(5, leader) {
             let faults = cluster.member(id).transport.as_ref().expect("it runs").faults();
-            // The first rounds fill the memory of the network.
+            // The first rounds record responses for replay.
             faults.repeat_gone(round >= 2);
         }
         if round % 3 == 2 {
-            // The answers are old: whoever repeats them has not seen these entries.
+            // The replayed responses predate these entries.
             for number in 0..20u8 {
-                cluster.propose(leader, term, &[number]).await.expect("confirmed");
-                confirmed += 1;
+                cluster.propose(leader, term, &[number]).await.expect("acknowledged");
+                acknowledged += 1;
             }
         }
         cluster.kill(leader).await;
         cluster.leader_after(term).await;
         cluster.start(leader).await.expect("restart");
-        claims(&cluster, leader, &seen);
+        record_leader_claims(&cluster, leader, &seen);
         let last = cluster.propose_anywhere(&round.to_le_bytes()).await.id.index.0;
-        confirmed += 1;
+        acknowledged += 1;
         cluster.applied(last).await;
         common_log(&cluster.logs(), last).expect("one log");
     }
     let seen = seen.lock().clone();
-    one_leader_a_term(cluster, &seen, 7, confirmed).await;
+    assert_one_leader_per_term(cluster, &seen, 7, acknowledged).await;
 }

@@ -1,0 +1,72 @@
+//! A node with a full disk accepts no entries but remains a member.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use mq_raft::testkit::{Cluster, Options};
+use mq_raft::{CapacityCheck, CapacityExceeded, ProposeError};
+
+#[derive(Default)]
+struct Switch {
+    propose: AtomicBool,
+    append: AtomicBool,
+}
+
+fn check(closed: &AtomicBool) -> Result<(), CapacityExceeded> {
+    match closed.load(Ordering::Relaxed) {
+        false => Ok(()),
+        true => Err(CapacityExceeded { what: "bytes missing", value: 7, limit: 0 }),
+    }
+}
+
+impl CapacityCheck for Switch {
+    fn propose(&self) -> Result<(), CapacityExceeded> {
+        check(&self.propose)
+    }
+    fn append(&self) -> Result<(), CapacityExceeded> {
+        check(&self.append)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_member_accepts_no_entries_keeps_its_vote_and_catches_up() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+    let (leader, term) = cluster.leader().await;
+    let switches: Vec<Arc<Switch>> = (1..=3).map(|_| Arc::default()).collect();
+    for (id, switch) in (1..=3).zip(&switches) {
+        cluster.group(id).set_capacity_check(switch.clone());
+    }
+    cluster.propose_anywhere(b"before").await;
+    let follower = if leader == 1 { 2 } else { 1 };
+    switches[follower as usize - 1].append.store(true, Ordering::Relaxed);
+    let mut last = 0;
+    for number in 0..20 {
+        last = cluster.propose_anywhere(format!("meanwhile {number}").as_bytes()).await.id.index.0;
+    }
+    // Wait longer than an election timeout: it still receives heartbeats.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let behind = cluster.group(follower).status();
+    assert!(behind.last.is_some_and(|index| index.0 < last), "{:?} of {last}", behind.last);
+    assert_eq!(behind.term, term, "no election");
+    assert!(cluster.members[follower as usize - 1].fatal.lock().is_none());
+
+    switches[follower as usize - 1].append.store(false, Ordering::Relaxed);
+    cluster.applied(last).await;
+
+    // A full leader rejects proposals with a typed error, except for commands that free space.
+    switches[leader as usize - 1].propose.store(true, Ordering::Relaxed);
+    let group = cluster.group(leader);
+    let item = || vec![mq_store::item::EncodedItem::new(1, 0, 1, &[b"x"])];
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let rejected = group.propose(term, item(), deadline).await.expect_err("disk full");
+    assert!(rejected.certainly_not_stored(), "{rejected}");
+    assert!(
+        matches!(rejected, ProposeError::Busy { what: "bytes missing", value: 7, limit: 0 }),
+        "{rejected}"
+    );
+    group.propose_ignoring_capacity(term, item(), deadline).await.expect("frees space");
+    cluster.stop().await;
+}
