@@ -1,51 +1,44 @@
-//! Raft fitted to our log, network and state: one [`RaftGroup`] per group that a process takes part in, used by name
-//! servers and brokers alike.
+//! Raft on the CommitLog: one [`RaftGroup`] per group that a process is a member of, for name servers and brokers.
 //!
-//! Knows bodies, counts, clocks, members. Does not know topics, queues, messages or routes: what a committed frame
-//! means is behind [`Apply`]. The only crate that names openraft, none of whose types leave it.
+//! This crate handles frames, clocks and members; the meaning of a committed frame is behind [`Apply`]. It is the only
+//! crate that depends on openraft, and it exposes no openraft types.
 
 mod apply;
 mod bootstrap;
+mod capacity;
 mod clock;
+mod compat;
 mod config;
-mod damage;
+mod context;
 mod election;
 mod error;
 mod fatal;
-mod feature_level;
 mod group;
 mod health;
-mod hot_window;
-mod known_members;
-mod leadership;
-mod log_storage;
-mod members;
+mod log;
 mod membership;
 mod network;
 mod proposer;
 mod read;
-mod repair;
 mod responder;
-mod restart;
-mod room;
 mod snapshot;
-mod start;
 mod state_machine;
 mod status;
 #[cfg(feature = "testkit")]
 pub mod testkit;
-mod transfer;
 mod types;
 mod uncommitted;
 mod view;
-mod vote;
-mod vote_guard;
-mod watchdog;
 
 pub use apply::{
     Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RequiredLevel, RetentionFloor,
     encode_membership,
 };
+#[doc(hidden)]
+pub use capacity::CapacityCheck as Room;
+pub use capacity::{CapacityCheck, CapacityExceeded};
+#[expect(deprecated, reason = "re-exports the alias")]
+pub use compat::NoRoom;
 pub use config::{
     Deps, GroupConfig, LATER_IDS, Limits, MAX_FRAME, MemberConfig, NodeId, Role, TimerProfile, Timers,
     TimersSection,
@@ -55,15 +48,14 @@ pub use error::{
     TransferError, exit_of_store,
 };
 pub use group::RaftGroup;
+pub use group::admin::{FindGroup, MemberAdminApi, member_admin};
 pub use health::Quorum;
-pub use members::Added;
-pub use members::api::{FindGroup, MemberAdminApi, member_admin};
+pub use membership::Added;
 pub use network::connections::{Connection, PENDING_RESETS_MAX, connections};
 #[cfg(feature = "testkit")]
 pub use network::faults::Faults;
 pub use network::transport::Transport;
 pub use proposer::Proposed;
-pub use room::{NoRoom, Room};
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};
 
 /// Returns a log filter that shows `level` and above, without openraft's own lines.

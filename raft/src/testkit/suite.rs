@@ -1,7 +1,7 @@
-//! openraft's own storage suite on the shipped log and writer.
+//! Runs openraft's storage suite on the production log and writer.
 //!
-//! Its state machine is the one of the tests, and its watermark says yes to everything: the suite applies entries
-//! that no log ever had.
+//! It uses the test state machine and a watermark that covers everything, because the suite applies entries
+//! that were never in a log.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,8 +26,8 @@ use crate::apply::store_membership;
 use crate::clock::GroupClock;
 use crate::config::Limits;
 use crate::fatal::FatalCell;
-use crate::log_storage::LogStorage;
-use crate::membership;
+use crate::log::storage::LogStorage;
+use crate::membership::codec;
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{LogId, StoredMembers, TypeConfig, entry_id};
 
@@ -43,9 +43,9 @@ impl FlushedWatermark for AlwaysFlushed {
     }
 }
 
-/// The shipped adapter over a map, with snapshots that are no more than their meta data: the suite wants some.
+/// The production adapter over a map, with metadata-only snapshots for the suite.
 struct Machine {
-    shipped: StateMachine,
+    adapter: StateMachine,
     applied: AppliedLog,
     newest: Arc<Mutex<Option<Meta>>>,
 }
@@ -72,14 +72,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), io::Error> {
-        self.shipped.applied_state().await
+        self.adapter.applied_state().await
     }
 
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        self.shipped.apply(entries).await
+        self.adapter.apply(entries).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -89,7 +89,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &Meta, _data: ()) -> Result<(), io::Error> {
         let members = meta.last_membership.log_id().map(|id| {
-            let body = membership::encode(meta.last_membership.membership());
+            let body = codec::encode(meta.last_membership.membership());
             store_membership(entry_id(&id), &body)
         });
         self.applied.install(meta.last_log_id.as_ref().map(entry_id), members);
@@ -132,13 +132,14 @@ impl Builder {
         let (log, _report) = CommitLog::open(files.clone(), config, None).map_err(other)?;
         let fatal = FatalCell::new("suite", Arc::new(|_| {}));
         let (state, applied) = MapState::new();
-        let level = crate::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
-            .map_err(std::io::Error::other)?;
-        let (thread, shipped) =
+        let level =
+            crate::membership::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
+                .map_err(std::io::Error::other)?;
+        let (thread, adapter) =
             ApplyThread::start("suite", Box::new(state), level, Arc::new(AlwaysFlushed), fatal.clone())?;
         let clock = GroupClock::new(Arc::new(SystemClock::new()));
         let storage = LogStorage::new(log, files, clock, fatal, Arc::default(), &Limits::default());
-        let machine = Machine { shipped, applied, newest: Arc::default() };
+        let machine = Machine { adapter, applied, newest: Arc::default() };
         Ok((thread, storage, machine))
     }
 }

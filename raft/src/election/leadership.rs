@@ -1,0 +1,97 @@
+//! Publishes the current leader, and whether it is ready, from Raft's metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mq_store::Term;
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use crate::clock::GroupClock;
+use crate::config::NodeId;
+use crate::membership::peers_file;
+use crate::network::endpoint::Endpoint;
+use crate::network::local::KnownMember;
+use crate::proposer::leader_info;
+use crate::types::Raft;
+use crate::view::Leadership;
+
+/// Runs until Raft stops.
+pub(crate) async fn follow(
+    raft: Raft,
+    me: NodeId,
+    clock: GroupClock,
+    endpoint: std::sync::Arc<Endpoint>,
+    leadership: watch::Sender<Leadership>,
+) {
+    let mut server = raft.server_metrics();
+    let mut data = raft.data_metrics();
+    let mut saved = None;
+    loop {
+        let now = current(&raft, me);
+        clock.set_voters(voters(&raft), me);
+        clock.set_leading(now.me);
+        let settled = !now.me || now.ready;
+        if *leadership.borrow() != now {
+            tracing::info!(
+                group = %endpoint.local.group,
+                term = now.term.0,
+                leader = now.leader.as_ref().map_or(0, |l| l.id),
+                ready = now.ready,
+                "leadership"
+            );
+            leadership.send_replace(now);
+        }
+        update_members(&raft, &endpoint, &mut saved).await;
+        let changed = if settled {
+            server.changed().await
+        } else {
+            // Wait for the first entry of this term to be applied.
+            tokio::select! {
+                changed = server.changed() => changed,
+                changed = data.changed() => changed,
+            }
+        };
+        if changed.is_err() {
+            leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
+            return;
+        }
+    }
+}
+
+pub(crate) fn current(raft: &Raft, me: NodeId) -> Leadership {
+    let server = raft.server_metrics().borrow_watched().clone();
+    let applied = raft.data_metrics().borrow_watched().last_applied;
+    let term = server.vote.leader_id.term;
+    let members = server.membership_config.membership();
+    let leader = server.current_leader.and_then(|id| members.get_node(&id).map(|node| leader_info(id, node)));
+    let is_me = server.state == ServerState::Leader && server.current_leader == Some(me);
+    // A leader's first entry is blank. Once it is applied, a quorum has it.
+    let ready = is_me && applied.is_some_and(|id| id.leader_id.term == term);
+    Leadership { term: Term(term), leader, me: is_me, ready }
+}
+
+fn voters(raft: &Raft) -> BTreeSet<NodeId> {
+    let server = raft.server_metrics().borrow_watched().clone();
+    server.membership_config.membership().voter_ids().collect()
+}
+
+/// Updates the store ids and addresses that the network layer uses, and the peers file.
+async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTreeMap<NodeId, KnownMember>>) {
+    let server = raft.server_metrics().borrow_watched().clone();
+    let members = server.membership_config.membership().clone();
+    let known = peers_file::known(&members);
+    if known.is_empty() || saved.as_ref() == Some(&known) {
+        return;
+    }
+    endpoint.local.set_members(known.clone());
+    // A single member has no peer to repair from.
+    if known.len() > 1 {
+        let files = endpoint.bootstrap.files();
+        let save = tokio::task::spawn_blocking(move || peers_file::save(&files, &members));
+        if let Ok(Err(error)) = save.await {
+            tracing::warn!(group = %endpoint.local.group, %error, "failed to write the peers file");
+        }
+    }
+    *saved = Some(known);
+}

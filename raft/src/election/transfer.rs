@@ -1,0 +1,111 @@
+//! Leadership transfer.
+//!
+//! openraft's transfer cannot be cancelled: the old leader rejects writes until another node wins. So the
+//! leader waits for a responsive target that is nearly caught up, blocks proposals until the target has the
+//! whole log, and only then starts the transfer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Instant;
+
+use crate::config::{NodeId, Role};
+use crate::context::Context;
+use crate::error::TransferError;
+use crate::types::Raft;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Longest time that proposals are blocked while the target catches up.
+const MAX_BLOCK: Duration = Duration::from_millis(1_500);
+
+/// Blocks new proposals until dropped.
+struct ProposalBlock(Arc<AtomicUsize>);
+
+impl ProposalBlock {
+    fn new(count: &Arc<AtomicUsize>) -> Self {
+        count.fetch_add(1, Ordering::AcqRel);
+        Self(count.clone())
+    }
+}
+
+impl Drop for ProposalBlock {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Transfers leadership to `target`, or to the best candidate, and waits until another member leads.
+pub(crate) async fn transfer_leadership(
+    cx: &Context,
+    target: Option<NodeId>,
+    deadline: Instant,
+) -> Result<(), TransferError> {
+    let Some(running) = cx.running() else { return Err(TransferError::NotLeader { leader: None }) };
+    let raft = &running.raft;
+    let mut leadership = cx.leadership.subscribe();
+    let before = leadership.borrow().clone();
+    if !before.me {
+        return Err(TransferError::NotLeader { leader: before.leader });
+    }
+    if target == Some(cx.endpoint.local.me()) {
+        let leads = crate::proposer::has_quorum(raft, cx.config.timers.election_max);
+        return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
+    }
+    wait_for_target(deadline, || choose(raft, cx, target, cx.config.limits.apply_lag)).await?;
+    let _block = ProposalBlock::new(&cx.proposal_blocks);
+    let chosen =
+        wait_for_target(deadline.min(Instant::now() + MAX_BLOCK), || choose(raft, cx, target, 0)).await?;
+    raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
+    let moved = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
+    match tokio::time::timeout_at(deadline, moved).await {
+        Ok(Ok(now)) if now.me => Err(TransferError::NoTarget("this node was elected again".to_owned())),
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) => Err(TransferError::Stopped),
+        Err(_) => Err(TransferError::Deadline),
+    }
+}
+
+async fn wait_for_target(
+    deadline: Instant,
+    choose: impl Fn() -> Result<NodeId, TransferError>,
+) -> Result<NodeId, TransferError> {
+    loop {
+        match choose() {
+            Err(TransferError::NoTarget(_)) if Instant::now() + POLL_INTERVAL <= deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            chosen => return chosen,
+        }
+    }
+}
+
+/// Picks a responsive, eligible voter that lags by at most `lag` entries. Prefers data members to witnesses,
+/// then the most recent response.
+fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    let Some(replication) = &metrics.replication else {
+        return Err(TransferError::NotLeader { leader: None });
+    };
+    let membership = metrics.membership_config.membership();
+    let (endpoint, last) = (&cx.endpoint, metrics.last_log_index.unwrap_or(0));
+    let ack_age = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
+    let current = membership
+        .voter_ids()
+        .filter(|id| *id != endpoint.local.me() && !endpoint.unfit.is(*id))
+        .filter(|id| target.is_none_or(|target| target == *id))
+        .filter(|id| {
+            let matched = replication.get(id).and_then(|matched| matched.as_ref());
+            matched.is_some_and(|matched| last.saturating_sub(matched.index) <= lag)
+        })
+        .filter(|id| ack_age(id).is_some_and(|ack_age| ack_age < cx.config.timers.election_max));
+    let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
+    current.min_by_key(|id| (role(id) != Role::Data, ack_age(id))).ok_or_else(|| {
+        let target = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
+        TransferError::NoTarget(format!(
+            "{target} has not matched entry {last}, is unresponsive, or is not eligible to lead"
+        ))
+    })
+}

@@ -1,0 +1,261 @@
+//! The membership admin service on the API port of both servers. Followers respond with the leader's address.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster as wire;
+use mq_protocol::cluster::member_admin_server::{MemberAdmin, MemberAdminServer};
+use mq_protocol::headers::{self, parse_timeout};
+use mq_protocol::v2::Code;
+use mq_store::LogIndex;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+
+use crate::config::NodeId;
+use crate::error::{MemberError, TransferError};
+use crate::group::RaftGroup;
+
+/// Looks up a group by name. An empty name selects the only group.
+pub type FindGroup = Arc<dyn Fn(&str) -> Option<RaftGroup> + Send + Sync>;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time reserved for sending the response before the deadline.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Creates the service for the groups that `find` resolves.
+pub fn member_admin(find: FindGroup) -> MemberAdminServer<MemberAdminApi> {
+    MemberAdminServer::new(MemberAdminApi { find })
+}
+
+/// Handlers of the service.
+pub struct MemberAdminApi {
+    find: FindGroup,
+}
+
+/// The affected member and the index of the membership entry.
+type AdminResult = Result<(NodeId, LogIndex), AdminError>;
+
+enum AdminError {
+    Member(MemberError),
+    Transfer(TransferError),
+    NoGroup(String),
+    BadRequest(&'static str),
+}
+
+impl From<MemberError> for AdminError {
+    fn from(error: MemberError) -> Self {
+        Self::Member(error)
+    }
+}
+
+impl From<TransferError> for AdminError {
+    fn from(error: TransferError) -> Self {
+        Self::Transfer(error)
+    }
+}
+
+impl MemberAdminApi {
+    fn group(&self, name: &str) -> Result<RaftGroup, AdminError> {
+        (self.find)(name).ok_or_else(|| AdminError::NoGroup(name.to_owned()))
+    }
+}
+
+fn deadline(headers: &MetadataMap) -> Result<Instant, AdminError> {
+    let timeout = match headers.get(headers::TIMEOUT) {
+        None => DEFAULT_TIMEOUT,
+        Some(value) => {
+            let timeout = value.to_str().ok().and_then(parse_timeout);
+            timeout.ok_or(AdminError::BadRequest("invalid grpc-timeout"))?.min(MAX_TIMEOUT)
+        }
+    };
+    Ok(Instant::now() + timeout.saturating_sub(RESPONSE_MARGIN.min(timeout / 4)))
+}
+
+fn check_address(address: &str) -> Result<&str, AdminError> {
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(address),
+        _ => Err(AdminError::BadRequest("the Raft address is not host:port")),
+    }
+}
+
+fn result(code: Code, message: impl ToString, changed: bool) -> Option<wire::AdminResult> {
+    Some(wire::AdminResult { code: code as i32, message: message.to_string(), changed })
+}
+
+/// Maps an error to its code: 50002 retry at the leader, 42900 retry later, 42800 invalid in the current
+/// state, 50400 outcome unknown.
+fn error_code(error: &AdminError) -> Code {
+    let error = match error {
+        AdminError::Member(error) => error,
+        AdminError::Transfer(TransferError::NotLeader { .. } | TransferError::Stopped) => {
+            return Code::HaNotAvailable;
+        }
+        AdminError::Transfer(TransferError::NoTarget(_)) => return Code::TooManyRequests,
+        AdminError::Transfer(TransferError::Deadline) => return Code::ProxyTimeout,
+        AdminError::NoGroup(_) => return Code::NotFound,
+        AdminError::BadRequest(_) => return Code::BadRequest,
+    };
+    match error {
+        MemberError::NotLeader { .. } | MemberError::Stopped => Code::HaNotAvailable,
+        MemberError::ChangeInProgress
+        | MemberError::TargetBehind { .. }
+        | MemberError::TargetSilent { .. } => Code::TooManyRequests,
+        MemberError::NotMember { .. } => Code::NotFound,
+        MemberError::IsMember { .. }
+        | MemberError::NameInUse { .. }
+        | MemberError::TooMany { .. }
+        | MemberError::NotInvited { .. }
+        | MemberError::NotThatMember { .. }
+        | MemberError::IsVoter { .. }
+        | MemberError::IsLearner { .. }
+        | MemberError::Leads { .. }
+        | MemberError::MajorityAtRisk { .. }
+        | MemberError::Refused(_) => Code::PreconditionFailed,
+        MemberError::Unknown(_) => Code::ProxyTimeout,
+    }
+}
+
+fn respond(outcome: AdminResult) -> RpcResult<wire::MemberResponse> {
+    let (id, index) = match outcome {
+        Ok((id, index)) => (id, index.0),
+        Err(error) => {
+            let code = error_code(&error);
+            let (text, leader) = match error {
+                AdminError::Member(error) => (error.to_string(), leader_hint(error)),
+                AdminError::Transfer(error) => {
+                    let leader = match &error {
+                        TransferError::NotLeader { leader } => leader.clone(),
+                        _ => None,
+                    };
+                    (error.to_string(), leader)
+                }
+                AdminError::NoGroup(name) => (format!("no group {name:?} here"), None),
+                AdminError::BadRequest(text) => (text.to_owned(), None),
+            };
+            return Ok(Response::new(wire::MemberResponse {
+                result: result(code, text, false),
+                leader_address: leader.map(|leader| leader.api_address).unwrap_or_default(),
+                ..wire::MemberResponse::default()
+            }));
+        }
+    };
+    let result = result(Code::Ok, "OK", true);
+    Ok(Response::new(wire::MemberResponse { result, id, index, leader_address: String::new() }))
+}
+
+fn leader_hint(error: MemberError) -> Option<crate::view::LeaderInfo> {
+    match error {
+        MemberError::NotLeader { leader } => leader,
+        _ => None,
+    }
+}
+
+#[tonic::async_trait]
+impl MemberAdmin for MemberAdminApi {
+    async fn list_members(
+        &self,
+        request: Request<wire::ListMembersRequest>,
+    ) -> RpcResult<wire::ListMembersResponse> {
+        let name = request.into_inner().group;
+        let Ok(group) = self.group(&name) else {
+            let result = result(Code::NotFound, format!("no group {name:?} here"), false);
+            return Ok(Response::new(wire::ListMembersResponse { result, ..Default::default() }));
+        };
+        let status = group.status();
+        let leader = status.leader.as_ref();
+        Ok(Response::new(wire::ListMembersResponse {
+            result: result(Code::Ok, "OK", false),
+            leader_address: leader.map(|leader| leader.api_address.clone()).unwrap_or_default(),
+            group: Some(status.into_wire()),
+        }))
+    }
+
+    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::AddMemberRequest { group, node, raft_address } = request.into_inner();
+        let added = async {
+            if node.is_empty() {
+                return Err(AdminError::BadRequest("the node has no name"));
+            }
+            let added =
+                self.group(&group)?.add_learner(&node, check_address(&raft_address)?, deadline_at?).await?;
+            Ok((added.id, added.index))
+        };
+        respond(added.await)
+    }
+
+    async fn promote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::MemberRequest { group, id } = request.into_inner();
+        respond(async { Ok((id, self.group(&group)?.promote(id, deadline_at?).await?)) }.await)
+    }
+
+    async fn demote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::MemberRequest { group, id } = request.into_inner();
+        respond(async { Ok((id, self.group(&group)?.demote(id, deadline_at?).await?)) }.await)
+    }
+
+    async fn remove_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::MemberRequest { group, id } = request.into_inner();
+        respond(async { Ok((id, self.group(&group)?.remove(id, deadline_at?).await?)) }.await)
+    }
+
+    async fn update_member_address(
+        &self,
+        request: Request<wire::UpdateMemberAddressRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::UpdateMemberAddressRequest { group, id, raft_address } = request.into_inner();
+        let changed = async {
+            let index =
+                self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline_at?).await?;
+            Ok((id, index))
+        };
+        respond(changed.await)
+    }
+
+    async fn raise_feature_level(
+        &self,
+        request: Request<wire::RaiseFeatureLevelRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::RaiseFeatureLevelRequest { group, level } = request.into_inner();
+        respond(async { Ok((0, self.group(&group)?.raise_feature_level(level, deadline_at?).await?)) }.await)
+    }
+
+    async fn accept_data_loss(
+        &self,
+        request: Request<wire::MemberRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
+        let wire::MemberRequest { group, id } = request.into_inner();
+        let accepted = async {
+            let group = self.group(&group)?;
+            if group.node_id() != id {
+                return Err(AdminError::BadRequest("this node is not the member that the request names"));
+            }
+            group.accept_data_loss().await?;
+            Ok((id, LogIndex(0)))
+        };
+        respond(accepted.await)
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<wire::MemberRequest>,
+    ) -> RpcResult<wire::MemberResponse> {
+        let deadline_at = deadline(request.metadata());
+        let wire::MemberRequest { group, id } = request.into_inner();
+        let moved = async {
+            let group = self.group(&group)?;
+            group.transfer_leadership(Some(id).filter(|id| *id != 0), deadline_at?).await?;
+            let leader = group.leadership().borrow().leader.as_ref().map_or(id, |leader| leader.id);
+            Ok((leader, LogIndex(0)))
+        };
+        respond(moved.await)
+    }
+}

@@ -1,0 +1,337 @@
+//! Single-server membership changes.
+//!
+//! Each step is one entry that differs from the committed membership by at most one voter, so the old and new
+//! quorums overlap and a leader crash leaves no intermediate state. The leader validates a step against its
+//! current view and proposes it on condition that the membership has not changed since. It commits an entry
+//! of its own term first.
+
+mod add;
+mod address;
+pub(crate) mod codec;
+pub(crate) mod feature_level;
+pub(crate) mod peers_file;
+mod raise;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_protocol::feature_level::from_wire;
+use mq_store::LogIndex;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::entry::RaftPayload;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+
+use crate::config::NodeId;
+use crate::error::{Lost, MemberError};
+
+use crate::context::{Context, Running};
+use crate::types::{Members, Node, Payload, Raft};
+
+pub use add::Added;
+
+/// Maximum number of members in a group, including learners.
+pub(crate) const MEMBERS_MAX: usize = 16;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Adds a node as a learner.
+    Add(NodeId, Node),
+    Promote(NodeId),
+    Demote(NodeId),
+    Remove(NodeId),
+}
+
+type WriteResult = Result<
+    openraft::raft::ClientWriteResponse<crate::types::TypeConfig>,
+    RaftError<crate::types::TypeConfig, ClientWriteError<crate::types::TypeConfig>>,
+>;
+
+struct ReadyLeader {
+    running: Arc<Running>,
+    view: LeaderView,
+    /// Log id of the membership in `view`.
+    membership_id: Option<crate::types::LogId>,
+}
+
+/// The leader's view of the group, against which a step is validated.
+#[derive(Clone, Debug)]
+struct LeaderView {
+    me: NodeId,
+    /// The newest membership is committed.
+    committed: bool,
+    members: Members,
+    last: u64,
+    /// Match index of each member.
+    matched: BTreeMap<NodeId, u64>,
+    /// Members that recently responded to a heartbeat, including this one.
+    responsive: BTreeSet<NodeId>,
+    /// Number of entries by which a caught-up member may lag.
+    lag: u64,
+}
+
+impl LeaderView {
+    fn is_caught_up(&self, id: NodeId) -> bool {
+        let stored = self.matched.get(&id).copied().unwrap_or(0);
+        id == self.me || (self.responsive.contains(&id) && self.last.saturating_sub(stored) <= self.lag)
+    }
+
+    /// Validates `step` and returns the resulting membership.
+    fn after(&self, step: Step) -> Result<Members, MemberError> {
+        let [voters] = self.members.get_joint_config().as_slice() else {
+            return Err(MemberError::ChangeInProgress);
+        };
+        if !self.committed {
+            return Err(MemberError::ChangeInProgress);
+        }
+        let mut voters = voters.clone();
+        let mut nodes: BTreeMap<NodeId, Node> =
+            self.members.nodes().map(|(id, node)| (*id, node.clone())).collect();
+        let (Step::Add(id, _) | Step::Promote(id) | Step::Demote(id) | Step::Remove(id)) = step;
+        match (&step, nodes.contains_key(&id)) {
+            (Step::Add(_, node), true) => return Err(MemberError::IsMember { node: node.node.clone(), id }),
+            (Step::Add(..), false) | (_, true) => {}
+            (_, false) => return Err(MemberError::NotMember { id }),
+        }
+        match step {
+            Step::Add(_, node) => {
+                self.check_addition(&node.node)?;
+                // The level was raised after the node's support was checked.
+                if from_wire(node.feature_level) != feature_level::from_members(&self.members) {
+                    return Err(MemberError::ChangeInProgress);
+                }
+                nodes.insert(id, node);
+            }
+            Step::Promote(_) if !voters.insert(id) => return Err(MemberError::IsVoter { id }),
+            Step::Promote(_) => self.check_target(id)?,
+            Step::Demote(_) | Step::Remove(_) if id == self.me => return Err(MemberError::Leads { id }),
+            Step::Demote(_) if !voters.remove(&id) => return Err(MemberError::IsLearner { id }),
+            Step::Demote(_) => {}
+            Step::Remove(_) => {
+                voters.remove(&id);
+                nodes.remove(&id);
+            }
+        }
+        let (current, needed) =
+            (voters.iter().filter(|id| self.is_caught_up(**id)).count(), voters.len() / 2 + 1);
+        if current < needed {
+            return Err(MemberError::MajorityAtRisk { current, voters: voters.len(), needed });
+        }
+        Members::new(vec![voters], nodes).map_err(|e| MemberError::Refused(e.to_string()))
+    }
+
+    /// Checks that the group is not full and that no live member has this name.
+    fn check_addition(&self, name: &str) -> Result<(), MemberError> {
+        let members = self.members.nodes().count();
+        if members >= MEMBERS_MAX {
+            return Err(MemberError::TooMany { members, limit: MEMBERS_MAX });
+        }
+        let mut same_name = self.members.nodes().filter(|(_, node)| node.node == name);
+        match same_name.find(|(id, _)| self.responsive.contains(id)) {
+            Some((id, node)) => {
+                let (node, address) = (node.node.clone(), node.raft_address.clone());
+                Err(MemberError::NameInUse { node, id: *id, address })
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn check_target(&self, id: NodeId) -> Result<(), MemberError> {
+        let stored = self.matched.get(&id).copied().unwrap_or(0);
+        let behind = self.last.saturating_sub(stored);
+        if behind > self.lag {
+            return Err(MemberError::TargetBehind { id, behind, limit: self.lag });
+        }
+        if !self.responsive.contains(&id) {
+            return Err(MemberError::TargetSilent { id });
+        }
+        Ok(())
+    }
+}
+
+/// Performs membership changes on the leader.
+pub(crate) struct Reconfiguration<'a> {
+    pub cx: &'a Context,
+}
+
+impl Reconfiguration<'_> {
+    /// Returns the Raft instance and the leader's view, if this node is a ready leader.
+    fn leading(&self) -> Result<ReadyLeader, MemberError> {
+        if self.cx.stopped() {
+            return Err(MemberError::Stopped);
+        }
+        let Some(running) = self.cx.running() else { return Err(MemberError::NotLeader { leader: None }) };
+        {
+            let leadership = self.cx.leadership.borrow();
+            if !leadership.me || !leadership.ready {
+                return Err(MemberError::NotLeader { leader: leadership.leader.clone() });
+            }
+        }
+        let (timers, limits) = (&self.cx.config.timers, &self.cx.config.limits);
+        let (view, membership_id) = leader_view(
+            &running.raft,
+            self.cx.endpoint.local.me(),
+            timers.election_max * 2,
+            limits.apply_lag,
+        )
+        .ok_or_else(|| MemberError::NotLeader { leader: self.cx.leadership.borrow().leader.clone() })?;
+        Ok(ReadyLeader { running, view, membership_id })
+    }
+
+    pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
+        let ReadyLeader { running, view, membership_id } = self.leading()?;
+        let members = view.after(step.clone())?;
+        tracing::info!(group = %self.cx.config.group, ?step, %members, "changing membership");
+        let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
+        let change = running.raft.append_membership(members, Payload::blank(), [condition]);
+        self.await_write(deadline, change).await
+    }
+
+    /// Waits for a proposed entry and returns its index.
+    async fn await_write(
+        &self,
+        deadline: Instant,
+        write: impl Future<Output = WriteResult>,
+    ) -> Result<LogIndex, MemberError> {
+        match tokio::time::timeout_at(deadline.into(), write).await {
+            Ok(Ok(done)) => {
+                // The next step is decided on the metrics, which the core may publish after this response.
+                if let Some(running) = self.cx.running() {
+                    let wait = running.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
+                    wait.applied_index_at_least(Some(done.log_id.index), "membership change").await.ok();
+                }
+                Ok(LogIndex(done.log_id.index))
+            }
+            Ok(Err(RaftError::APIError(error))) => Err(self.map_write_error(error)),
+            Ok(Err(RaftError::Fatal(_))) => Err(MemberError::Unknown(Lost::Stopped)),
+            Err(_) => Err(MemberError::Unknown(Lost::Deadline)),
+        }
+    }
+
+    fn map_write_error(&self, error: ClientWriteError<crate::types::TypeConfig>) -> MemberError {
+        match error {
+            ClientWriteError::ForwardToLeader(_) => {
+                MemberError::NotLeader { leader: self.cx.leadership.borrow().leader.clone() }
+            }
+            ClientWriteError::LogEntryDiscarded(_) => MemberError::Unknown(Lost::Discarded),
+            ClientWriteError::PreconditionFailed(_)
+            | ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+            ) => MemberError::ChangeInProgress,
+            ClientWriteError::ChangeMembershipError(other) => MemberError::Refused(other.to_string()),
+        }
+    }
+}
+
+/// Returns the leader's view and the log id of its membership, or `None` if this node is not the leader.
+fn leader_view(
+    raft: &Raft,
+    me: NodeId,
+    heartbeat_timeout: Duration,
+    lag: u64,
+) -> Option<(LeaderView, Option<crate::types::LogId>)> {
+    // Clone immediately: holding the borrow would block the Raft core.
+    let metrics = raft.metrics().borrow_watched().clone();
+    let replication = metrics.replication.as_ref()?;
+    let heartbeats = metrics.heartbeat.iter().flatten();
+    let responsive =
+        heartbeats.filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() < heartbeat_timeout));
+    let stored = |(id, at): (&NodeId, &Option<crate::types::LogId>)| Some((*id, at.as_ref()?.index));
+    let membership_id = *metrics.membership_config.log_id();
+    let view = LeaderView {
+        me,
+        committed: membership_id == *metrics.committed_membership_config.log_id(),
+        members: metrics.membership_config.membership().clone(),
+        last: metrics.last_log_index.unwrap_or(0),
+        matched: replication.iter().filter_map(stored).collect(),
+        responsive: responsive.map(|(id, _)| *id).chain([me]).collect(),
+        lag,
+    };
+    Some((view, membership_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns voters 1 to `n` led by 1, plus learner 9, all caught up.
+    fn view(n: u64) -> LeaderView {
+        let ids: BTreeSet<_> = (1..=n).chain([9]).collect();
+        let nodes: BTreeMap<_, _> = ids.iter().map(|id| (*id, Node::default())).collect();
+        LeaderView {
+            me: 1,
+            committed: true,
+            members: Members::new(vec![(1..=n).collect()], nodes).expect("valid"),
+            last: 1000,
+            matched: ids.iter().map(|id| (*id, 1000)).collect(),
+            responsive: ids,
+            lag: 256,
+        }
+    }
+
+    #[test]
+    fn step_changes_exactly_one_voter() {
+        let members = view(3).after(Step::Promote(9)).expect("current");
+        assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3, 9]));
+        let members = view(3).after(Step::Demote(3)).expect("a majority stays");
+        assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
+        assert!(members.get_node(&3).is_some());
+        let members = view(3).after(Step::Remove(3)).expect("a majority stays");
+        assert!(members.get_node(&3).is_none());
+    }
+
+    #[test]
+    fn invalid_steps_are_rejected_with_specific_errors() {
+        assert_eq!(view(3).after(Step::Promote(4)), Err(MemberError::NotMember { id: 4 }));
+        assert_eq!(view(3).after(Step::Promote(2)), Err(MemberError::IsVoter { id: 2 }));
+        assert_eq!(view(3).after(Step::Demote(9)), Err(MemberError::IsLearner { id: 9 }));
+        assert_eq!(view(1).after(Step::Remove(1)), Err(MemberError::Leads { id: 1 }));
+        let behind = LeaderView { matched: BTreeMap::from([(9, 743)]), ..view(3) };
+        let result = behind.after(Step::Promote(9));
+        assert_eq!(result, Err(MemberError::TargetBehind { id: 9, behind: 257, limit: 256 }));
+        let mut silent = view(3);
+        silent.responsive.remove(&9);
+        assert_eq!(silent.after(Step::Promote(9)), Err(MemberError::TargetSilent { id: 9 }));
+        let uncommitted = LeaderView { committed: false, ..view(3) };
+        assert_eq!(uncommitted.after(Step::Remove(9)), Err(MemberError::ChangeInProgress));
+    }
+
+    #[test]
+    fn add_rejects_duplicate_id_live_name_and_full_group() {
+        let node = |name: &str| Node { node: name.into(), ..Node::default() };
+        let members = view(3).after(Step::Add(1007, node("b4"))).expect("below the limit");
+        assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3]));
+        assert!(members.get_node(&1007).is_some());
+        let result = view(3).after(Step::Add(2, node("b2")));
+        assert_eq!(result, Err(MemberError::IsMember { node: "b2".into(), id: 2 }));
+        let mut named = view(3);
+        let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, node(&format!("b{id}")))).collect();
+        named.members = Members::new(vec![(1..=3).collect()], nodes).expect("valid");
+        let result = named.after(Step::Add(1007, node("b3")));
+        assert!(matches!(result, Err(MemberError::NameInUse { id: 3, .. })), "{result:?}");
+        named.responsive.remove(&3);
+        assert!(
+            named.after(Step::Add(1007, node("b3"))).is_ok(),
+            "the old one is gone: its disk was replaced"
+        );
+        let result = view(16).after(Step::Add(1007, node("b4")));
+        assert_eq!(result, Err(MemberError::TooMany { members: 16, limit: 16 }));
+    }
+
+    #[test]
+    fn step_requires_caught_up_quorum_of_new_voters() {
+        let mut one_down = view(3);
+        one_down.responsive.remove(&3);
+        let result = one_down.after(Step::Demote(2));
+        assert_eq!(result, Err(MemberError::MajorityAtRisk { current: 1, voters: 2, needed: 2 }));
+        assert!(one_down.after(Step::Remove(3)).is_ok(), "the one that is down may go");
+        let mut two_of_five = view(5);
+        two_of_five.matched.insert(4, 1);
+        two_of_five.responsive.remove(&5);
+        let result = two_of_five.after(Step::Remove(2));
+        assert_eq!(result, Err(MemberError::MajorityAtRisk { current: 2, voters: 4, needed: 3 }));
+        assert!(two_of_five.after(Step::Remove(4)).is_ok());
+    }
+}

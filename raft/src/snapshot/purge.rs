@@ -1,0 +1,107 @@
+//! Purges the Raft log up to the retention floor, then deletes its segments.
+//!
+//! Invariants:
+//! - Nothing after the oldest retained checkpoint is purged: a restart begins there if the newest one is
+//!   corrupt.
+//! - Entries after a snapshot that is being sent are kept, and so is every byte that the transfer reads.
+//! - The newest items frame at or before the oldest checkpoint is kept, because it restores the group clock.
+//! - The purge point is durable before the log's new start offset, and that before any file is unlinked.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_store::commit_log::CommitLog;
+use mq_store::{LogIndex, StateStore, StoreError};
+
+use super::offers::NO_PINS;
+use crate::apply::{Floor, RetentionFloor};
+use crate::context::Context;
+use crate::types::Raft;
+use tokio::time::Instant;
+
+/// Interval for noticing a new checkpoint or a finished transfer.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An interrupted transfer can resume within this time.
+const STAGING_TTL: Duration = Duration::from_secs(600);
+
+/// Runs as long as this Raft instance.
+pub(crate) async fn follow(
+    cx: &Context,
+    retention: &RetentionFloor,
+    raft: Raft,
+    log: CommitLog,
+    checkpoints: Arc<StateStore>,
+) {
+    let mut floors = retention.watch();
+    let mut idle_since = Instant::now();
+    loop {
+        if let Err(error) = expire_staging(cx, &mut idle_since).await {
+            tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
+        }
+        let floor = *floors.borrow_and_update();
+        if let Some(floor) = floor
+            && let Err(error) = purge_to_floor(cx, &raft, &log, &checkpoints, floor).await
+        {
+            match error {
+                StoreError::Io { .. } => cx.fatal.raise_store(&error),
+                StoreError::Stopped => {}
+                error => tracing::error!(group = %cx.config.group, %error, "failed to purge the log"),
+            }
+        }
+        tokio::select! {
+            changed = floors.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Deletes the files of an abandoned transfer, for example after this member caught up from the log.
+async fn expire_staging(cx: &Context, idle_since: &mut Instant) -> Result<(), StoreError> {
+    let Ok(_guard) = cx.installing.try_lock() else {
+        *idle_since = Instant::now();
+        return Ok(());
+    };
+    if idle_since.elapsed() < STAGING_TTL {
+        return Ok(());
+    }
+    *idle_since = Instant::now();
+    let files = cx.files.clone();
+    let removed = tokio::task::spawn_blocking(move || mq_store::snapshot::remove_staging(&files)).await;
+    removed.unwrap_or(Err(StoreError::Stopped))
+}
+
+async fn purge_to_floor(
+    cx: &Context,
+    raft: &Raft,
+    log: &CommitLog,
+    checkpoints: &StateStore,
+    floor: Floor,
+) -> Result<(), StoreError> {
+    let Some(oldest) = checkpoints.oldest_kept() else { return Ok(()) };
+    let pinned = cx.endpoint.offers.needed().unwrap_or(NO_PINS);
+    let upto = floor.upto.min(oldest.index).min(pinned.upto);
+    if log.purged().is_none_or(|purged| purged.index < upto) {
+        purge(raft, upto).await;
+    }
+    let (offset, log) = (floor.offset.min(pinned.offset), log.clone());
+    // Usually there is nothing to delete; avoid the disk read for the newest items frame.
+    if log.droppable_below(offset).is_none() {
+        return Ok(());
+    }
+    let dropped = tokio::task::spawn_blocking(move || match log.last_items(Some(oldest.index))? {
+        Some(newest) => log.drop_below(offset.min(newest.offset)),
+        None => Ok(()),
+    });
+    dropped.await.unwrap_or(Err(StoreError::Stopped))
+}
+
+/// Requests a purge. openraft purges only entries that a known snapshot covers and no replication stream
+/// reads, so this may take several rounds. Errors mean that Raft stopped, which is reported elsewhere.
+async fn purge(raft: &Raft, upto: LogIndex) {
+    use openraft::async_runtime::watch::WatchReceiver;
+    let known = raft.metrics().borrow_watched().snapshot.map(|id| id.index);
+    if known.is_none_or(|known| known < upto.0) {
+        raft.trigger().snapshot().await.ok();
+    }
+    raft.trigger().purge_log(upto.0).await.ok();
+}
