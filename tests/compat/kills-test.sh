@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # All cells of the official clients while the leader dies again and again:
-#   client/compat/kills-test.sh BINARIES [CELLS]
+#   tests/compat/kills-test.sh BINARIES [CELLS]
 # The node that leads the broker group is killed with SIGKILL every COMPAT_KILL_EVERY seconds (default 7) and started again; all
 # clients come through a node that lives on. A cell counts when it passed and the leader died in its middle: cells that no kill
 # met run again, at most COMPAT_ROUNDS times (default 50). Prints what failed; kills.py judges.
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
-#              MATRIX          file for the matrix of a run of all clients and cells (make matrices: docs/compatibility-kills.md)
+#              MATRIX          file for the matrix of a run of all clients and cells (make matrices: docs/reference/compatibility-failover.md)
 set -euo pipefail
-bin=${1:?usage: client/compat/kills-test.sh BINARIES [CELLS]}
+bin=${1:?usage: tests/compat/kills-test.sh BINARIES [CELLS]}
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cells=${2:-}
 read -ra clients <<<"${COMPAT_CLIENTS:-python node java go rust}"

@@ -103,7 +103,7 @@ def judge(folder, client, kills):
 def document(cells, outcomes, reruns):
     """The matrix of a whole run, without times and dates."""
     text = ["# Official clients while the leader dies", "",
-            "Written by `client/compat/kills-test.sh` (`make matrices`). Each cell as in compatibility.md, and the leader was killed with SIGKILL in its",
+            "Written by `tests/compat/kills-test.sh` (`make matrices`). Each cell as in compatibility.md, and the leader was killed with SIGKILL in its",
             "middle. Clients come through a node that lives on. Everything may take as long as an answer that died with its leader takes to come",
             "again, its invisible time. A poll that its leader's death ends early is no failure. Java goes to the leader itself: a receive, an ack or an end",
             "of a transaction that broke off is an error that its application sees, who does the same again: such a cell runs again, too.", "",

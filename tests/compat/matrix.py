@@ -20,7 +20,7 @@ FURTHER = {"slow_route": ["node"]}
 # Check 19: a push consumer of Python is there at once, or after 10 s when it misses its settings. Under 2 s on a machine
 # that does nothing else (make long: COMPAT_STARTUP_MS); else 30 cells and three clients at a time have to start.
 STARTUP_MS_MAX = {("python", "push"): int(os.environ.get("COMPAT_STARTUP_MS", 5000))}
-# RB-142: from the first send that is confirmed again until a consumer receives again.
+# From the first send that is confirmed again until a consumer receives again.
 RECEIVES_AGAIN_S_MAX = 10
 
 
@@ -82,7 +82,7 @@ def judge_tls(folder):
 
 
 def judge_node_down(folder):
-    """RB-51: each client that ran cells has also started, sent and received while a node was down."""
+    """Each client that ran cells has also started, sent and received while a node was down."""
     problems = []
     for client in CLIENTS:
         if (folder / f"cells-{client}.jsonl").exists():
@@ -176,8 +176,8 @@ def document(cells, results_and_tls, leader, everything, golden_file):
     golden = {(c["client"], c["cell"]): c["result"] for c in golden_file["cells"]}
     theirs = {row["client"]: row for row in golden_file["failover"]}
     text = ["# Compatibility of the official RocketMQ 5 clients", ""]
-    text += ["Written by `make matrices` (`client/compat/test.sh`); what each cell must show: `client/compat/README.md`. *lacks*: the client has no such",
-             "feature. RocketMQ's own results are from the same programs (`client/compat/golden/`).", ""]
+    text += ["Written by `make matrices` (`tests/compat/test.sh`); what each cell must show: `tests/compat/README.md`. *lacks*: the client has no such",
+             "feature. RocketMQ's own results are from the same programs (`tests/compat/golden/`).", ""]
     text += table(cells, results, golden)
     secure = [MARKS[tls[client]] if client in tls else "lacks" if client == "rust" else "green, see above" for client in CLIENTS]
     text += ["| with TLS | " + " | ".join(secure) + " | green |"]
@@ -186,8 +186,8 @@ def document(cells, results_and_tls, leader, everything, golden_file):
              "`tx_commit` with a certificate of an authority of the test's own. Rust's crate has a switch, but no usable TLS behind it.", "",
              "Several addresses as access point: Java. Python and Go name all of them as one host (`:authority`, with TLS the server name),",
              "which HTTP/2 and TLS implementations that check it refuse: give them one address, or a name or virtual address of all nodes.",
-             "Node and Rust know one address anyway (`docs/adr/0045`).",
-             "", "The same cells while the leader is killed in the middle of each: compatibility-kills.md.",
+             "Node and Rust know one address anyway.",
+             "", "The same cells while the leader is killed in the middle of each: compatibility-failover.md.",
              "", "## Where RocketMQ fails or is late", ""]
     text += differences()
     text += ["", "## The leader is killed (SIGKILL) while a client sends and two of its consumers receive", "",

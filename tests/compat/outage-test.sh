@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# RB-11: all links of clients are blocked for a while; their producers and consumers go on by themselves within 30 s of the
+# All links of clients are blocked for a while; their producers and consumers go on by themselves within 30 s of the
 # end of that, and everything that was confirmed is received.
-#   client/compat/outage-test.sh BINARIES [SECONDS]    needs root: clients and nodes have networks of their own
+#   tests/compat/outage-test.sh BINARIES [SECONDS]    needs root: clients and nodes have networks of their own
 # Environment: COMPAT_CLIENTS  which clients (default: python)
 set -euo pipefail
-bin=$(cd "${1:?usage: client/compat/outage-test.sh BINARIES [SECONDS]}" && pwd)
+bin=$(cd "${1:?usage: tests/compat/outage-test.sh BINARIES [SECONDS]}" && pwd)
 seconds=${2:-8}
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 if [ "${OUTAGE_INSIDE:-}" != 1 ]; then

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# The official clients against a three-node cluster:  client/compat/test.sh BINARIES [CELLS]
+# The official clients against a three-node cluster:  tests/compat/test.sh BINARIES [CELLS]
 # 1. all clients side by side, each through another node, Java and Go with TLS: the cells of the matrix; then some of them with
 #    TLS by Python and Node, which check the certificate. A follower is killed before these; when it has been down for 10 s,
-#    each client starts anew through a node that lives, sends and receives (RB-51);
+#    each client starts anew through a node that lives, sends and receives;
 # 2. all clients at once with a producer, a simple and a push consumer each; the leader is killed with SIGKILL meanwhile;
 # 3. the same, and all six processes are killed at once and started again.
-# Prints what failed; writes the matrix to MATRIX when that is set (make matrices: docs/compatibility.md).
+# Prints what failed; writes the matrix to MATRIX when that is set (make matrices: docs/reference/compatibility.md).
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
 #              COMPAT_KILLS=N  part 2 N times, each with the leader of the time (default 1)
 #              COMPAT_SECONDS, COMPAT_RATE  how long and how many messages a second each client sends in parts 2 and 3
 # The clients are installed into COMPAT_CACHE (default ~/.cache/rocketmq-compat), outside of the checkout.
 set -euo pipefail
-bin=${1:?usage: client/compat/test.sh BINARIES [CELLS]}
+bin=${1:?usage: tests/compat/test.sh BINARIES [CELLS]}
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cells=${2:-}
 read -ra clients <<<"${COMPAT_CLIENTS:-python node java go rust}"
