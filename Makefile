@@ -1,7 +1,7 @@
 # The work is done by deploy/setup.sh, deploy/cluster.sh and .ci/stages.
 
 SHELL := bash
-# Sourced by each recipe, because it depends on what setup has installed.
+# Sourced by each recipe, because it depends on the tools that setup installs.
 WITH_ENV := . deploy/build-env.sh &&
 
 FILE ?= Cargo.lock
@@ -14,11 +14,11 @@ help:
 	@echo "make release            optimised binaries (make build: debug binaries)"
 	@echo "make test [STAGES=...]  everything that CI runs (stages: $$(bash .ci/stages --list))"
 	@echo "make check              formatting, linters, documentation and Rust tests"
-	@echo "make fix                formats, and applies what clippy can"
-	@echo "make long               full inputs, piece by piece; goes on where it was interrupted"
-	@echo "make matrices           runs the official clients and rewrites docs/compatibility*.md"
-	@echo "make setup              installs or names what the tests need"
-	@echo "make down               stops what 'make demo' or deploy/cluster.sh left running here"
+	@echo "make fix                formats the code and applies clippy's fixes"
+	@echo "make long               long-running tests; resumes after an interruption"
+	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
+	@echo "make setup              installs the test dependencies, or lists the missing ones"
+	@echo "make down               stops the clusters that 'make demo' or deploy/cluster.sh started here"
 
 setup:
 	@bash deploy/setup.sh

@@ -8,38 +8,40 @@
 #   deploy/cluster.sh start NODE|all            start what is not running
 #   deploy/cluster.sh restart NODE|all          TERM, then start
 #   deploy/cluster.sh rolling-restart           all nodes, one by one, leaders last; waits until each is in sync
-#   deploy/cluster.sh add-node NODE             a further name server (n4 ...) or broker (b4 ...): settings, start, into its
-#                                               group, a vote as soon as it has the log
+#   deploy/cluster.sh add-node NODE             start a new name server (n4 ...) or broker (b4 ...), add it to its groups,
+#                                               and promote it to voter once it has caught up
 #   deploy/cluster.sh replace-node OLD [NEW]    NEW takes the place of OLD, which is stopped then; without NEW: OLD itself
-#                                               comes back with an empty data folder under a new number
+#                                               comes back with an empty data directory and a new id
 #   deploy/cluster.sh logs [NODE] [-f]          last lines of the logs
 #   deploy/cluster.sh endpoints                 addresses for clients, brokers' APIs and name servers, as NAME=value
 #   deploy/cluster.sh demo [FILE] [--hold]      the demonstration (make demo FILE=...); --hold: leave it running
-#   deploy/cluster.sh down [--purge]            stop everything; --purge removes the folder, too
+#   deploy/cluster.sh down [--purge]            stop everything; --purge removes the directory, too
 #
-# Options: --dir DIR        folder of the cluster (default ./cluster-data)
+# Options: --dir DIR        cluster directory (default ./cluster-data)
 #          --port-base N    first of 120 ports, or "auto" for a free range (default: RocketMQ's ports, + 1000 per node)
 #          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
-#          --set KEY=VALUE  a further setting of the brokers; may be repeated
+#          --groups A,B     broker groups; every broker is a member of each (default broker-a)
+#          --set KEY=VALUE  an extra setting of the brokers; may be repeated
 #          --network A.B.C  node i listens on A.B.C.i instead of 127.0.0.1; needs --port-base with a number
 #          --enter COMMAND  starts a node as COMMAND NODE PROGRAM ARGUMENT...; it must end in exec
-#          --bin DIR        folder of the binaries (default $CARGO_TARGET_DIR/debug, else release)
+#          --bin DIR        directory of the binaries (default $CARGO_TARGET_DIR/debug, else release)
 #          --wait SECONDS   how long up, start and restart (per node: rolling-restart, replace-node) wait for leaders (default 60; 0: not at all)
 # Options except --dir, --bin and --wait are fixed when the cluster is created; a different value is rejected later.
 # A node keeps the --bin that it was last started with.
 #
 # A process is known by its recorded pid and start time, never by its name.
-# Exit status: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader, 10 answered, but unhealthy.
+# Exit status: 0 done, 1 failed, 2 invalid usage, 3 not found, 4 no leader, 10 reachable but unhealthy.
 set -euo pipefail
 
-readonly GROUP=broker-a CLUSTER=local
-# The nodes, kept in the folder: some may come and go. The first ones of a group are its members at its birth.
+readonly CLUSTER=local
+BROKER_GROUPS=broker-a
+# The nodes, kept in the directory: some may come and go. The first ones of a group are its members at its birth.
 NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3"
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 # Entries that a member in sync may lack under load.
 readonly LAG_MAX=64
 
-dir=./cluster-data port_base="" timers="" bin="" network="" enter="" wait_s=60
+dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" wait_s=60
 sets=() given=" "
 json=false hold=false follow=false purge=false signal=KILL file=""
 
@@ -132,7 +134,7 @@ free_port_base() {
 }
 
 # Settings of a node; `true` behind it: one that waits to be added. It lists the others, too: if it is ever started with an
-# empty folder and without `join`, they tell it that it was wiped, and it forms no group of its own.
+# empty directory and without `join`, they tell it that it was wiped, and it forms no group of its own.
 name_settings() {
   local n separator="" listed=$NAME_NODES
   case " $listed " in *" $1 "*) ;; *) listed+=" $1" ;; esac
@@ -148,7 +150,7 @@ name_settings() {
 }
 
 broker_settings() {
-  local b separator="" listed=$BROKER_NODES
+  local b group listed=$BROKER_NODES
   case " $listed " in *" $1 "*) ;; *) listed+=" $1" ;; esac
   printf 'cluster = "%s"\nnode = "%s"\ndata = "%s"\nadvertise = "%s"\n' "$CLUSTER" "$1" "$dir/$1/data" "$(host "$1")"
   printf 'client_listen = "%s"\nadmin_listen = "%s"\napi_listen = "%s"\nraft_listen = "%s"\nmetrics_listen = "%s"\njoin = %s\n\n' \
@@ -156,16 +158,18 @@ broker_settings() {
     "${2:-false}"
   # shellcheck disable=SC2086 # the lists of nodes are words
   printf '[name]\nmembers = ["%s"]\n\n' "$(joined '", "' api $NAME_NODES)"
-  printf '[[broker.group]]\nname = "%s"\nmembers = [' "$GROUP"
-  for b in $listed; do
-    printf '%s\n  { node = "%s", raft = "%s", api = "%s", client = "%s" }' "$separator" "$b" \
-      "$(address "$b" raft)" "$(address "$b" api)" "$(address "$b" client)"
-    separator=,
+  for group in ${BROKER_GROUPS//,/ }; do
+    printf '[[broker.group]]\nname = "%s"\nmembers = [\n' "$group"
+    for b in $listed; do
+      printf '  { node = "%s", raft = "%s", api = "%s", client = "%s" },\n' "$b" \
+        "$(address "$b" raft)" "$(address "$b" api)" "$(address "$b" client)"
+    done
+    printf ']\n\n'
   done
-  printf ',\n]\n\n[timers]\nprofile = "%s"\n' "$TIMERS"
+  printf '[timers]\nprofile = "%s"\n' "$TIMERS"
 }
 
-binary_folder() {
+binary_directory() {
   local candidate profile
   if [ -n "$bin" ] && [ ! -x "$bin/mqbroker" ]; then fail $NOT_FOUND "--bin $bin: no mqbroker in that directory"; fi
   for profile in debug release; do
@@ -174,23 +178,23 @@ binary_folder() {
       if [ -n "$candidate" ] && [ -x "$candidate/mqbroker" ]; then (cd "$candidate" && pwd); return 0; fi
     done
   done
-  fail $NOT_FOUND "no binaries found (mqbroker); build them with 'make build' or name their folder with --bin"
+  fail $NOT_FOUND "no binaries found (mqbroker); build them with 'make build' or name their directory with --bin"
 }
 
 create() {
   local node parent
   parent=$(dirname "$dir")
-  [ -d "$parent" ] || fail $NOT_FOUND "folder $parent does not exist"
+  [ -d "$parent" ] || fail $NOT_FOUND "directory $parent does not exist"
   if [ -d "$dir" ] && [ -n "$(ls -A "$dir")" ]; then
-    fail $FAILED "$dir is neither empty nor the folder of a cluster"
+    fail $FAILED "$dir is not empty and holds no cluster"
   fi
   case $(cd "$parent" && pwd)/$dir in
     *[\"\\]*) fail $USAGE "--dir $dir: the path must not contain a double quote or a backslash" ;;
   esac
-  BIN=$(binary_folder)
+  BIN=$(binary_directory)
   mkdir -p "$dir"
   dir=$(cd "$dir" && pwd)
-  PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter
+  PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter BROKER_GROUPS=${groups:-$BROKER_GROUPS}
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
   for node in $NAME_NODES $BROKER_NODES; do mkdir -p "$dir/$node"; done
   for node in $NAME_NODES; do name_settings "$node" >"$dir/$node/config.toml"; done
@@ -199,10 +203,10 @@ create() {
   keep
 }
 
-# Writes down what the folder's cluster is.
+# Writes down what the directory's cluster is.
 keep() {
   {
-    printf 'NAME_NODES=%q\nBROKER_NODES=%q\n' "$NAME_NODES" "$BROKER_NODES"
+    printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -225,12 +229,13 @@ load() {
   local pair
   [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
   require_unchanged --timers "$timers" "$TIMERS"
+  require_unchanged --groups "$groups" "$BROKER_GROUPS"
   require_unchanged --network "$network" "${NETWORK:-}"
   require_unchanged --enter "$enter" "${ENTER:-}"
   for pair in ${sets[@]+"${sets[@]}"}; do
     [[ " ${BROKER_SETS[*]:-} " == *" $pair "* ]] || require_unchanged --set "$pair" "${BROKER_SETS[*]:-}"
   done
-  if [ -n "$bin" ]; then BIN=$(binary_folder); fi
+  if [ -n "$bin" ]; then BIN=$(binary_directory); fi
 }
 
 # Prints the nodes that NODE means.
@@ -440,8 +445,7 @@ in_sync() {
   local node lag leads
   healthy || return 1
   members_of "${1:0:1}" >"$dir/members"
-  # shellcheck disable=SC2046 # the nodes are words
-  [ "$(wc -l <"$dir/members")" -eq "$(set -- $(nodes_like "$1"); printf '%s' $#)" ] || return 1
+  [ "$(wc -l <"$dir/members")" -eq $(($(nodes_like "$1" | wc -w) * $(group_options "$1" | wc -w))) ] || return 1
   while read -r node lag leads; do
     case $lag in "" | *[!0-9]*) return 1 ;; esac
     [ "$lag" -le $LAG_MAX ] || return 1
@@ -460,8 +464,8 @@ await_sync() {
 # The nodes of NODE's kind.
 nodes_like() { case $1 in n*) printf '%s' "$NAME_NODES" ;; *) printf '%s' "$BROKER_NODES" ;; esac; }
 
-# How mqadmin is told NODE's group.
-group_of() { case $1 in n*) printf -- '--nameServers' ;; *) printf -- '--brokerName %s' "$GROUP" ;; esac; }
+# Prints one mqadmin option for each Raft group of NODE.
+group_options() { case $1 in n*) echo --nameServers ;; *) echo "--brokerName=${BROKER_GROUPS//,/ --brokerName=}" ;; esac; }
 
 # Settings and a process for a node that waits to be added.
 launch_joining() {
@@ -495,6 +499,7 @@ admin_until() {
 }
 
 command_add_node() {
+  local group
   load
   new_node "$1"
   launch_joining "$1"
@@ -502,10 +507,10 @@ command_add_node() {
     say "$1 waits to be added to its group: mqadmin addMember"
     return 0
   fi
-  # shellcheck disable=SC2046 # an option and its value
-  admin_until addMember $(group_of "$1") --node "$1" --raftAddr "$(address "$1" raft)"
-  # shellcheck disable=SC2046
-  admin_until promoteMember $(group_of "$1") --member "$1"
+  for group in $(group_options "$1"); do
+    admin_until addMember "$group" --node "$1" --raftAddr "$(address "$1" raft)"
+    admin_until promoteMember "$group" --member "$1"
+  done
   case $1 in n*) NAME_NODES+=" $1" ;; *) BROKER_NODES+=" $1" ;; esac
   keep
   name_servers_changed
@@ -521,14 +526,14 @@ name_servers_changed() {
   done
 }
 
-# The id of a node in its group, the oldest one when the name is there twice.
+# member_id NODE GROUP_OPTION: prints the node's id in that group, the oldest one if the name appears twice
 member_id() {
-  # shellcheck disable=SC2046
-  mqadmin memberList $(group_of "$1") | awk -v node="$1" 'NR > 1 && $2 == node { print $1; exit }'
+  mqadmin memberList "$2" | awk -v node="$1" 'NR > 1 && $2 == node { print $1; exit }'
 }
 
 command_replace_node() {
-  local old=$1 new=${2:-$1} id nodes
+  local old=$1 new=${2:-$1} group nodes
+  local -A ids
   load
   nodes=$(resolve "$old")
   [ "$nodes" = "$old" ] || fail $USAGE "replace-node takes one node, not '$old'"
@@ -536,15 +541,18 @@ command_replace_node() {
     [ "${new:0:1}" = "${old:0:1}" ] || fail $USAGE "$new is of another kind than $old"
     new_node "$new"
   elif alive "$old"; then
-    fail $FAILED "$old is running: stop it first, and empty its data folder"
+    fail $FAILED "$old is running: stop it first, and empty its data directory"
   elif [ -d "$dir/$old/data" ] && [ -n "$(ls -A "$dir/$old/data")" ]; then
     fail $FAILED "$dir/$old/data is not empty: 'start $old' takes it as it is, only an empty one needs this"
   fi
-  id=$(member_id "$old")
-  [ -n "$id" ] || fail $NOT_FOUND "$old is no member of its group"
+  for group in $(group_options "$old"); do
+    ids[$group]=$(member_id "$old" "$group")
+    [ -n "${ids[$group]}" ] || fail $NOT_FOUND "$old is not a member of its group ($group)"
+  done
   launch_joining "$new"
-  # shellcheck disable=SC2046
-  admin_until replaceMember $(group_of "$old") --old "$id" --node "$new" --raftAddr "$(address "$new" raft)" --within "${wait_s}s"
+  for group in $(group_options "$old"); do
+    admin_until replaceMember "$group" --old "${ids[$group]}" --node "$new" --raftAddr "$(address "$new" raft)" --within "${wait_s}s"
+  done
   if [ "$new" != "$old" ]; then
     case $old in
       n*) NAME_NODES=$(renamed "$old" "$new" "$NAME_NODES") ;;
@@ -566,7 +574,7 @@ rolling_restart() {
   local letter=$1 left=" $2 " node leader
   while [ -n "${left// /}" ]; do
     leader=$(leader_among "$letter")
-    for node in $left; do [ "$node" = "$leader" ] || break; done
+    for node in $left; do grep -qx "$node" <<<"$leader" || break; done
     await_sync "$node"
     say "$node: restart"
     stop_nodes "$node"
@@ -614,7 +622,7 @@ command_demo() {
   if $hold; then arguments+=(--hold); fi
   if [ -n "$port_base" ]; then arguments+=(--port-base "$port_base"); fi
   if [ -n "$timers" ]; then arguments+=(--timers "$timers"); fi
-  bin=$(binary_folder)
+  bin=$(binary_directory)
   exec "$bin/mqjepsen" demo --dir "$dir" --bin "$bin" "${arguments[@]}" ${file:+--file "$file"}
 }
 
@@ -631,6 +639,7 @@ while [ $# -gt 0 ]; do
     --port-base) port_base=$(value "$@"); shift ;;
     --timers) timers=$(value "$@"); shift ;;
     --set) sets+=("$(value "$@")"); shift ;;
+    --groups) groups=$(value "$@"); shift ;;
     --network) network=$(value "$@"); shift ;;
     --enter) enter=$(value "$@"); shift ;;
     --bin) bin=$(value "$@"); shift ;;
@@ -674,6 +683,7 @@ case $port_base in 0*) port_base=$((10#$port_base)) ;; esac
 octet='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
 [[ -z $network || $network =~ ^$octet\.$octet\.$octet$ ]] ||
   fail $USAGE "--network takes three numbers from 0 to 255 without leading zeros, not '$network'"
+[[ -z $groups || $groups =~ ^[A-Za-z0-9_-]+(,[A-Za-z0-9_-]+)*$ ]] || fail $USAGE "--groups takes names separated by commas, not '$groups'"
 [ -n "$dir" ] || fail $USAGE "--dir must not be empty"
 for pair in ${sets[@]+"${sets[@]}"}; do
   [[ $pair == ?*=* ]] || fail $USAGE "--set takes KEY=VALUE, not '$pair'"
@@ -681,7 +691,7 @@ done
 for option in $given; do
   case $command:$option in
     kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow) ;;
-    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--network | demo:--enter)
+    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--groups | demo:--network | demo:--enter)
       fail $USAGE "$command does not take $option (deploy/cluster.sh --help)" ;;
     prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait)
       say "warning: --wait has no effect on $command" >&2 ;;

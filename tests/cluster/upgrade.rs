@@ -1,0 +1,294 @@
+//! Rolling upgrade from the previous release, under load. See `tests/README.md`.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread::{JoinHandle, sleep};
+use std::time::Duration;
+
+use mq_tests::{
+    Background, Cluster, CommandExt, assert_exactly_once, bin_dir, bin_dir_from, command, wait_until,
+};
+use serde_json::Value;
+
+use crate::{array, raft_groups};
+
+const OLD_LEVEL: u64 = 1;
+const NEW_LEVEL: u64 = 2;
+const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
+const INVISIBLE_SECONDS: u64 = 10;
+
+/// About ten messages per second on one topic. It runs `mqadmin`, so that the old client is tested too.
+struct Traffic {
+    topic: &'static str,
+    producer: Background,
+    consumer: Background,
+    feeder: JoinHandle<()>,
+    sent: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+}
+
+impl Traffic {
+    fn start(cluster: &Cluster, topic: &'static str, producer: &Path, consumer: &Path) -> Self {
+        let (group, options) =
+            if topic.starts_with("fifo") { ("ordered", "--message-group account") } else { ("workers", "") };
+        let send = format!("send --topic {topic} {options}");
+        let receive =
+            format!("receive --topic {topic} --group {group} --follow --invisible {INVISIBLE_SECONDS}s");
+        let mut producer = cluster.spawn_admin(producer, &format!("producer-{topic}"), &send);
+        let consumer = cluster.spawn_admin(consumer, &format!("consumer-{topic}"), &receive);
+        let (sent, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let (mut input, counter, stopped) = (producer.take_stdin(), Arc::clone(&sent), Arc::clone(&stop));
+        let feeder = std::thread::spawn(move || {
+            while !stopped.load(SeqCst) && writeln!(input, "{}", counter.fetch_add(1, SeqCst) + 1).is_ok() {
+                sleep(Duration::from_millis(100));
+            }
+        });
+        Self { topic, producer, consumer, feeder, sent, stop }
+    }
+
+    fn received(&self) -> Vec<u64> {
+        self.consumer.stdout().lines().map(|line| line.parse().expect("the body is not a number")).collect()
+    }
+
+    fn assert_complete(&self, received: &[u64]) {
+        println!("checking {}", self.topic);
+        assert_exactly_once(received, self.sent.load(SeqCst));
+        assert!(!self.topic.starts_with("fifo") || received.is_sorted(), "{} was reordered", self.topic);
+    }
+}
+
+struct Upgrade {
+    traffic: Vec<Traffic>,
+    /// Created with the old binaries, so `cluster.admin` runs the old `mqadmin`.
+    cluster: Cluster,
+    old: PathBuf,
+    new: PathBuf,
+    steps: u32,
+}
+
+impl Upgrade {
+    fn start(old: &Path, new: &Path) -> Self {
+        let cluster = Cluster::builder().bin(old).timers("lan").broker_groups(&BROKER_GROUPS).prepare();
+        for node in cluster.nodes() {
+            cluster.edit_config(&node, |config| config.replace("127.0.0.1", "localhost"));
+        }
+        cluster.start_all();
+        let mut upgrade = Self { traffic: Vec::new(), cluster, old: old.into(), new: new.into(), steps: 0 };
+        upgrade.wait_in_sync();
+        let cluster = &upgrade.cluster;
+        for topic in ["normal-old", "normal-new"] {
+            cluster.admin("topic create --queues 4 --topic").arg(topic).run();
+        }
+        for (topic, group) in ["fifo-a", "fifo-b", "fifo-c"].into_iter().zip(BROKER_GROUPS) {
+            cluster
+                .admin(&format!("topic create -t {topic} --type FIFO --queues 1 --broker-group {group}"))
+                .run();
+        }
+        for group in ["workers", "ordered --ordered", "audit"] {
+            cluster.admin(&format!("group create --group {group}")).run();
+        }
+        upgrade.traffic = vec![
+            Traffic::start(cluster, "normal-old", old, old),
+            Traffic::start(cluster, "normal-new", new, new),
+            Traffic::start(cluster, "fifo-a", old, old),
+            Traffic::start(cluster, "fifo-b", old, new),
+            Traffic::start(cluster, "fifo-c", new, old),
+        ];
+        upgrade
+    }
+
+    fn new_admin(&self, args: &str) -> assert_cmd::Command {
+        self.cluster.admin_from(&self.new, args)
+    }
+
+    /// Returns whether the cluster is healthy and `condition` holds for all four Raft groups.
+    fn all_groups(&self, condition: impl Fn(&Value) -> bool) -> bool {
+        self.cluster.admin("status").try_json().is_some_and(|status| {
+            let groups = raft_groups(&status);
+            groups.len() == 4 && groups.into_iter().all(condition)
+        })
+    }
+
+    fn wait_in_sync(&self) {
+        let caught_up = |member: &Value| member["lag"].as_u64().is_some_and(|lag| lag <= 64);
+        wait_until("all members have caught up", || {
+            self.all_groups(|group| array(&group["members"]).iter().all(caught_up))
+        });
+    }
+
+    /// Restarts the nodes one at a time from the binaries in `bin`.
+    fn restart(&self, bin: &Path, nodes: &[&str]) {
+        for node in nodes {
+            self.cluster.stop(node);
+            self.cluster.start_node(node, Some(bin));
+            self.wait_in_sync();
+        }
+    }
+
+    /// Makes the name server and the broker with this number the leaders of all groups.
+    fn lead(&self, number: u32) {
+        wait_until(&format!("n{number} and b{number} are the leaders"), || {
+            // The old release rejects a transfer to the current leader, so only the resulting state counts.
+            let _ = self.cluster.admin(&format!("transferLeader --nameServers --member n{number}")).output();
+            for group in BROKER_GROUPS {
+                let _ =
+                    self.cluster.admin(&format!("transfer --broker-group {group} --to b{number}")).output();
+            }
+            self.all_groups(|group| {
+                group["leader"].as_str().is_some_and(|l| l.ends_with(&number.to_string()))
+            })
+        });
+    }
+
+    /// Kills the nodes with this number while they are the leaders. The others must serve the load alone.
+    fn kill_leaders(&self, number: u32) {
+        self.lead(number);
+        let (name_server, broker) = (format!("n{number}"), format!("b{number}"));
+        self.cluster.kill(&[&name_server, &broker]);
+        self.wait_for_progress();
+        let put = format!("kv put --namespace failover --key node --value {number}");
+        wait_until("the name servers accept writes", || self.cluster.admin(&put).ok().is_ok());
+        self.cluster.start_node(&name_server, None);
+        self.cluster.start_node(&broker, None);
+    }
+
+    /// Waits until every consumer has received a message that is sent a second from now.
+    fn wait_for_progress(&self) {
+        let targets: Vec<_> = self.traffic.iter().map(|traffic| traffic.sent.load(SeqCst) + 10).collect();
+        for (traffic, target) in self.traffic.iter().zip(targets) {
+            wait_until(&format!("message {target} of {} arrives", traffic.topic), || {
+                assert!(!traffic.feeder.is_finished(), "the producer of {} exited", traffic.topic);
+                traffic.received().contains(&target)
+            });
+        }
+    }
+
+    fn verify(&self) {
+        self.cluster.admin("verify").run();
+        self.new_admin("verify").run();
+    }
+
+    /// Asserts that the cluster is healthy, accepts metadata changes, serves the load and has equal replicas.
+    fn end_step(&mut self, description: &str) {
+        self.wait_in_sync();
+        self.steps += 1;
+        let put = format!("kv put --namespace steps --key {0} --value {0}", self.steps);
+        wait_until("a key is written", || self.cluster.admin(&put).ok().is_ok());
+        let create = format!("topic create --topic step-{} --queues 1", self.steps);
+        wait_until("a topic is created", || self.new_admin(&create).ok().is_ok());
+        self.wait_for_progress();
+        self.verify();
+        wait_until("the new mqadmin reports a healthy cluster", || self.new_admin("status").ok().is_ok());
+        println!("ok: {description}");
+    }
+
+    fn wait_for_level(&self, level: u64) {
+        wait_until(&format!("all groups report feature level {level}"), || {
+            self.new_admin("feature-level show").try_json().is_some_and(|levels| {
+                let groups = array(&levels["groups"]);
+                groups.len() == 4 && groups.iter().all(|group| group["level"] == level)
+            })
+        });
+    }
+
+    /// Asserts that raising the level fails with one of `blockers` in the error, and changes no group.
+    fn assert_raise_rejected(&self, blockers: &[&str], reason: &str) {
+        let error = self.new_admin("feature-level raise").exits(5, reason);
+        assert!(blockers.iter().any(|node| error.contains(node)), "none of {blockers:?} is named: {error}");
+        self.wait_for_level(OLD_LEVEL);
+    }
+
+    fn assert_old_version_rejects_data(&self) {
+        self.cluster.stop("n1");
+        self.cluster.stop("b1");
+        for (node, program) in [("n1", "mqnamesrv"), ("b1", "mqbroker")] {
+            let mut server = command(self.old.join(program), "--config");
+            server.arg(self.cluster.path(node, "config.toml")).exits(1, "malformed role 1001");
+            self.cluster.start_node(node, Some(&self.new));
+        }
+    }
+
+    /// Every send and ack must have succeeded, so each message must have been received exactly once.
+    fn finish(mut self) {
+        self.traffic.iter().for_each(|traffic| traffic.stop.store(true, SeqCst));
+        for traffic in &mut self.traffic {
+            assert!(traffic.producer.wait().success(), "{}: a send failed", traffic.topic);
+            wait_until("all messages arrive", || {
+                traffic.received().len() as u64 >= traffic.sent.load(SeqCst)
+            });
+        }
+        // A lost ack shows only after the invisible duration.
+        sleep(Duration::from_secs(INVISIBLE_SECONDS + 3));
+        for mut traffic in std::mem::take(&mut self.traffic) {
+            assert!(traffic.consumer.is_running(), "the consumer of {} exited", traffic.topic);
+            assert_eq!(traffic.consumer.stderr(), "", "{}: a receive or an ack failed", traffic.topic);
+            traffic.assert_complete(&traffic.received());
+            let (topic, count) = (traffic.topic, traffic.sent.load(SeqCst));
+            let stored =
+                self.new_admin(&format!("receive -t {topic} --group audit --max {count} --wait 15s")).run();
+            traffic
+                .assert_complete(&stored.lines().map(|n| n.parse().expect("a number")).collect::<Vec<_>>());
+        }
+        for step in 1..=self.steps {
+            let value = self.cluster.admin(&format!("kv get --namespace steps --key {step}")).run();
+            assert_eq!(value.trim_end(), step.to_string());
+            self.cluster.admin(&format!("topic route --topic step-{step}")).run();
+        }
+        self.verify();
+        self.cluster.nodes().iter().for_each(|node| self.cluster.stop(node));
+        for (path, log) in self.cluster.logs() {
+            assert!(!log.contains("panicked at"), "a panic is logged in {}", path.display());
+        }
+    }
+}
+
+#[test]
+#[ignore = "long; needs the previous release in MQ_OLD_BIN"]
+fn rolling_upgrade_from_the_previous_release() {
+    let (old, new) = (bin_dir_from("MQ_OLD_BIN"), bin_dir());
+    let old_level = format!("level {OLD_LEVEL}");
+    let mut upgrade = Upgrade::start(&old, &new);
+    upgrade.end_step("all nodes run the old release");
+
+    upgrade.lead(3);
+    upgrade.restart(&new, &["n1", "b1"]);
+    upgrade.lead(3);
+    upgrade.end_step("old leaders, one new follower");
+    upgrade.kill_leaders(3);
+    upgrade.end_step("old leaders killed");
+    upgrade.lead(1);
+    upgrade.end_step("new leaders, two old followers");
+    upgrade.assert_raise_rejected(&["n2", "n3", "b2", "b3"], &old_level);
+    upgrade.kill_leaders(1);
+    upgrade.end_step("new leaders killed, two old followers");
+
+    upgrade.lead(1);
+    upgrade.restart(&old, &["n1", "b1"]);
+    upgrade.lead(1);
+    upgrade.end_step("n1 and b1 rolled back and leading");
+    upgrade.restart(&new, &["n1", "b1", "n2", "b2"]);
+    upgrade.lead(3);
+    upgrade.end_step("old leaders, two new followers");
+    upgrade.assert_raise_rejected(&["n3", "b3"], &old_level);
+    upgrade.kill_leaders(2);
+    upgrade.lead(2);
+    upgrade.end_step("new leaders killed, one old follower");
+    upgrade.restart(&new, &["n3"]);
+    upgrade.assert_raise_rejected(&["b3"], &old_level);
+    upgrade.cluster.stop("b3");
+    upgrade.assert_raise_rejected(&["b3"], "");
+    upgrade.cluster.start_node("b3", Some(&new));
+    upgrade.end_step("all nodes upgraded");
+
+    upgrade.wait_for_level(OLD_LEVEL);
+    upgrade.new_admin("feature-level raise").run();
+    upgrade.wait_for_level(NEW_LEVEL);
+    upgrade.kill_leaders(3);
+    upgrade.end_step("feature level raised, leaders killed");
+    upgrade.wait_for_level(NEW_LEVEL);
+    upgrade.assert_old_version_rejects_data();
+    upgrade.end_step("the old version rejects the new data and leaves it intact");
+    upgrade.finish();
+}
