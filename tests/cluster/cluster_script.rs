@@ -149,8 +149,9 @@ fn signals_reach_only_the_recorded_processes() {
     for pid in pids {
         assert!(matches!(process_state(pid), 'Z' | 'X'), "process {pid} is still running");
     }
-    cluster.admin("dump --no-frames --data").arg(cluster.path("n1", "data")).exits(0, "family=groups");
-    cluster.admin("dump --no-frames --data").arg(cluster.path("b2", "data")).exits(0, "family=topics");
+    for (node, family) in [("n1", "family=groups"), ("b2", "family=topics")] {
+        cluster.admin("dump --data").arg(cluster.path(node, "data")).arg("--no-frames").exits(0, family);
+    }
     let status = cluster.script("status").output().expect("status");
     assert!(matches!(status.status.code(), Some(4 | 10)), "{status:?}");
     assert!(String::from_utf8_lossy(&status.stdout).contains("dead"), "{status:?}");
