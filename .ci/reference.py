@@ -77,10 +77,10 @@ def command_sections(bin_dir: Path, command: list[str], inherited: set[str]) -> 
     options = {" ".join(entry.split()) for entry in entries if entry.startswith("  ")}
     kept = [entry for entry in entries if " ".join(entry.split()) not in inherited]
     text = "\n".join("\n" + entry if re.match(r"[A-Z][\w ]*:(\n|$)", entry) else entry for entry in kept)
-    text = re.sub(r" +$", "", text.removesuffix("\n\nOptions:"), flags=re.M)
+    text = re.sub(r" +$", "", text.removesuffix("\n\nOptions:"), flags=re.MULTILINE)
     yield f"{'##' if len(command) == 1 else '###'} {' '.join(command)}\n\n```text\n{text}\n```"
     for listing in (entry for entry in entries if entry.startswith("Commands:")):
-        for name in re.findall(r"^  (?!help )(\S+)", listing, re.M):
+        for name in re.findall(r"^  (?!help )(\S+)", listing, re.MULTILINE):
             yield from command_sections(bin_dir, [*command, name], inherited | options)
 
 
@@ -89,8 +89,10 @@ def cli_page(bin_dir: Path) -> list[str]:
     programs = ("mqbroker", "mqnamesrv", "mqadmin", "mqjepsen")
     return [
         "# Command line",
-        "The `--help` of every command. An option that a parent command lists is not repeated.\n"
-        "See also [input formats](input.md) and [exit codes](errors.md#exit-codes).",
+        (
+            "The `--help` of every command. An option that a parent command lists is not repeated.\n"
+            "See also [input formats](input.md) and [exit codes](errors.md#exit-codes)."
+        ),
         *(section for program in programs for section in command_sections(bin_dir, [program], set())),
     ]
 
@@ -98,13 +100,13 @@ def cli_page(bin_dir: Path) -> list[str]:
 def settings(source: str, struct: str, prefix: str = "") -> Iterator[tuple[str, str]]:
     """Yields the key and doc comment of each setting in a struct and its nested sections."""
     pattern = r"#\[serde\(deny_unknown_fields[^\n]*\n(?:#[^\n]*\n)*pub(?:\(\w+\))? struct %s \{\n(.*?)\n\}"
-    body = re.findall(pattern % struct, source, re.S)[0]
+    body = re.findall(pattern % struct, source, re.DOTALL)[0]
     field = r"((?:^ {4}///.*\n)*)(?:^ {4}#\[.*\n)*^ {4}pub(?:\(\w+\))? (\w+): (.*),$"
-    for comment, name, rust_type in re.findall(field, body, re.M):
+    for comment, name, rust_type in re.findall(field, body, re.MULTILINE):
         inner = re.findall(r"\w+", rust_type)[-1]
         description = re.sub(r"\[(`[^`]+`)\](\([^)]*\))?", r"\1", " ".join(comment.replace("///", "").split()))
         is_list = rust_type.startswith("Vec<")
-        is_section = re.search(pattern % inner, source, re.S) is not None
+        is_section = re.search(pattern % inner, source, re.DOTALL) is not None
         if is_list or not is_section:
             yield prefix + name, description
         if is_section:
@@ -115,16 +117,18 @@ def configuration_page(admin: list[str]) -> list[str]:
     """Returns the blocks of the configuration reference."""
     blocks = [
         "# Configuration",
-        "Every setting of `mqbroker` and `mqnamesrv`. A key `a.b` is `b` under `[a]` in the TOML file, `MQ_A_B` in the\n"
-        'environment and `--set a.b=VALUE` on the command line. Durations and sizes also accept strings such as `"30s"` and\n'
-        '`"64MiB"`. See [Server settings](input.md#server-settings) for precedence and [Deploy](../operations/deploy.md) for examples.',
+        (
+            "Every setting of `mqbroker` and `mqnamesrv`. A key `a.b` is `b` under `[a]` in the TOML file, `MQ_A_B` in the\n"
+            'environment and `--set a.b=VALUE` on the command line. Durations and sizes also accept strings such as `"30s"` and\n'
+            '`"64MiB"`. See [Server settings](input.md#server-settings) for precedence and [Deploy](../operations/deploy.md) for examples.'
+        ),
     ]
     for title, (crate, _) in SERVERS.items():
         rows = list(settings(sources(crate, "node", "raft", "runtime"), "Config"))
         if crate == "broker":
             # Guards the source parser: it must find every key that a running broker reports.
             config = json.loads(run(*admin, "getBrokerConfig", "--json"))[0]["toml"]
-            reported = set(re.findall(r"^(\w+) = ", config, re.M))
+            reported = set(re.findall(r"^(\w+) = ", config, re.MULTILINE))
             if missing := reported - {key.rpartition(".")[2] for key, _ in rows}:
                 sys.exit(f"error: settings not found in the source: {sorted(missing)}")
         blocks += [f"## {title}", table(("Key", "Description"), *((f"`{key}`", text) for key, text in rows))]
@@ -151,8 +155,10 @@ def metrics_page(directory: Path, admin: list[str]) -> list[str]:
     run(*admin, "group", "create", "--group", "reference")
     blocks = [
         "# Metrics",
-        "Both servers export OpenMetrics text at `/metrics` on `metrics_listen`. A labelled metric appears once it has a\n"
-        "sample. [Monitoring](../operations/monitoring.md) explains which ones to alert on.",
+        (
+            "Both servers export OpenMetrics text at `/metrics` on `metrics_listen`. A labelled metric appears once it has a\n"
+            "sample. [Monitoring](../operations/monitoring.md) explains which ones to alert on."
+        ),
     ]
     for title, (crate, node_prefix) in SERVERS.items():
         source = sources(crate)
@@ -183,12 +189,12 @@ def metrics_page(directory: Path, admin: list[str]) -> list[str]:
 
 def prose(page: Path) -> str:
     """Returns a page without its fenced code blocks."""
-    return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.M | re.S)
+    return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
 def anchors(page: Path) -> set[str]:
     """Returns the anchors that GitHub derives from a page's headings."""
-    headings = re.findall(r"^#+ (.*)", prose(page), re.M)
+    headings = re.findall(r"^#+ (.*)", prose(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
