@@ -33,7 +33,9 @@ CONDITIONAL_METRICS = {
 def run(*command: str | Path) -> str:
     """Returns the output of a command, which does not see the caller's RaftMQ settings or terminal width."""
     env = {key: value for key, value in os.environ.items() if not re.match("MQ_|NAMESRV_ADDR$|COLUMNS$", key)}
-    result = subprocess.run(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    result = subprocess.run(
+        command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
     if result.returncode:
         sys.exit(f"error: {' '.join(map(str, command))} exited with {result.returncode}\n{result.stderr}")
     return result.stdout
