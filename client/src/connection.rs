@@ -17,7 +17,7 @@ use crate::error::Cause;
 /// Addresses known at the same time. They come from servers' answers, so there is a bound.
 const NODES_MAX: usize = 256;
 /// A second connection is made when the first one carries this many calls.
-const CALLS_PER_CONNECTION: usize = 2;
+const REQUESTS_PER_CONNECTION: usize = 2;
 /// Bytes of one answer that are in flight towards us before we read them.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
@@ -38,7 +38,7 @@ struct Node {
 
 #[derive(Debug, Default)]
 struct Slot {
-    calls: AtomicUsize,
+    in_flight: AtomicUsize,
     /// Held while connecting, so that one attempt serves everybody who waits.
     state: tokio::sync::Mutex<SlotState>,
 }
@@ -71,10 +71,10 @@ impl Pool {
     pub(crate) async fn lease(&self, address: &str) -> Result<Lease, Cause> {
         let node = self.node(address);
         let slot = node.least_busy();
-        node.slots[slot].calls.fetch_add(1, Ordering::Relaxed);
-        let counted = Counted { node, slot };
-        let (channel, generation) = self.channel(&counted.node, slot).await?;
-        let node = counted.hand_over();
+        node.slots[slot].in_flight.fetch_add(1, Ordering::Relaxed);
+        let guard = InFlightGuard { node, slot };
+        let (channel, generation) = self.channel(&guard.node, slot).await?;
+        let node = guard.into_node();
         Ok(Lease { channel, node, slot, generation })
     }
 
@@ -84,7 +84,7 @@ impl Pool {
             return Arc::clone(node);
         }
         if nodes.len() >= NODES_MAX {
-            nodes.retain(|_, node| node.slots.iter().any(|slot| slot.calls.load(Ordering::Relaxed) > 0));
+            nodes.retain(|_, node| node.slots.iter().any(|slot| slot.in_flight.load(Ordering::Relaxed) > 0));
         }
         let slots = (0..self.connections_per_node).map(|_| Slot::default()).collect();
         let node = Arc::new(Node { address: address.to_owned(), slots });
@@ -93,13 +93,13 @@ impl Pool {
     }
 
     async fn channel(&self, node: &Node, slot: usize) -> Result<(Channel, u64), Cause> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut state = node.slots[slot].state.lock().await;
         if let Some(channel) = &state.channel {
             return Ok((channel.clone(), state.generation));
         }
         if let Some((when, cause)) = &state.failure
-            && *when >= asked
+            && *when >= requested_at
         {
             return Err(cause.clone());
         }
@@ -121,28 +121,28 @@ impl Pool {
 
 impl Node {
     fn least_busy(&self) -> usize {
-        let calls = |slot: &Slot| slot.calls.load(Ordering::Relaxed) / CALLS_PER_CONNECTION;
-        (0..self.slots.len()).min_by_key(|slot| calls(&self.slots[*slot])).unwrap_or(0)
+        let in_flight = |slot: &Slot| slot.in_flight.load(Ordering::Relaxed) / REQUESTS_PER_CONNECTION;
+        (0..self.slots.len()).min_by_key(|slot| in_flight(&self.slots[*slot])).unwrap_or(0)
     }
 }
 
 /// Gives the count back when the caller stops waiting for the connection.
-struct Counted {
+struct InFlightGuard {
     node: Arc<Node>,
     slot: usize,
 }
 
-impl Counted {
-    fn hand_over(self) -> Arc<Node> {
+impl InFlightGuard {
+    fn into_node(self) -> Arc<Node> {
         let node = Arc::clone(&self.node);
-        node.slots[self.slot].calls.fetch_add(1, Ordering::Relaxed);
+        node.slots[self.slot].in_flight.fetch_add(1, Ordering::Relaxed);
         node
     }
 }
 
-impl Drop for Counted {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.node.slots[self.slot].calls.fetch_sub(1, Ordering::Relaxed);
+        self.node.slots[self.slot].in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -160,25 +160,25 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.node.slots[self.slot].calls.fetch_sub(1, Ordering::Relaxed);
+        self.node.slots[self.slot].in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 async fn connect(address: &str, timeout: Duration) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| chain(&error))?
+        .map_err(|error| error_chain(&error))?
         .tcp_nodelay(true)
         .connect_timeout(timeout)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     match tokio::time::timeout(timeout, endpoint.connect()).await {
-        Ok(connected) => connected.map_err(|error| chain(&error)),
+        Ok(connected) => connected.map_err(|error| error_chain(&error)),
         Err(_) => Err(format!("no connection within {} ms", timeout.as_millis())),
     }
 }
 
 /// An error with its sources: the outermost text alone says little.
-pub(crate) fn chain(error: &dyn Error) -> String {
+pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
@@ -204,7 +204,7 @@ mod tests {
         let pool = Pool::new(Duration::from_millis(200), 2);
         let cause = pool.lease(&address).await.expect_err("nobody listens");
         assert!(matches!(cause, Cause::Connect { .. }), "{cause}");
-        assert_eq!(pool.node(&address).slots[0].calls.load(Ordering::Relaxed), 0);
+        assert_eq!(pool.node(&address).slots[0].in_flight.load(Ordering::Relaxed), 0);
     }
 
     #[test]

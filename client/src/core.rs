@@ -15,16 +15,16 @@ use tonic::transport::Channel;
 
 use crate::connection::Pool;
 use crate::error::Cause;
-use crate::group::{Leader, Member, Sighting};
+use crate::broker_group::{Leader, Member, LeaderProbe};
 use crate::identity::Identity;
-use crate::outcome::{code, status_of};
-use crate::pursuit::{MessagingClient, status_text};
+use crate::response::{code, status_of};
+use crate::leader_request::{MessagingClient, status_text};
 use crate::route::Routes;
 
 /// Longest message that is accepted from a server: a body, its properties and room to spare.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The next address is asked after this long without an answer from the one before.
-const STAGGER: Duration = Duration::from_millis(150);
+const HEDGE_DELAY: Duration = Duration::from_millis(150);
 
 #[derive(Debug)]
 pub(crate) struct Core {
@@ -61,81 +61,81 @@ impl Core {
     }
 
     /// Takes over what a name server says of all of them.
-    pub(crate) fn learn(&self, named: &[String]) {
-        self.name_servers.learn(named);
+    pub(crate) fn update_name_servers(&self, addresses: &[String]) {
+        self.name_servers.learn(addresses);
     }
 
     pub(crate) fn messaging(&self, channel: Channel) -> MessagingClient {
-        MessagingClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        MessagingClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// A call to one address. An error says whether the request can have left.
-    pub(crate) async fn call<T, F, R>(
+    pub(crate) async fn rpc<T, F, R>(
         &self,
         address: &str,
         timeout: Duration,
-        call: F,
-    ) -> Result<T, CallError>
+        rpc: F,
+    ) -> Result<T, RpcError>
     where
         F: FnOnce(Channel) -> R,
         R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let started = tokio::time::Instant::now();
         let lease = match tokio::time::timeout(timeout, self.pool.lease(address)).await {
-            Ok(lease) => lease.map_err(CallError::NeverSent)?,
-            Err(_) => return Err(CallError::NeverSent(Cause::Deadline { after: timeout })),
+            Ok(lease) => lease.map_err(RpcError::NotSent)?,
+            Err(_) => return Err(RpcError::NotSent(Cause::Deadline { after: timeout })),
         };
-        match tokio::time::timeout_at(started + timeout, call(lease.channel.clone())).await {
+        match tokio::time::timeout_at(started + timeout, rpc(lease.channel.clone())).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(CallError::NotServed),
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(RpcError::Unimplemented),
             Ok(Err(status)) => {
                 lease.discard();
-                Err(CallError::Lost(Cause::Transport {
+                Err(RpcError::NoResponse(Cause::Transport {
                     address: address.to_owned(),
                     reason: status_text(&status),
                 }))
             }
             Err(_) => {
                 lease.discard();
-                Err(CallError::Lost(Cause::Deadline { after: timeout }))
+                Err(RpcError::NoResponse(Cause::Deadline { after: timeout }))
             }
         }
     }
 
     /// Asks addresses one after the other, the next one early when an answer is slow; the first answer counts.
-    pub(crate) async fn first_of<'a, T, F, R>(&self, addresses: &'a [String], call: F) -> Result<T, CallError>
+    pub(crate) async fn first_success<'a, T, F, R>(&self, addresses: &'a [String], rpc: F) -> Result<T, RpcError>
     where
         F: Fn(&'a str) -> R,
-        R: Future<Output = Result<T, CallError>>,
+        R: Future<Output = Result<T, RpcError>>,
     {
         let start = self.preferred.load(Ordering::Relaxed);
         let mut order = (0..addresses.len()).map(|i| (start + i) % addresses.len());
         let mut running = FuturesUnordered::new();
-        let mut last = CallError::NeverSent(Cause::Closed);
-        let begin = |index: usize| {
-            let call = call(&addresses[index]);
-            async move { (index, call.await) }
+        let mut last_error = RpcError::NotSent(Cause::Closed);
+        let start_request = |index: usize| {
+            let rpc = rpc(&addresses[index]);
+            async move { (index, rpc.await) }
         };
         if let Some(index) = order.next() {
-            running.push(begin(index));
+            running.push(start_request(index));
         }
         while !running.is_empty() {
             let next = tokio::select! {
-                answer = running.next() => match answer {
-                    Some((index, Ok(answer))) => {
+                response = running.next() => match response {
+                    Some((index, Ok(response))) => {
                         self.preferred.store(index, Ordering::Relaxed);
-                        return Ok(answer);
+                        return Ok(response);
                     }
-                    Some((_, Err(error))) => { last = last.or_rather(error); order.next() }
+                    Some((_, Err(error))) => { last_error = last_error.most_informative(error); order.next() }
                     None => None,
                 },
-                () = tokio::time::sleep(STAGGER), if order.len() > 0 => order.next(),
+                () = tokio::time::sleep(HEDGE_DELAY), if order.len() > 0 => order.next(),
             };
             if let Some(index) = next {
-                running.push(begin(index));
+                running.push(start_request(index));
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// What one broker says about a broker group.
@@ -144,61 +144,61 @@ impl Core {
         api_address: &str,
         group: &str,
         timeout: Duration,
-    ) -> Result<Sighting, CallError> {
+    ) -> Result<LeaderProbe, RpcError> {
         let request = cluster::GetStatusRequest { group: group.to_owned() };
         let request = self.identity.request(request, timeout);
         let status = self
-            .call(api_address, timeout, |channel| async move {
+            .rpc(api_address, timeout, |channel| async move {
                 BrokerAdminClient::new(channel).get_status(request).await
             })
             .await?;
         let found = status.groups.iter().find(|status| status.group == group);
-        Ok(found.map_or(Sighting { leader: None, is_itself: false, members: Vec::new() }, sighting))
+        Ok(found.map_or(LeaderProbe { leader: None, from_leader: false, members: Vec::new() }, probe))
     }
 
     /// All broker groups that the cluster's name servers, or the brokers given, know of.
-    pub(crate) async fn cluster(&self, timeout: Duration) -> Vec<(String, Sighting)> {
+    pub(crate) async fn cluster(&self, timeout: Duration) -> Vec<(String, LeaderProbe)> {
         let name_servers = self.name_servers();
         if !name_servers.is_empty() {
-            let answer = self.first_of(&name_servers, |address| self.registered(address, timeout)).await;
-            if let Ok(groups) = answer {
+            let response = self.first_success(&name_servers, |address| self.groups_from_name_server(address, timeout)).await;
+            if let Ok(groups) = response {
                 return groups;
             }
         }
-        let answers = self.brokers.iter().map(|address| self.hosted(address, timeout));
-        futures::future::join_all(answers).await.into_iter().flatten().flatten().collect()
+        let responses = self.brokers.iter().map(|address| self.groups_from_broker(address, timeout));
+        futures::future::join_all(responses).await.into_iter().flatten().flatten().collect()
     }
 
-    async fn registered(
+    async fn groups_from_name_server(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<Vec<(String, Sighting)>, CallError> {
+    ) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
         let request = self.identity.request(cluster::GetClusterRequest {}, timeout);
-        let answer = self
-            .call(address, timeout, |channel| async move {
+        let response = self
+            .rpc(address, timeout, |channel| async move {
                 RegistryClient::new(channel).get_cluster(request).await
             })
             .await?;
-        self.learn(&answer.name_servers);
-        let groups = answer.groups.into_iter();
+        self.update_name_servers(&response.name_servers);
+        let groups = response.groups.into_iter();
         Ok(groups
             .map(|group| {
                 let leader = leader_of(group.leader_id, group.term, &group.members);
                 let members = group.members.iter().filter_map(Member::from_status).collect();
-                (group.broker_group, Sighting { leader, is_itself: false, members })
+                (group.broker_group, LeaderProbe { leader, from_leader: false, members })
             })
             .collect())
     }
 
-    async fn hosted(&self, address: &str, timeout: Duration) -> Result<Vec<(String, Sighting)>, CallError> {
+    async fn groups_from_broker(&self, address: &str, timeout: Duration) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
         let request = self.identity.request(cluster::GetStatusRequest { group: String::new() }, timeout);
-        let answer = self
-            .call(address, timeout, |channel| async move {
+        let response = self
+            .rpc(address, timeout, |channel| async move {
                 BrokerAdminClient::new(channel).get_status(request).await
             })
             .await?;
-        Ok(answer.groups.iter().map(|group| (group.group.clone(), sighting(group))).collect())
+        Ok(response.groups.iter().map(|group| (group.group.clone(), probe(group))).collect())
     }
 
     /// Queues of a topic by one node, or the node's refusal.
@@ -207,21 +207,21 @@ impl Core {
         address: &str,
         topic: &v2::Resource,
         timeout: Duration,
-    ) -> Result<Result<Vec<v2::MessageQueue>, Cause>, CallError> {
+    ) -> Result<Result<Vec<v2::MessageQueue>, Cause>, RpcError> {
         let request =
             v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: Some(endpoints(address)) };
         let request = self.identity.request(request, timeout);
-        let answer =
-            self.call(address, timeout, |channel| async move {
+        let response =
+            self.rpc(address, timeout, |channel| async move {
                 self.messaging(channel).query_route(request).await
             })
             .await?;
-        let (status, message) = status_of(answer.status.as_ref());
+        let (status, message) = status_of(response.status.as_ref());
         match status {
-            code::OK => Ok(Ok(answer.message_queues)),
+            code::OK => Ok(Ok(response.message_queues)),
             // The node itself cannot tell now: another one may.
             50_000.. | ..=19_999 => {
-                Err(CallError::Lost(Cause::Status { code: status, message, reason: None }))
+                Err(RpcError::NoResponse(Cause::Status { code: status, message, reason: None }))
             }
             status => Ok(Err(Cause::Status { code: status, message, reason: None })),
         }
@@ -246,20 +246,20 @@ impl Core {
 
 /// Why a call to one address gave nothing.
 #[derive(Debug, Clone)]
-pub(crate) enum CallError {
+pub(crate) enum RpcError {
     /// Nothing left this client.
-    NeverSent(Cause),
+    NotSent(Cause),
     /// The node does not offer this call.
-    NotServed,
+    Unimplemented,
     /// The request left, and no answer came.
-    Lost(Cause),
+    NoResponse(Cause),
 }
 
-impl CallError {
+impl RpcError {
     pub(crate) fn cause(self, address: &str) -> Cause {
         match self {
-            Self::NeverSent(cause) | Self::Lost(cause) => cause,
-            Self::NotServed => Cause::Transport {
+            Self::NotSent(cause) | Self::NoResponse(cause) => cause,
+            Self::Unimplemented => Cause::Transport {
                 address: address.to_owned(),
                 reason: "it does not offer this call; administration is at a name server's 9876 and a broker's 10911".into(),
             },
@@ -267,18 +267,18 @@ impl CallError {
     }
 
     /// The one of two errors that says more: an unanswered call over an unopened connection.
-    fn or_rather(self, other: Self) -> Self {
+    fn most_informative(self, other: Self) -> Self {
         match (&self, &other) {
-            (Self::Lost(_), Self::NeverSent(_)) => self,
+            (Self::NoResponse(_), Self::NotSent(_)) => self,
             _ => other,
         }
     }
 }
 
-fn sighting(status: &cluster::GroupStatus) -> Sighting {
-    Sighting {
+fn probe(status: &cluster::GroupStatus) -> LeaderProbe {
+    LeaderProbe {
         leader: leader_of(status.leader_id, status.term, &status.members),
-        is_itself: status.leader_id != 0 && status.leader_id == status.node_id && status.state == "leader",
+        from_leader: status.leader_id != 0 && status.leader_id == status.node_id && status.state == "leader",
         members: status.members.iter().filter_map(Member::from_status).collect(),
     }
 }

@@ -27,12 +27,12 @@ mod connection;
 mod consumer;
 mod core;
 mod error;
-mod group;
+mod broker_group;
 mod identity;
 mod message;
-mod outcome;
+mod response;
 mod producer;
-mod pursuit;
+mod leader_request;
 mod route;
 
 pub use client::{Client, ClientBuilder};

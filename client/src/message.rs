@@ -323,7 +323,7 @@ mod tests {
         );
     }
 
-    fn refused(message: &Message) -> Field {
+    fn rejected(message: &Message) -> Field {
         match message.check() {
             Err(InvalidMessage::Text(invalid)) => invalid.field,
             other => panic!("{other:?}"),
@@ -332,16 +332,16 @@ mod tests {
 
     #[test]
     fn names_and_values_are_checked() {
-        assert_eq!(refused(&Message::new("de mo", "x")), Field::Topic);
-        assert_eq!(refused(&message().namespace("a%b")), Field::Namespace);
-        assert_eq!(refused(&message().tag("a|b")), Field::Tag);
-        assert_eq!(refused(&message().tag("  ")), Field::Tag);
-        assert_eq!(refused(&message().key("a\nb")), Field::Key);
-        assert_eq!(refused(&message().property("TAGS", "x")), Field::PropertyKey);
-        assert_eq!(refused(&message().property("p", "a\nb")), Field::PropertyValue);
-        assert_eq!(refused(&message().property("p", "v".repeat(PROPERTY_BYTES_MAX))), Field::Properties);
+        assert_eq!(rejected(&Message::new("de mo", "x")), Field::Topic);
+        assert_eq!(rejected(&message().namespace("a%b")), Field::Namespace);
+        assert_eq!(rejected(&message().tag("a|b")), Field::Tag);
+        assert_eq!(rejected(&message().tag("  ")), Field::Tag);
+        assert_eq!(rejected(&message().key("a\nb")), Field::Key);
+        assert_eq!(rejected(&message().property("TAGS", "x")), Field::PropertyKey);
+        assert_eq!(rejected(&message().property("p", "a\nb")), Field::PropertyValue);
+        assert_eq!(rejected(&message().property("p", "v".repeat(PROPERTY_BYTES_MAX))), Field::Properties);
         let many = (0..=PROPERTIES_MAX).fold(message(), |message, i| message.property(format!("p{i}"), "v"));
-        assert_eq!(refused(&many), Field::Properties);
+        assert_eq!(rejected(&many), Field::Properties);
     }
 
     #[test]

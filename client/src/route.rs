@@ -1,6 +1,6 @@
 //! Which broker groups hold a topic: a cache in front of the name servers.
 //!
-//! A route is used until it is [`ROUTE_AGE`] old and refreshed beside the calls after that; a leader's change needs
+//! A route is used until it is [`ROUTE_TTL`] old and refreshed beside the calls after that; a leader's change needs
 //! no new route (see `group.rs`), a topic's move does.
 
 use std::collections::HashMap;
@@ -14,15 +14,15 @@ use tokio::time::Instant;
 
 use crate::core::{Core, address_of};
 use crate::error::Cause;
-use crate::group::{BrokerGroup, Leader, Member};
-use crate::outcome::code;
+use crate::broker_group::{BrokerGroup, Leader, Member};
+use crate::response::code;
 
 /// A route older than this is refreshed when it is used.
-const ROUTE_AGE: Duration = Duration::from_secs(30);
+const ROUTE_TTL: Duration = Duration::from_secs(30);
 /// Time for one node's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before all addresses are asked again.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Topics kept; beyond that the cache starts anew.
 const TOPICS_MAX: usize = 10_000;
 /// Broker groups kept.
@@ -34,7 +34,7 @@ pub(crate) struct Route {
     pub(crate) groups: Vec<RouteGroup>,
     fetched: Instant,
     /// Spreads calls over the groups.
-    turn: AtomicUsize,
+    cursor: AtomicUsize,
     refreshing: AtomicBool,
 }
 
@@ -50,14 +50,14 @@ impl Route {
     /// The next queue that takes messages, in turn over the groups and over each group's queues.
     pub(crate) fn next_writable(&self) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable: Vec<_> = self.groups.iter().filter(|group| !group.writable.is_empty()).collect();
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let group = writable.get(turn.checked_rem(writable.len())?)?;
-        let queue = group.writable.get((turn / writable.len()) % group.writable.len())?;
+        let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
+        let group = writable.get(cursor.checked_rem(writable.len())?)?;
+        let queue = group.writable.get((cursor / writable.len()) % group.writable.len())?;
         Some((&group.group, *queue))
     }
 
     /// The queue of a message group, as brokers choose it.
-    pub(crate) fn of_message_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
+    pub(crate) fn queue_for_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable = self.groups.iter().filter(|group| !group.writable.is_empty());
         let group = writable.max_by_key(|group| placement::rank(&group.group.name, message_group))?;
         let queue = placement::queue_of_message_group(message_group, group.writable.len().try_into().ok()?);
@@ -76,7 +76,7 @@ pub(crate) struct Routes {
     topics: Mutex<HashMap<TopicKey, Arc<Route>>>,
     groups: Mutex<HashMap<String, Arc<BrokerGroup>>>,
     /// Held while asking: one question serves everybody who waits.
-    asking: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 impl Routes {
@@ -119,34 +119,34 @@ impl Core {
         deadline: Instant,
     ) -> Result<Arc<Route>, Cause> {
         if let Some(route) = self.routes.cached(topic) {
-            if route.fetched.elapsed() >= ROUTE_AGE && !route.refreshing.swap(true, Ordering::Relaxed) {
+            if route.fetched.elapsed() >= ROUTE_TTL && !route.refreshing.swap(true, Ordering::Relaxed) {
                 let (core, topic) = (Arc::clone(self), topic.clone());
                 crate::spawn("route-refresh", async move { core.refresh_route(&topic).await });
             }
             return Ok(route);
         }
-        let mut last = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
+        let mut last_error = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
         while Instant::now() < deadline {
-            let asked = async {
-                let _one = self.routes.asking.lock().await;
+            let fetch = async {
+                let _guard = self.routes.fetch_lock.lock().await;
                 match self.routes.cached(topic) {
                     Some(route) => Ok(Ok(route)),
                     None => self.fetch(topic).await,
                 }
             };
-            match tokio::time::timeout_at(deadline, asked).await {
-                Ok(Ok(answer)) => return answer,
-                Ok(Err(cause)) => last = cause,
+            match tokio::time::timeout_at(deadline, fetch).await {
+                Ok(Ok(response)) => return response,
+                Ok(Err(cause)) => last_error = cause,
                 Err(_) => break,
             }
-            tokio::time::sleep_until(deadline.min(Instant::now() + PAUSE)).await;
+            tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
         }
-        Err(Cause::NoRoute { topic: topic.name.clone(), reason: last.to_string() })
+        Err(Cause::NoRoute { topic: topic.name.clone(), reason: last_error.to_string() })
     }
 
     /// Asks for a route again, unless somebody does already; what is known stays when nobody answers.
     pub(crate) async fn refresh_route(&self, topic: &v2::Resource) {
-        if let Ok(_one) = self.routes.asking.try_lock() {
+        if let Ok(_guard) = self.routes.fetch_lock.try_lock() {
             // Nobody answers or the topic is refused: the next call finds out; the old route serves until then.
             let _ = self.fetch(topic).await;
         }
@@ -158,41 +158,41 @@ impl Core {
     /// One round over the addresses. The outer error is worth another round, the inner one is a verdict.
     async fn fetch(&self, topic: &v2::Resource) -> Result<Result<Arc<Route>, Cause>, Cause> {
         let addresses: Vec<String> = self.name_servers().iter().chain(&self.brokers).cloned().collect();
-        let ask = |address| self.query_route(address, topic, ANSWER_TIMEOUT);
-        let (queues, cluster) = tokio::join!(self.first_of(&addresses, ask), self.cluster(ANSWER_TIMEOUT));
-        for (name, sighting) in cluster {
+        let query = |address| self.query_route(address, topic, READ_TIMEOUT);
+        let (queues, cluster) = tokio::join!(self.first_success(&addresses, query), self.cluster(READ_TIMEOUT));
+        for (name, probe) in cluster {
             let group = self.routes.group(&name);
-            group.set_members(sighting.members);
-            if let Some(leader) = sighting.leader {
-                group.learn(&leader, sighting.is_itself);
+            group.set_members(probe.members);
+            if let Some(leader) = probe.leader {
+                group.update_leader(&leader, probe.from_leader);
             }
         }
         let first = addresses.first().map_or("", String::as_str);
-        let verdict = match queues.map_err(|error| error.cause(first))? {
+        let result = match queues.map_err(|error| error.cause(first))? {
             // A topic made just now is known to its brokers before the name servers hear of it.
             Err(cause) if cause.code() == Some(code::TOPIC_NOT_FOUND) => {
                 let members = self.routes.members();
-                match self.first_of(&members, |address| self.found_route(address, topic)).await {
+                match self.first_success(&members, |address| self.require_route(address, topic)).await {
                     Ok(queues) => Ok(queues),
                     Err(_) => Err(cause),
                 }
             }
-            verdict => verdict,
+            result => result,
         };
-        Ok(verdict.map(|queues| self.adopt(topic, &queues)))
+        Ok(result.map(|queues| self.cache_route(topic, &queues)))
     }
 
     /// A route, or an error when this node has none.
-    async fn found_route(
+    async fn require_route(
         &self,
         address: &str,
         topic: &v2::Resource,
-    ) -> Result<Vec<v2::MessageQueue>, crate::core::CallError> {
-        let verdict = self.query_route(address, topic, ANSWER_TIMEOUT).await?;
-        verdict.map_err(crate::core::CallError::Lost)
+    ) -> Result<Vec<v2::MessageQueue>, crate::core::RpcError> {
+        let result = self.query_route(address, topic, READ_TIMEOUT).await?;
+        result.map_err(crate::core::RpcError::NoResponse)
     }
 
-    fn adopt(&self, topic: &v2::Resource, queues: &[v2::MessageQueue]) -> Arc<Route> {
+    fn cache_route(&self, topic: &v2::Resource, queues: &[v2::MessageQueue]) -> Arc<Route> {
         let mut groups: Vec<RouteGroup> = Vec::new();
         for queue in queues {
             let Some(broker) = &queue.broker else { continue };
@@ -202,7 +202,7 @@ impl Core {
             if !groups.iter().any(|known| known.group.name == broker.name) {
                 let group = self.routes.group(&broker.name);
                 group.set_topic(topic.clone());
-                self.adopt_leader(&group, broker);
+                self.seed_leader(&group, broker);
                 groups.push(RouteGroup { group, writable: Vec::new(), readable: false });
             }
             let known = groups.iter_mut().find(|known| known.group.name == broker.name);
@@ -216,7 +216,7 @@ impl Core {
         let route = Arc::new(Route {
             groups,
             fetched: Instant::now(),
-            turn: AtomicUsize::new(0),
+            cursor: AtomicUsize::new(0),
             refreshing: AtomicBool::new(false),
         });
         let mut topics = self.routes.topics.lock();
@@ -227,7 +227,7 @@ impl Core {
         route
     }
 
-    fn adopt_leader(&self, group: &BrokerGroup, broker: &v2::Broker) {
+    fn seed_leader(&self, group: &BrokerGroup, broker: &v2::Broker) {
         let Some(address) = address_of(broker) else { return };
         if group.members().is_empty() {
             let mut known: Vec<&String> = self.brokers.iter().collect();
@@ -240,7 +240,7 @@ impl Core {
         }
         // A route has no term: it fills a gap, it does not overrule what a member said.
         if group.leader().is_none() {
-            group.learn(&Leader { address, term: 0 }, false);
+            group.update_leader(&Leader { address, term: 0 }, false);
         }
     }
 }
@@ -258,7 +258,7 @@ mod tests {
         Route {
             groups: groups.iter().map(group).collect(),
             fetched: Instant::now(),
-            turn: AtomicUsize::new(0),
+            cursor: AtomicUsize::new(0),
             refreshing: AtomicBool::new(false),
         }
     }
@@ -268,9 +268,9 @@ mod tests {
         let route = route(&[("a", &[0, 1]), ("read-only", &[]), ("b", &[0, 1, 2])]);
         let next =
             || route.next_writable().map(|(group, queue)| (group.name.clone(), queue)).expect("writable");
-        let turns: Vec<_> = (0..12).map(|_| next()).collect();
+        let picks: Vec<_> = (0..12).map(|_| next()).collect();
         for (name, queues) in [("a", 2), ("b", 3)] {
-            let times = |queue| turns.iter().filter(|turn| **turn == (name.to_owned(), queue)).count();
+            let times = |queue| picks.iter().filter(|cursor| **cursor == (name.to_owned(), queue)).count();
             assert!((0..queues).all(|queue| times(queue) == 6 / usize::try_from(queues).expect("small")));
         }
     }

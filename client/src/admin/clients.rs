@@ -6,7 +6,7 @@ use mq_protocol::cluster;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::list_clients_request::Of;
 
-use super::{ANSWER_TIMEOUT, Admin, AdminError, check, unanswered};
+use super::{READ_TIMEOUT, Admin, AdminError, check, rpc_error};
 
 /// Clients in one answer.
 const PAGE: u32 = 500;
@@ -40,33 +40,33 @@ impl Admin {
         self.clients(namespace, Of::Topic(topic.to_owned())).await
     }
 
-    async fn clients(&self, namespace: &str, of: Of) -> Result<ConnectedClients, AdminError> {
+    async fn clients(&self, namespace: &str, filter: Of) -> Result<ConnectedClients, AdminError> {
         let groups = self.broker_groups().await?;
         let members = groups.into_iter().flat_map(|group| group.members);
         let brokers: BTreeMap<String, String> =
             members.map(|member| (member.api_address, member.node)).collect();
-        let asked = brokers.keys().map(|address| self.clients_of(address, namespace, &of));
-        let answers = futures::future::join_all(asked).await;
+        let requests = brokers.keys().map(|address| self.list_clients(address, namespace, &filter));
+        let responses = futures::future::join_all(requests).await;
         let mut found = ConnectedClients::default();
-        let mut told = Vec::new();
-        for ((address, node), answer) in brokers.into_iter().zip(answers) {
-            match answer {
-                Ok(clients) => told.extend(clients),
+        let mut reported = Vec::new();
+        for ((address, node), response) in brokers.into_iter().zip(responses) {
+            match response {
+                Ok(clients) => reported.extend(clients),
                 Err(error) => {
                     let name = if node.is_empty() { address } else { node };
                     found.silent.push((name, error));
                 }
             }
         }
-        found.clients = once_each(told, &found.silent);
+        found.clients = merge_by_client_id(reported, &found.silent);
         Ok(found)
     }
 
-    async fn clients_of(
+    async fn list_clients(
         &self,
         address: &str,
         namespace: &str,
-        of: &Of,
+        filter: &Of,
     ) -> Result<Vec<cluster::ConnectedClient>, AdminError> {
         let deadline = self.deadline()?;
         let mut all: Vec<cluster::ConnectedClient> = Vec::new();
@@ -75,16 +75,16 @@ impl Admin {
                 namespace: namespace.to_owned(),
                 start_after: all.last().map_or_else(String::new, |last| last.client_id.clone()),
                 limit: PAGE,
-                of: Some(of.clone()),
+                of: Some(filter.clone()),
             };
-            let time = ANSWER_TIMEOUT.min(deadline.saturating_duration_since(tokio::time::Instant::now()));
+            let time = READ_TIMEOUT.min(deadline.saturating_duration_since(tokio::time::Instant::now()));
             let request = self.core.identity.request(request, time);
-            let call = |channel| async move { BrokerAdminClient::new(channel).list_clients(request).await };
-            let answer = self.core.call(address, time, call).await;
-            let answer = answer.map_err(|error| unanswered(error, address))?;
-            check(answer.result.as_ref())?;
-            let more = answer.more && !answer.clients.is_empty();
-            all.extend(answer.clients);
+            let rpc = |channel| async move { BrokerAdminClient::new(channel).list_clients(request).await };
+            let response = self.core.rpc(address, time, rpc).await;
+            let response = response.map_err(|error| rpc_error(error, address))?;
+            check(response.result.as_ref())?;
+            let more = response.more && !response.clients.is_empty();
+            all.extend(response.clients);
             if !more {
                 return Ok(all);
             }
@@ -93,30 +93,30 @@ impl Admin {
 }
 
 /// A broker's own word of its connections counts; what another one was told, only where that broker does not answer.
-fn once_each(told: Vec<cluster::ConnectedClient>, silent: &[(String, AdminError)]) -> Vec<ConnectedClient> {
+fn merge_by_client_id(reported: Vec<cluster::ConnectedClient>, silent: &[(String, AdminError)]) -> Vec<ConnectedClient> {
     let mut found: BTreeMap<String, ConnectedClient> = BTreeMap::new();
-    for client in told {
+    for client in reported {
         if client.address.is_empty() && !silent.iter().any(|(node, _)| *node == client.node) {
             continue;
         }
         let connection = (client.node.clone(), client.address.clone());
         match found.get_mut(&client.client_id) {
             None => {
-                let shown = ConnectedClient { connections: vec![connection], client };
-                found.insert(shown.client.client_id.clone(), shown);
+                let merged = ConnectedClient { connections: vec![connection], client };
+                found.insert(merged.client.client_id.clone(), merged);
             }
-            Some(shown) => {
-                if !shown.connections.iter().any(|(node, _)| *node == connection.0) {
-                    shown.connections.push(connection);
+            Some(merged) => {
+                if !merged.connections.iter().any(|(node, _)| *node == connection.0) {
+                    merged.connections.push(connection);
                 }
-                if client.heard_ms_ago < shown.client.heard_ms_ago {
-                    shown.client = client;
+                if client.heard_ms_ago < merged.client.heard_ms_ago {
+                    merged.client = client;
                 }
             }
         }
     }
     let mut found: Vec<_> = found.into_values().collect();
-    found.iter_mut().for_each(|shown| shown.connections.sort_unstable());
+    found.iter_mut().for_each(|merged| merged.connections.sort_unstable());
     found
 }
 
@@ -124,7 +124,7 @@ fn once_each(told: Vec<cluster::ConnectedClient>, silent: &[(String, AdminError)
 mod tests {
     use super::*;
 
-    fn told(id: &str, node: &str, address: &str, heard_ms_ago: u64) -> cluster::ConnectedClient {
+    fn reported(id: &str, node: &str, address: &str, heard_ms_ago: u64) -> cluster::ConnectedClient {
         cluster::ConnectedClient {
             client_id: id.into(),
             node: node.into(),
@@ -139,20 +139,20 @@ mod tests {
     fn a_client_is_shown_once_with_all_its_connections() {
         let all = || {
             vec![
-                told("c", "b1", "10.0.0.9:1", 900),
-                told("c", "b2", "10.0.0.9:2", 5),
-                told("c", "b2", "", 1),
-                told("d", "b3", "", 1),
+                reported("c", "b1", "10.0.0.9:1", 900),
+                reported("c", "b2", "10.0.0.9:2", 5),
+                reported("c", "b2", "", 1),
+                reported("d", "b3", "", 1),
             ]
         };
-        let shown = once_each(all(), &[]);
-        let [client] = &shown[..] else { panic!("{shown:?}") };
+        let merged = merge_by_client_id(all(), &[]);
+        let [client] = &merged[..] else { panic!("{merged:?}") };
         let connection = |node: &str, address: &str| (node.to_owned(), address.to_owned());
         assert_eq!(client.connections, [connection("b1", "10.0.0.9:1"), connection("b2", "10.0.0.9:2")]);
         assert_eq!(client.client.heard_ms_ago, 5);
         let silent = [("b3".to_owned(), AdminError::Invalid("cut off".into()))];
-        let shown = once_each(all(), &silent);
-        assert_eq!(shown.len(), 2, "b3 does not answer: what it told others of its clients is shown");
-        assert_eq!(shown[1].connections, [connection("b3", "")]);
+        let merged = merge_by_client_id(all(), &silent);
+        assert_eq!(merged.len(), 2, "b3 does not answer: what it told others of its clients is shown");
+        assert_eq!(merged[1].connections, [connection("b3", "")]);
     }
 }

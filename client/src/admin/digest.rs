@@ -8,11 +8,11 @@ use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::{cluster, v2};
 use tokio::time::Instant;
 
-use super::{Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
+use super::{Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
 use crate::Cause;
-use crate::core::CallError;
+use crate::core::RpcError;
 
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest wait for a member that reads its log: some terabytes.
 const COMPUTING_MAX: Duration = Duration::from_secs(12 * 3_600);
 /// Marks tried for one comparison.
@@ -90,37 +90,37 @@ impl DigestReport {
 pub fn comparable(members: &[&[cluster::DigestPart]]) -> Vec<Vec<cluster::DigestPart>> {
     let is_log = |part: &&cluster::DigestPart| part.name.starts_with("log/");
     // Names have a fixed length, so that they are ordered as the offsets in them.
-    let begins =
+    let first_segment =
         |parts: &[cluster::DigestPart]| parts.iter().filter(is_log).map(|part| part.name.clone()).min();
-    let latest = members.iter().filter_map(|parts| begins(parts)).max().unwrap_or_default();
+    let latest = members.iter().filter_map(|parts| first_segment(parts)).max().unwrap_or_default();
     let first =
         |parts: &&[cluster::DigestPart]| parts.iter().find(|part| part.name == latest).map(|part| part.count);
     let counts: Vec<Option<u64>> = members.iter().map(first).collect();
-    let elsewhere = counts.iter().flatten().any(|count| Some(*count) != counts[0]);
+    let starts_differ = counts.iter().flatten().any(|count| Some(*count) != counts[0]);
     // A member has no log parts if it has dropped the whole requested range.
-    let all_have_log = members.iter().all(|parts| begins(parts).is_some());
+    let all_have_log = members.iter().all(|parts| first_segment(parts).is_some());
     let kept = |part: &&cluster::DigestPart| !is_log(part) || (all_have_log && part.name >= latest);
-    let shown = |part: &cluster::DigestPart| {
+    let normalize = |part: &cluster::DigestPart| {
         let mut part = part.clone();
-        if elsewhere && part.name == latest {
+        if starts_differ && part.name == latest {
             part.count = 0;
             part.digest = part.digest.slice(part.digest.len().min(4)..);
         }
         part
     };
-    members.iter().map(|parts| parts.iter().filter(kept).map(shown).collect()).collect()
+    members.iter().map(|parts| parts.iter().filter(kept).map(normalize).collect()).collect()
 }
 
 fn first_difference(members: &[MemberDigest]) -> Option<Difference> {
-    let answered: Vec<(&String, &[cluster::DigestPart])> = members
+    let responders: Vec<(&String, &[cluster::DigestPart])> = members
         .iter()
         .filter_map(|member| Some((&member.node, member.parts.as_ref().ok()?.as_slice())))
         .collect();
-    let all: Vec<&[cluster::DigestPart]> = answered.iter().map(|(_, parts)| *parts).collect();
+    let all: Vec<&[cluster::DigestPart]> = responders.iter().map(|(_, parts)| *parts).collect();
     let all = comparable(&all);
-    let mut answered = answered.iter().map(|(node, _)| *node).zip(&all);
-    let (first_node, first) = answered.next()?;
-    answered.find_map(|(node, parts)| {
+    let mut responders = responders.iter().map(|(node, _)| *node).zip(&all);
+    let (first_node, first) = responders.next()?;
+    responders.find_map(|(node, parts)| {
         let names = first.iter().chain(parts).map(|part| &part.name);
         let mut names: Vec<&String> = names.collect();
         names.dedup();
@@ -179,10 +179,10 @@ impl Admin {
         let group = request.group.as_str();
         let mark = self
             .ask_group(group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
                 async move {
                     let response = broker.mark_digest(request).await?;
-                    Ok(response.map(|answer| (answer.result.clone(), answer)))
+                    Ok(response.map(|response| (response.result.clone(), response)))
                 }
             })
             .await?;
@@ -190,75 +190,75 @@ impl Admin {
         let entry = groups.iter().find(|entry| entry.name == group);
         let members = entry.map(|entry| entry.members.clone()).unwrap_or_default();
         let request = cluster::ReadDigestRequest { group: group.to_owned(), mark: mark.mark };
-        let asked = members.iter().map(|member| async {
+        let requests = members.iter().map(|member| async {
             let ask = || async {
-                let request = self.core.identity.request(request.clone(), CHANGE_TIMEOUT);
-                let call =
+                let request = self.core.identity.request(request.clone(), WRITE_TIMEOUT);
+                let rpc =
                     |channel| async move { BrokerAdminClient::new(channel).read_digest(request).await };
-                self.core.call(&member.api_address, CHANGE_TIMEOUT, call).await
+                self.core.rpc(&member.api_address, WRITE_TIMEOUT, rpc).await
             };
             (member.node.clone(), self.parts(&member.api_address, ask).await)
         });
-        Ok((mark.index, futures::future::join_all(asked).await))
+        Ok((mark.index, futures::future::join_all(requests).await))
     }
 
     /// Compares the name servers.
     pub async fn name_digest(&self) -> Result<DigestReport, AdminError> {
         let deadline = self.deadline()?;
         let mark = loop {
-            let answer = self
+            let response = self
                 .ask_name_server(|mut registry, core| {
                     let request =
-                        core.identity.request(cluster::MarkDigestRequest::default(), CHANGE_TIMEOUT);
+                        core.identity.request(cluster::MarkDigestRequest::default(), WRITE_TIMEOUT);
                     async move { registry.mark_name_digest(request).await }
                 })
                 .await;
-            match answer.and_then(|answer| check(answer.result.as_ref()).map(|()| answer)) {
+            match response.and_then(|response| check(response.result.as_ref()).map(|()| response)) {
                 Err(AdminError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(PAUSE).await
+                    tokio::time::sleep(POLL_INTERVAL).await
                 }
-                answer => break answer?,
+                response => break response?,
             }
         };
-        let group = self.name_group().await.ok_or_else(|| AdminError::Failed(said(0, "no name server")))?;
+        let group = self.name_group().await.ok_or_else(|| AdminError::Failed(status_cause(0, "no name server")))?;
         let request = cluster::ReadDigestRequest { group: String::new(), mark: mark.mark };
-        let asked = group.members.iter().map(|view| async {
+        let requests = group.members.iter().map(|view| async {
             let address = &view.member.api_address;
             let ask = || async {
-                let request = self.core.identity.request(request.clone(), CHANGE_TIMEOUT);
-                let call =
+                let request = self.core.identity.request(request.clone(), WRITE_TIMEOUT);
+                let rpc =
                     |channel| async move { RegistryClient::new(channel).read_name_digest(request).await };
-                self.core.call(address, CHANGE_TIMEOUT, call).await
+                self.core.rpc(address, WRITE_TIMEOUT, rpc).await
             };
             MemberDigest::new(view.member.node.clone(), self.parts(address, ask).await)
         });
-        Ok(DigestReport::new(group.name.clone(), mark.index, futures::future::join_all(asked).await))
+        Ok(DigestReport::new(group.name.clone(), mark.index, futures::future::join_all(requests).await))
     }
 
     /// Asks one member until it has applied the mark or the time is over.
     async fn parts<R>(&self, address: &str, ask: impl Fn() -> R) -> Parts
     where
-        R: Future<Output = Result<cluster::ReadDigestResponse, CallError>>,
+        R: Future<Output = Result<cluster::ReadDigestResponse, RpcError>>,
     {
-        let (began, mut deadline) = (Instant::now(), self.deadline()?);
+        let (started, mut deadline) = (Instant::now(), self.deadline()?);
         loop {
             let error = match ask().await {
-                Ok(answer) if answer.computing && began.elapsed() < COMPUTING_MAX => {
-                    tokio::time::sleep((began.elapsed() / 10).clamp(PAUSE, 50 * PAUSE)).await;
+                Ok(response) if response.computing && started.elapsed() < COMPUTING_MAX => {
+                    tokio::time::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, 50 * POLL_INTERVAL)).await;
                     deadline = self.deadline()?;
                     continue;
                 }
-                Ok(answer) => match check(answer.result.as_ref()) {
-                    Ok(()) => return Ok(answer.parts),
+                Ok(response) => match check(response.result.as_ref()) {
+                    Ok(()) => return Ok(response.parts),
                     Err(error) => error,
                 },
-                Err(error) => unanswered(error, address),
+                Err(error) => rpc_error(error, address),
             };
-            let not_yet = matches!(error, AdminError::NotFound(_) | AdminError::Unavailable(_));
-            if !not_yet || Instant::now() >= deadline {
+            let retryable = matches!(error, AdminError::NotFound(_) | AdminError::Unavailable(_));
+            if !retryable || Instant::now() >= deadline {
                 return Err(error);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -11,10 +11,10 @@ use mq_protocol::cluster;
 use mq_protocol::cluster::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use super::ask::Judged;
-use super::{ANSWER_TIMEOUT, Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
-use crate::core::CallError;
-use crate::outcome::Verdict;
+use super::request::Judged;
+use super::{READ_TIMEOUT, Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
+use crate::core::RpcError;
+use crate::response::StatusClass;
 
 /// How a conditional change ended.
 #[derive(Debug, Clone, PartialEq)]
@@ -57,7 +57,7 @@ impl Admin {
         let (namespace, key) = (namespace.to_owned(), key.to_owned());
         let request = cluster::PutKvRequest { namespace, key, value: value.into(), expected };
         let put = |mut client: KvClient<Channel>, request| async move { client.put_kv(request).await };
-        self.change_kv(|client| put(client, self.core.identity.request(request.clone(), CHANGE_TIMEOUT)))
+        self.change_kv(|client| put(client, self.core.identity.request(request.clone(), WRITE_TIMEOUT)))
             .await
     }
 
@@ -74,34 +74,34 @@ impl Admin {
         let request =
             cluster::DeleteKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), expected };
         let delete = |mut client: KvClient<Channel>, request| async move { client.delete_kv(request).await };
-        self.change_kv(|client| delete(client, self.core.identity.request(request.clone(), CHANGE_TIMEOUT)))
+        self.change_kv(|client| delete(client, self.core.identity.request(request.clone(), WRITE_TIMEOUT)))
             .await
     }
 
     /// Asks one name server after the other, as long as it is certain that nothing was done.
-    async fn change_kv<R>(&self, call: impl Fn(KvClient<Channel>) -> R) -> Result<KvChange, AdminError>
+    async fn change_kv<R>(&self, rpc: impl Fn(KvClient<Channel>) -> R) -> Result<KvChange, AdminError>
     where
         R: Future<Output = Result<tonic::Response<cluster::ChangeKvResponse>, tonic::Status>>,
     {
-        self.each_server(CHANGE_TIMEOUT, call, |answer: Result<cluster::ChangeKvResponse, _>, address| {
-            let answer = match answer {
-                Ok(answer) => answer,
-                Err(error @ CallError::Lost(_)) => {
-                    return ControlFlow::Break(Err(unknown(&unanswered(error, address))));
+        self.each_server(WRITE_TIMEOUT, rpc, |response: Result<cluster::ChangeKvResponse, _>, address| {
+            let response = match response {
+                Ok(response) => response,
+                Err(error @ RpcError::NoResponse(_)) => {
+                    return ControlFlow::Break(Err(unknown(&rpc_error(error, address))));
                 }
-                Err(error) => return ControlFlow::Continue(unanswered(error, address)),
+                Err(error) => return ControlFlow::Continue(rpc_error(error, address)),
             };
-            let code = answer.result.as_ref().map_or(0, |result| result.code);
+            let code = response.result.as_ref().map_or(0, |result| result.code);
             if code == mq_protocol::v2::Code::PreconditionFailed as i32 {
-                return ControlFlow::Break(Ok(KvChange::Conflict { current: answer.current }));
+                return ControlFlow::Break(Ok(KvChange::Conflict { current: response.current }));
             }
-            match (Verdict::of(code), check(answer.result.as_ref())) {
+            match (StatusClass::from_code(code), check(response.result.as_ref())) {
                 (_, Ok(())) => {
-                    let changed = answer.result.is_some_and(|result| result.changed);
-                    ControlFlow::Break(Ok(KvChange::Done { changed, revision: answer.revision }))
+                    let changed = response.result.is_some_and(|result| result.changed);
+                    ControlFlow::Break(Ok(KvChange::Done { changed, revision: response.revision }))
                 }
-                (Verdict::NotLeader | Verdict::Busy, Err(error)) => ControlFlow::Continue(error),
-                (Verdict::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
+                (StatusClass::NotLeader | StatusClass::Busy, Err(error)) => ControlFlow::Continue(error),
+                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
                 (_, Err(error)) => ControlFlow::Break(Err(error)),
             }
         })
@@ -123,13 +123,13 @@ impl Admin {
     pub async fn get_kv(&self, namespace: &str, key: &str) -> Result<cluster::KvEntry, AdminError> {
         let request =
             cluster::GetKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), local: false };
-        let answer = self
+        let response = self
             .ask_kv(|mut client| {
-                let request = self.core.identity.request(request.clone(), ANSWER_TIMEOUT);
-                async move { Ok(client.get_kv(request).await?.map(|answer| (answer.result.clone(), answer))) }
+                let request = self.core.identity.request(request.clone(), READ_TIMEOUT);
+                async move { Ok(client.get_kv(request).await?.map(|response| (response.result.clone(), response))) }
             })
             .await?;
-        answer.entry.ok_or_else(|| AdminError::Failed(said(0, "answer without an entry")))
+        response.entry.ok_or_else(|| AdminError::Failed(status_cause(0, "answer without an entry")))
     }
 
     /// All keys of a namespace (of all for an empty one), at one revision.
@@ -150,7 +150,7 @@ impl Admin {
             };
             let page = self
                 .ask_kv(|mut client| {
-                    let request = self.core.identity.request(request.clone(), ANSWER_TIMEOUT);
+                    let request = self.core.identity.request(request.clone(), READ_TIMEOUT);
                     async move { Ok(client.list_kv(request).await?.map(|page| (page.result.clone(), page))) }
                 })
                 .await?;
@@ -176,33 +176,33 @@ impl Admin {
     ) -> Result<tonic::Streaming<cluster::WatchKvResponse>, AdminError> {
         let request =
             cluster::WatchKvRequest { namespace: namespace.to_owned(), prefix: prefix.to_owned(), after };
-        let mut last = AdminError::Unavailable(said(0, "no name server answers"));
+        let mut last = AdminError::Unavailable(status_cause(0, "no name server answers"));
         for address in self.kv_servers()?.iter() {
             let request = request.clone();
             let made = |channel| async move { KvClient::new(channel).watch_kv(request).await };
-            match self.core.call(address, ANSWER_TIMEOUT, made).await {
+            match self.core.rpc(address, READ_TIMEOUT, made).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => last = unanswered(error, address),
+                Err(error) => last = rpc_error(error, address),
             }
         }
         Err(last)
     }
 
     /// A question that any name server with contact to its leader answers, asked until the deadline.
-    async fn ask_kv<T, R>(&self, call: impl Fn(KvClient<Channel>) -> R) -> Result<T, AdminError>
+    async fn ask_kv<T, R>(&self, rpc: impl Fn(KvClient<Channel>) -> R) -> Result<T, AdminError>
     where
         R: Future<Output = Result<tonic::Response<(Option<cluster::AdminResult>, T)>, tonic::Status>>,
     {
         self.each_server(
-            ANSWER_TIMEOUT,
-            call,
-            |answer: Result<(Option<cluster::AdminResult>, T), _>, address| match answer {
-                Ok((result, answer)) => match check(result.as_ref()) {
-                    Ok(()) => ControlFlow::Break(Ok(answer)),
+            READ_TIMEOUT,
+            rpc,
+            |response: Result<(Option<cluster::AdminResult>, T), _>, address| match response {
+                Ok((result, response)) => match check(result.as_ref()) {
+                    Ok(()) => ControlFlow::Break(Ok(response)),
                     Err(error @ AdminError::Unavailable(_)) => ControlFlow::Continue(error),
                     Err(error) => ControlFlow::Break(Err(error)),
                 },
-                Err(error) => ControlFlow::Continue(unanswered(error, address)),
+                Err(error) => ControlFlow::Continue(rpc_error(error, address)),
             },
         )
         .await
@@ -212,18 +212,18 @@ impl Admin {
     async fn each_server<T, O, R>(
         &self,
         timeout: Duration,
-        call: impl Fn(KvClient<Channel>) -> R,
-        judge: impl Fn(Result<T, CallError>, &str) -> Judged<O>,
+        rpc: impl Fn(KvClient<Channel>) -> R,
+        judge: impl Fn(Result<T, RpcError>, &str) -> Judged<O>,
     ) -> Result<O, AdminError>
     where
         R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let nobody = AdminError::Unavailable(said(0, "no name server answers"));
+        let nobody = AdminError::Unavailable(status_cause(0, "no name server answers"));
         let servers = async || Ok(self.kv_servers()?.to_vec());
-        self.each(nobody, servers, timeout, |channel, _| call(KvClient::new(channel)), judge).await
+        self.each(nobody, servers, timeout, |channel, _| rpc(KvClient::new(channel)), judge).await
     }
 }
 
 fn unknown(error: &AdminError) -> AdminError {
-    AdminError::Failed(said(0, &format!("the outcome is unknown, read the key: {error}")))
+    AdminError::Failed(status_cause(0, &format!("the outcome is unknown, read the key: {error}")))
 }

@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
-use crate::core::CallError;
-use crate::outcome::{Verdict, code};
+use super::{Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
+use crate::core::RpcError;
+use crate::response::{StatusClass, code};
 
 /// Pause between two looks while a member catches up.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Which group is meant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,33 +46,33 @@ pub struct Replacement {
 
 /// What the next step of a replacement is.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum Step {
     Add,
-    Wait { id: u64, behind: Option<u64> },
+    Wait { id: u64, lag: Option<u64> },
     Promote(u64),
-    HandOver,
+    TransferLeadership,
     Remove,
     Done(u64),
 }
 
 impl Replacement {
     /// The rule, without I/O. `voter`: the new one is to have a vote.
-    fn next(&self, group: &cluster::GroupStatus, voter: bool) -> Next {
-        let by = |member: &&cluster::MemberStatus| {
+    fn next_step(&self, group: &cluster::GroupStatus, voter: bool) -> Step {
+        let is_new = |member: &&cluster::MemberStatus| {
             member.node_id != self.old && member.node == self.node && member.raft_address == self.raft_address
         };
-        let Some(new) = group.members.iter().find(by) else { return Next::Add };
-        let behind = new.matched_index.map(|matched| group.last_index.saturating_sub(matched));
+        let Some(new) = group.members.iter().find(is_new) else { return Step::Add };
+        let lag = new.matched_index.map(|matched| group.last_index.saturating_sub(matched));
         if voter && !new.voter {
-            return match behind {
-                Some(behind) if behind <= LAG_MAX => Next::Promote(new.node_id),
-                behind => Next::Wait { id: new.node_id, behind },
+            return match lag {
+                Some(lag) if lag <= LAG_MAX => Step::Promote(new.node_id),
+                lag => Step::Wait { id: new.node_id, lag },
             };
         }
         if !group.members.iter().any(|member| member.node_id == self.old) {
-            return Next::Done(new.node_id);
+            return Step::Done(new.node_id);
         }
-        if group.leader_id == self.old { Next::HandOver } else { Next::Remove }
+        if group.leader_id == self.old { Step::TransferLeadership } else { Step::Remove }
     }
 }
 
@@ -82,27 +82,27 @@ const LAG_MAX: u64 = 64;
 impl Admin {
     /// The group by its leader's word, else by that of whichever member answers; `leader_id` is then 0.
     pub async fn members(&self, group: &MemberGroup) -> Result<cluster::GroupStatus, AdminError> {
-        let mut last = AdminError::Unavailable(said(0, "no member answers"));
+        let mut last = AdminError::Unavailable(status_cause(0, "no member answers"));
         let (mut addresses, deadline) = (self.member_addresses(group).await?, self.deadline()?);
         let mut best: Option<cluster::GroupStatus> = None;
-        let mut at = 0;
-        while at < addresses.len() && Instant::now() < deadline {
-            let address = addresses[at].clone();
-            at += 1;
-            let request = cluster::ListMembersRequest { group: name_of(group) };
-            let request = self.core.identity.request(request, super::ANSWER_TIMEOUT);
-            let call = |channel| async move { MemberAdminClient::new(channel).list_members(request).await };
-            let answer = self.core.call(&address, super::ANSWER_TIMEOUT, call).await;
-            let answer = match answer.map_err(|error| unanswered(error, &address)) {
-                Ok(answer) => answer,
+        let mut next = 0;
+        while next < addresses.len() && Instant::now() < deadline {
+            let address = addresses[next].clone();
+            next += 1;
+            let request = cluster::ListMembersRequest { group: group_name(group) };
+            let request = self.core.identity.request(request, super::READ_TIMEOUT);
+            let rpc = |channel| async move { MemberAdminClient::new(channel).list_members(request).await };
+            let response = self.core.rpc(&address, super::READ_TIMEOUT, rpc).await;
+            let response = match response.map_err(|error| rpc_error(error, &address)) {
+                Ok(response) => response,
                 Err(error) => {
                     last = error;
                     continue;
                 }
             };
-            let status = match (check(answer.result.as_ref()), answer.group) {
+            let status = match (check(response.result.as_ref()), response.group) {
                 (Ok(()), Some(status)) => status,
-                (Ok(()), None) => return Err(AdminError::Failed(said(0, "answer without a group"))),
+                (Ok(()), None) => return Err(AdminError::Failed(status_cause(0, "answer without a group"))),
                 (Err(error), _) => {
                     last = error;
                     continue;
@@ -111,8 +111,8 @@ impl Admin {
             if super::status::leads(&status) {
                 return Ok(status);
             }
-            if !answer.leader_address.is_empty() && !addresses.contains(&answer.leader_address) {
-                addresses.push(answer.leader_address);
+            if !response.leader_address.is_empty() && !addresses.contains(&response.leader_address) {
+                addresses.push(response.leader_address);
             }
             if best.as_ref().is_none_or(|best| best.term < status.term) {
                 best = Some(status);
@@ -130,34 +130,34 @@ impl Admin {
         raft_address: &str,
     ) -> Result<u64, AdminError> {
         let (node, raft_address) = (node.to_owned(), raft_address.to_owned());
-        let request = cluster::AddMemberRequest { group: name_of(group), node, raft_address };
-        let call =
+        let request = cluster::AddMemberRequest { group: group_name(group), node, raft_address };
+        let rpc =
             |mut client: MemberAdminClient<Channel>, request| async move { client.add_member(request).await };
-        self.at_leader(group, request, call).await
+        self.change_membership(group, request, rpc).await
     }
 
     /// Gives a learner a vote.
     pub async fn promote_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let call = |mut client: MemberAdminClient<Channel>, request| async move {
+        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
             client.promote_member(request).await
         };
-        self.at_leader(group, cluster::MemberRequest { group: name_of(group), id }, call).await
+        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
     }
 
     /// Takes a vote away.
     pub async fn demote_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let call = |mut client: MemberAdminClient<Channel>, request| async move {
+        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
             client.demote_member(request).await
         };
-        self.at_leader(group, cluster::MemberRequest { group: name_of(group), id }, call).await
+        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
     }
 
     /// Takes a member out.
     pub async fn remove_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let call = |mut client: MemberAdminClient<Channel>, request| async move {
+        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
             client.remove_member(request).await
         };
-        self.at_leader(group, cluster::MemberRequest { group: name_of(group), id }, call).await
+        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
     }
 
     /// A member is reached at another address from now on, where it must answer as itself.
@@ -168,19 +168,19 @@ impl Admin {
         raft_address: &str,
     ) -> Result<u64, AdminError> {
         let raft_address = raft_address.to_owned();
-        let request = cluster::UpdateMemberAddressRequest { group: name_of(group), id, raft_address };
-        let call = |mut client: MemberAdminClient<Channel>, request| async move {
+        let request = cluster::UpdateMemberAddressRequest { group: group_name(group), id, raft_address };
+        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
             client.update_member_address(request).await
         };
-        self.at_leader(group, request, call).await
+        self.change_membership(group, request, rpc).await
     }
 
     /// Hands leadership to a member (0 = any that is current); who leads then.
     pub async fn transfer_leader(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let call = |mut client: MemberAdminClient<Channel>, request| async move {
+        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
             client.transfer_leader(request).await
         };
-        self.at_leader(group, cluster::MemberRequest { group: name_of(group), id }, call).await
+        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
     }
 
     /// Lets a member vote although it truncated log entries that it may have acknowledged. If no reachable member has those
@@ -188,13 +188,13 @@ impl Admin {
     pub async fn accept_data_loss(&self, group: &MemberGroup, id: u64) -> Result<(), AdminError> {
         let members = self.members(group).await?.members;
         let Some(member) = members.iter().find(|member| member.node_id == id) else {
-            return Err(AdminError::NotFound(said(0, &format!("node {id} is not a member"))));
+            return Err(AdminError::NotFound(status_cause(0, &format!("node {id} is not a member"))));
         };
-        let request = cluster::MemberRequest { group: name_of(group), id };
-        let request = self.core.identity.request(request, CHANGE_TIMEOUT);
-        let call = |channel| async move { MemberAdminClient::new(channel).accept_data_loss(request).await };
-        let response = self.core.call(&member.api_address, CHANGE_TIMEOUT, call).await;
-        match check(response.map_err(|error| unanswered(error, &member.api_address))?.result.as_ref()) {
+        let request = cluster::MemberRequest { group: group_name(group), id };
+        let request = self.core.identity.request(request, WRITE_TIMEOUT);
+        let rpc = |channel| async move { MemberAdminClient::new(channel).accept_data_loss(request).await };
+        let response = self.core.rpc(&member.api_address, WRITE_TIMEOUT, rpc).await;
+        match check(response.map_err(|error| rpc_error(error, &member.api_address))?.result.as_ref()) {
             Err(AdminError::Failed(cause)) => Err(AdminError::Refused(cause)),
             result => result,
         }
@@ -212,11 +212,11 @@ impl Admin {
         mut progress: impl FnMut(String),
     ) -> Result<u64, AdminError> {
         let deadline = Instant::now() + replacement.within;
-        let (old, mut voter, mut told) = (replacement.old, None, String::new());
-        let mut tell = |text: String| {
-            if text != told {
+        let (old, mut voter, mut last_report) = (replacement.old, None, String::new());
+        let mut report = |text: String| {
+            if text != last_report {
                 progress(text.clone());
-                told = text;
+                last_report = text;
             }
         };
         loop {
@@ -225,46 +225,46 @@ impl Admin {
                 let known = status.members.iter().find(|member| member.node_id == old);
                 // Called again after the old one had gone: the vote is all that can be missing.
                 let voter = *voter.get_or_insert(known.is_none_or(|old| old.voter));
-                let next = replacement.next(&status, voter);
+                let next = replacement.next_step(&status, voter);
                 match &next {
-                    Next::Add if known.is_none() => {
-                        return Err(AdminError::NotFound(said(0, &format!("node {old} is no member"))));
+                    Step::Add if known.is_none() => {
+                        return Err(AdminError::NotFound(status_cause(0, &format!("node {old} is no member"))));
                     }
-                    Next::Add => {
+                    Step::Add => {
                         let id = self.add_member(group, &replacement.node, &replacement.raft_address).await?;
-                        tell(format!("{} is added as node {id}", replacement.node));
+                        report(format!("{} is added as node {id}", replacement.node));
                     }
-                    Next::Wait { id, behind } => {
-                        let behind =
-                            behind.map_or_else(|| "everything".to_owned(), |n| format!("{n} entries"));
-                        tell(format!("node {id} lacks {behind}"));
+                    Step::Wait { id, lag } => {
+                        let lag =
+                            lag.map_or_else(|| "everything".to_owned(), |n| format!("{n} entries"));
+                        report(format!("node {id} lacks {lag}"));
                     }
-                    Next::Promote(id) => {
+                    Step::Promote(id) => {
                         self.promote_member(group, *id).await?;
-                        tell(format!("node {id} has a vote"));
+                        report(format!("node {id} has a vote"));
                     }
-                    Next::HandOver => {
+                    Step::TransferLeadership => {
                         let leader = self.transfer_leader(group, 0).await?;
-                        tell(format!("node {leader} leads instead of node {old}"));
+                        report(format!("node {leader} leads instead of node {old}"));
                     }
-                    Next::Remove => {
+                    Step::Remove => {
                         self.remove_member(group, old).await?;
-                        tell(format!("node {old} is removed"));
+                        report(format!("node {old} is removed"));
                     }
-                    Next::Done(_) => {}
+                    Step::Done(_) => {}
                 }
                 Ok(next)
             };
             match step.await {
-                Ok(Next::Done(id)) => return Ok(id),
-                Ok(Next::Wait { .. }) if Instant::now() < deadline => tokio::time::sleep(LOOK).await,
-                Ok(Next::Wait { id, behind }) => {
-                    let text = format!("node {id} still lacks {} entries", behind.unwrap_or_default());
-                    return Err(AdminError::Unavailable(said(0, &text)));
+                Ok(Step::Done(id)) => return Ok(id),
+                Ok(Step::Wait { .. }) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                Ok(Step::Wait { id, lag }) => {
+                    let text = format!("node {id} still lacks {} entries", lag.unwrap_or_default());
+                    return Err(AdminError::Unavailable(status_cause(0, &text)));
                 }
                 Ok(_) => {}
                 Err(AdminError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(LOOK).await
+                    tokio::time::sleep(POLL_INTERVAL).await
                 }
                 Err(error) => return Err(error),
             }
@@ -285,17 +285,17 @@ impl Admin {
     }
 
     /// A change by the leader: searched for until the deadline, as long as it is certain that nothing was done.
-    async fn at_leader<T, R>(
+    async fn change_membership<T, R>(
         &self,
         group: &MemberGroup,
         request: T,
-        call: impl Fn(MemberAdminClient<Channel>, tonic::Request<T>) -> R,
+        rpc: impl Fn(MemberAdminClient<Channel>, tonic::Request<T>) -> R,
     ) -> Result<u64, AdminError>
     where
         T: Clone,
         R: Future<Output = Result<tonic::Response<cluster::MemberResponse>, tonic::Status>>,
     {
-        let nobody = AdminError::Unavailable(said(code::NOT_LEADER, "no member leads"));
+        let nobody = AdminError::Unavailable(status_cause(code::NOT_LEADER, "no member leads"));
         // Whom a member has named as its leader is asked before all others.
         let hint = Mutex::new(None::<String>);
         let addresses = async || {
@@ -308,39 +308,39 @@ impl Admin {
         };
         let made = |channel, time| {
             let request = self.core.identity.request(request.clone(), time);
-            call(MemberAdminClient::new(channel), request)
+            rpc(MemberAdminClient::new(channel), request)
         };
-        let judge = |answer: Result<cluster::MemberResponse, CallError>, address: &str| {
-            let answer = match answer {
-                Ok(answer) => answer,
-                Err(error @ CallError::Lost(_)) => {
-                    return ControlFlow::Break(Err(unknown(&unanswered(error, address))));
+        let judge = |response: Result<cluster::MemberResponse, RpcError>, address: &str| {
+            let response = match response {
+                Ok(response) => response,
+                Err(error @ RpcError::NoResponse(_)) => {
+                    return ControlFlow::Break(Err(unknown(&rpc_error(error, address))));
                 }
-                Err(error) => return ControlFlow::Continue(unanswered(error, address)),
+                Err(error) => return ControlFlow::Continue(rpc_error(error, address)),
             };
-            let said = answer.result.as_ref().map_or(0, |result| result.code);
-            match (Verdict::of(said), check(answer.result.as_ref())) {
-                (_, Ok(())) => ControlFlow::Break(Ok(answer.id)),
-                (Verdict::NotLeader, Err(error)) => {
-                    let leader = Some(answer.leader_address).filter(|leader| !leader.is_empty());
+            let status_cause = response.result.as_ref().map_or(0, |result| result.code);
+            match (StatusClass::from_code(status_cause), check(response.result.as_ref())) {
+                (_, Ok(())) => ControlFlow::Break(Ok(response.id)),
+                (StatusClass::NotLeader, Err(error)) => {
+                    let leader = Some(response.leader_address).filter(|leader| !leader.is_empty());
                     if leader.is_some() {
                         *hint.lock() = leader;
                     }
                     ControlFlow::Continue(error)
                 }
-                (Verdict::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
+                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
                 // As the group is now, this is not done.
-                (Verdict::Refused, Err(AdminError::Failed(cause))) => {
+                (StatusClass::Rejected, Err(AdminError::Failed(cause))) => {
                     ControlFlow::Break(Err(AdminError::Refused(cause)))
                 }
                 (_, Err(error)) => ControlFlow::Break(Err(error)),
             }
         };
-        self.each(nobody, addresses, CHANGE_TIMEOUT, made, judge).await
+        self.each(nobody, addresses, WRITE_TIMEOUT, made, judge).await
     }
 }
 
-fn name_of(group: &MemberGroup) -> String {
+fn group_name(group: &MemberGroup) -> String {
     match group {
         MemberGroup::Broker(name) => name.clone(),
         MemberGroup::Name => String::new(),
@@ -348,7 +348,7 @@ fn name_of(group: &MemberGroup) -> String {
 }
 
 fn unknown(error: &AdminError) -> AdminError {
-    AdminError::Unavailable(said(50_400, &format!("the outcome is unknown, list the members: {error}")))
+    AdminError::Unavailable(status_cause(50_400, &format!("the outcome is unknown, list the members: {error}")))
 }
 
 #[cfg(test)]
@@ -380,22 +380,22 @@ mod tests {
             members: vec![member(1, "b1", true, None), member(3, "b3", true, Some(9))],
             ..Default::default()
         };
-        assert_eq!(replacement.next(&group, true), Next::Add);
+        assert_eq!(replacement.next_step(&group, true), Step::Add);
         group.members.push(member(1007, "b4", false, None));
-        assert_eq!(replacement.next(&group, true), Next::Wait { id: 1007, behind: None });
-        assert_eq!(replacement.next(&group, false), Next::Remove, "a learner for a learner");
+        assert_eq!(replacement.next_step(&group, true), Step::Wait { id: 1007, lag: None });
+        assert_eq!(replacement.next_step(&group, false), Step::Remove, "a learner for a learner");
         group.members[2].matched_index = Some(900);
-        assert_eq!(replacement.next(&group, true), Next::Wait { id: 1007, behind: Some(100) });
+        assert_eq!(replacement.next_step(&group, true), Step::Wait { id: 1007, lag: Some(100) });
         group.members[2].matched_index = Some(990);
-        assert_eq!(replacement.next(&group, true), Next::Promote(1007));
+        assert_eq!(replacement.next_step(&group, true), Step::Promote(1007));
         group.members[2].voter = true;
-        assert_eq!(replacement.next(&group, true), Next::Remove);
+        assert_eq!(replacement.next_step(&group, true), Step::Remove);
         group.leader_id = 3;
-        assert_eq!(replacement.next(&group, true), Next::HandOver);
+        assert_eq!(replacement.next_step(&group, true), Step::TransferLeadership);
         group.members.remove(1);
-        assert_eq!(replacement.next(&group, true), Next::Done(1007));
+        assert_eq!(replacement.next_step(&group, true), Step::Done(1007));
         // The same node on a new disk: its old number has the same name and address.
-        let again = Replacement { old: 1007, ..replacement };
-        assert_eq!(again.next(&group, true), Next::Add);
+        let before_retry = Replacement { old: 1007, ..replacement };
+        assert_eq!(before_retry.next_step(&group, true), Step::Add);
     }
 }

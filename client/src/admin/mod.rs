@@ -3,12 +3,12 @@
 //! Every node serves every call, so a call goes to whichever node answers. All changes here may be repeated without
 //! harm, and are, until the deadline.
 
-mod ask;
+mod request;
 mod clients;
 mod digest;
 mod kv;
 mod members;
-mod objects;
+mod resources;
 mod queues;
 mod status;
 
@@ -24,9 +24,9 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::client::{Client, timeout_in_range};
-use crate::core::{CallError, Core};
+use crate::core::{RpcError, Core};
 use crate::error::{Cause, ConfigError};
-use crate::outcome::Verdict;
+use crate::response::StatusClass;
 
 pub use clients::{ConnectedClient, ConnectedClients};
 pub use digest::{Difference, DigestReport, MemberDigest, comparable};
@@ -35,9 +35,9 @@ pub use members::{MemberGroup, Replacement};
 pub use status::{ClusterStatus, GroupView, MemberView};
 
 /// Time for one node's answer to a change.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for one node's answer to a question.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a call of [`Admin`] failed.
@@ -127,11 +127,11 @@ impl Admin {
     pub async fn cluster_names(&self) -> Result<Vec<(String, String)>, AdminError> {
         let name_servers = self.core.name_servers();
         let from_name_servers = futures::future::join_all(name_servers.iter().map(|address| async move {
-            let request = self.core.identity.request(cluster::GetClusterRequest {}, ANSWER_TIMEOUT);
-            let call = |channel| async move { RegistryClient::new(channel).get_cluster(request).await };
+            let request = self.core.identity.request(cluster::GetClusterRequest {}, READ_TIMEOUT);
+            let rpc = |channel| async move { RegistryClient::new(channel).get_cluster(request).await };
             // The result code is not checked: a name server without a quorum still reports its cluster.
-            let response = self.core.call(address, ANSWER_TIMEOUT, call).await;
-            Ok((address.clone(), response.map_err(|error| unanswered(error, address))?.cluster))
+            let response = self.core.rpc(address, READ_TIMEOUT, rpc).await;
+            Ok((address.clone(), response.map_err(|error| rpc_error(error, address))?.cluster))
         }));
         let from_brokers = futures::future::join_all(self.core.brokers.iter().map(|address| async move {
             Ok((address.clone(), self.broker_status(address, "").await?.cluster))
@@ -145,13 +145,13 @@ impl Admin {
     }
 
     async fn groups_by_name_servers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
-        let answer = self.ask_name_server(|mut registry, core| async move {
-            let request = core.identity.request(cluster::GetClusterRequest {}, ANSWER_TIMEOUT);
+        let response = self.ask_name_server(|mut registry, core| async move {
+            let request = core.identity.request(cluster::GetClusterRequest {}, READ_TIMEOUT);
             registry.get_cluster(request).await
         });
-        let answer = answer.await?;
-        check(answer.result.as_ref())?;
-        self.core.learn(&answer.name_servers);
+        let response = response.await?;
+        check(response.result.as_ref())?;
+        self.core.update_name_servers(&response.name_servers);
         let entry = |group: cluster::BrokerGroupInfo| BrokerGroupEntry {
             name: group.broker_group,
             leader_id: group.leader_id,
@@ -159,16 +159,16 @@ impl Admin {
             members: group.members,
             lost: group.lost,
         };
-        Ok(answer.groups.into_iter().map(entry).collect())
+        Ok(response.groups.into_iter().map(entry).collect())
     }
 
     async fn groups_by_brokers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
-        let asked = self.core.brokers.iter().map(|address| self.broker_status(address, ""));
+        let requests = self.core.brokers.iter().map(|address| self.broker_status(address, ""));
         let mut groups: Vec<BrokerGroupEntry> = Vec::new();
         let mut last = None;
-        for answer in futures::future::join_all(asked).await {
-            match answer {
-                Ok(answer) => answer.groups.into_iter().for_each(|status| merge(&mut groups, status)),
+        for response in futures::future::join_all(requests).await {
+            match response {
+                Ok(response) => response.groups.into_iter().for_each(|status| merge(&mut groups, status)),
                 Err(error) => last = Some(error),
             }
         }
@@ -185,12 +185,12 @@ impl Admin {
         group: &str,
     ) -> Result<cluster::GetStatusResponse, AdminError> {
         let request = cluster::GetStatusRequest { group: group.to_owned() };
-        let request = self.core.identity.request(request, ANSWER_TIMEOUT);
-        let call = |channel| async move { BrokerAdminClient::new(channel).get_status(request).await };
+        let request = self.core.identity.request(request, READ_TIMEOUT);
+        let rpc = |channel| async move { BrokerAdminClient::new(channel).get_status(request).await };
         self.core
-            .call(api_address, ANSWER_TIMEOUT, call)
+            .rpc(api_address, READ_TIMEOUT, rpc)
             .await
-            .map_err(|error| unanswered(error, api_address))
+            .map_err(|error| rpc_error(error, api_address))
     }
 
     /// A question that any name server answers.
@@ -207,23 +207,23 @@ impl Admin {
         };
         let ask = |address| {
             self.core
-                .call(address, ANSWER_TIMEOUT, |channel| ask(RegistryClient::new(channel), self.core.clone()))
+                .rpc(address, READ_TIMEOUT, |channel| ask(RegistryClient::new(channel), self.core.clone()))
         };
-        self.core.first_of(&servers, ask).await.map_err(|error| unanswered(error, first))
+        self.core.first_success(&servers, ask).await.map_err(|error| rpc_error(error, first))
     }
 
     async fn change<R>(
         &self,
         group: &str,
-        call: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
+        rpc: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
     ) -> Result<bool, AdminError>
     where
         R: Future<Output = Result<tonic::Response<cluster::AdminResult>, tonic::Status>>,
     {
         let result = self
             .ask_group(group, |broker, core| {
-                let call = call(broker, core);
-                async move { Ok(call.await?.map(|result| (Some(result.clone()), result))) }
+                let rpc = rpc(broker, core);
+                async move { Ok(rpc.await?.map(|result| (Some(result.clone()), result))) }
             })
             .await?;
         Ok(result.changed)
@@ -233,7 +233,7 @@ impl Admin {
     async fn ask_group<T, R>(
         &self,
         group: &str,
-        call: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
+        rpc: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
     ) -> Result<T, AdminError>
     where
         R: Future<Output = Result<tonic::Response<(Option<cluster::AdminResult>, T)>, tonic::Status>>,
@@ -242,12 +242,12 @@ impl Admin {
         self.each(
             nobody,
             async || self.api_addresses(group).await,
-            CHANGE_TIMEOUT,
-            |channel, _| call(BrokerAdminClient::new(channel), self.core.clone()),
-            |answer: Result<(Option<cluster::AdminResult>, T), CallError>, address| {
-                let outcome = match answer {
-                    Ok((result, answer)) => check(result.as_ref()).map(|()| answer),
-                    Err(error) => Err(unanswered(error, address)),
+            WRITE_TIMEOUT,
+            |channel, _| rpc(BrokerAdminClient::new(channel), self.core.clone()),
+            |response: Result<(Option<cluster::AdminResult>, T), RpcError>, address| {
+                let outcome = match response {
+                    Ok((result, response)) => check(result.as_ref()).map(|()| response),
+                    Err(error) => Err(rpc_error(error, address)),
                 };
                 match outcome {
                     Err(error @ AdminError::Unavailable(_)) => ControlFlow::Continue(error),
@@ -265,9 +265,9 @@ impl Admin {
         let entry = match found.as_slice() {
             [entry] => *entry,
             [] if group.is_empty() => {
-                return Err(AdminError::Unavailable(said(0, "no broker group is registered")));
+                return Err(AdminError::Unavailable(status_cause(0, "no broker group is registered")));
             }
-            [] => return Err(AdminError::NotFound(said(0, &format!("broker group {group}")))),
+            [] => return Err(AdminError::NotFound(status_cause(0, &format!("broker group {group}")))),
             several => {
                 let names: Vec<_> = several.iter().map(|entry| entry.name.as_str()).collect();
                 let text = format!(
@@ -302,7 +302,7 @@ fn merge(groups: &mut Vec<BrokerGroupEntry>, status: cluster::GroupStatus) {
     }
 }
 
-fn said(code: i32, message: &str) -> Cause {
+fn status_cause(code: i32, message: &str) -> Cause {
     Cause::Status { code, message: message.to_owned(), reason: None }
 }
 
@@ -310,24 +310,24 @@ fn is_said(error: &AdminError) -> bool {
     matches!(error, AdminError::Unavailable(Cause::Status { .. }))
 }
 
-fn unanswered(error: CallError, address: &str) -> AdminError {
+fn rpc_error(error: RpcError, address: &str) -> AdminError {
     match error {
-        CallError::NotServed => AdminError::Failed(CallError::NotServed.cause(address)),
+        RpcError::Unimplemented => AdminError::Failed(RpcError::Unimplemented.cause(address)),
         error => AdminError::Unavailable(error.cause(address)),
     }
 }
 
 /// Sorts an answer's code by what the caller can do.
 fn check(result: Option<&cluster::AdminResult>) -> Result<(), AdminError> {
-    let Some(result) = result else { return Err(AdminError::Failed(said(0, "answer without a result"))) };
-    let cause = said(result.code, &result.message);
-    match (Verdict::of(result.code), result.code) {
-        (Verdict::Done, _) => Ok(()),
-        (Verdict::NotLeader | Verdict::Busy | Verdict::Unknown, _) => Err(AdminError::Unavailable(cause)),
-        (Verdict::Refused, 40_400..=40_499) => Err(AdminError::NotFound(cause)),
-        (Verdict::Refused, 40_100..=40_399) => Err(AdminError::Refused(cause)),
-        (Verdict::Refused, 40_000..=40_099) => Err(AdminError::Invalid(cause.to_string())),
-        (Verdict::Refused, _) => Err(AdminError::Failed(cause)),
+    let Some(result) = result else { return Err(AdminError::Failed(status_cause(0, "answer without a result"))) };
+    let cause = status_cause(result.code, &result.message);
+    match (StatusClass::from_code(result.code), result.code) {
+        (StatusClass::Ok, _) => Ok(()),
+        (StatusClass::NotLeader | StatusClass::Busy | StatusClass::Unknown, _) => Err(AdminError::Unavailable(cause)),
+        (StatusClass::Rejected, 40_400..=40_499) => Err(AdminError::NotFound(cause)),
+        (StatusClass::Rejected, 40_100..=40_399) => Err(AdminError::Refused(cause)),
+        (StatusClass::Rejected, 40_000..=40_099) => Err(AdminError::Invalid(cause.to_string())),
+        (StatusClass::Rejected, _) => Err(AdminError::Failed(cause)),
     }
 }
 

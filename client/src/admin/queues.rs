@@ -4,7 +4,7 @@ use mq_protocol::cluster;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use tonic::transport::Channel;
 
-use super::{Admin, AdminError, CHANGE_TIMEOUT, check, unanswered};
+use super::{Admin, AdminError, WRITE_TIMEOUT, check, rpc_error};
 
 impl Admin {
     /// Messages of one queue of a broker group, from a position on. With `local` unset: everything that was answered
@@ -16,10 +16,10 @@ impl Admin {
     ) -> Result<cluster::ReadQueueResponse, AdminError> {
         let group = request.group.clone();
         self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move {
                 let response = broker.read_queue(request).await?;
-                Ok(response.map(|answer| (answer.result.clone(), answer)))
+                Ok(response.map(|response| (response.result.clone(), response)))
             }
         })
         .await
@@ -32,9 +32,9 @@ impl Admin {
         request: cluster::ReadQueueRequest,
     ) -> Result<cluster::ReadQueueResponse, AdminError> {
         let request = cluster::ReadQueueRequest { local: true, ..request };
-        let request = self.core.identity.request(request, CHANGE_TIMEOUT);
-        let call = |channel| async move { BrokerAdminClient::new(channel).read_queue(request).await };
-        self.ask_member(api_address, call, |answer| answer.result.as_ref()).await
+        let request = self.core.identity.request(request, WRITE_TIMEOUT);
+        let rpc = |channel| async move { BrokerAdminClient::new(channel).read_queue(request).await };
+        self.ask_member(api_address, rpc, |response| response.result.as_ref()).await
     }
 
     /// First and next positions of all queues of a topic in one broker group.
@@ -44,10 +44,10 @@ impl Admin {
     ) -> Result<cluster::QueueOffsetsResponse, AdminError> {
         let group = request.group.clone();
         self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move {
                 let response = broker.queue_offsets(request).await?;
-                Ok(response.map(|answer| (answer.result.clone(), answer)))
+                Ok(response.map(|response| (response.result.clone(), response)))
             }
         })
         .await
@@ -60,9 +60,9 @@ impl Admin {
         request: cluster::QueueOffsetsRequest,
     ) -> Result<cluster::QueueOffsetsResponse, AdminError> {
         let request = cluster::QueueOffsetsRequest { local: true, ..request };
-        let request = self.core.identity.request(request, CHANGE_TIMEOUT);
-        let call = |channel| async move { BrokerAdminClient::new(channel).queue_offsets(request).await };
-        self.ask_member(api_address, call, |answer| answer.result.as_ref()).await
+        let request = self.core.identity.request(request, WRITE_TIMEOUT);
+        let rpc = |channel| async move { BrokerAdminClient::new(channel).queue_offsets(request).await };
+        self.ask_member(api_address, rpc, |response| response.result.as_ref()).await
     }
 
     /// Messages of a broker group by key, id or place in the log, newest first.
@@ -72,10 +72,10 @@ impl Admin {
     ) -> Result<cluster::FindMessagesResponse, AdminError> {
         let group = request.group.clone();
         self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move {
                 let response = broker.find_messages(request).await?;
-                Ok(response.map(|answer| (answer.result.clone(), answer)))
+                Ok(response.map(|response| (response.result.clone(), response)))
             }
         })
         .await
@@ -88,24 +88,24 @@ impl Admin {
         request: cluster::FindMessagesRequest,
     ) -> Result<cluster::FindMessagesResponse, AdminError> {
         let request = cluster::FindMessagesRequest { local: true, ..request };
-        let request = self.core.identity.request(request, CHANGE_TIMEOUT);
-        let call = |channel| async move { BrokerAdminClient::new(channel).find_messages(request).await };
-        self.ask_member(api_address, call, |answer| answer.result.as_ref()).await
+        let request = self.core.identity.request(request, WRITE_TIMEOUT);
+        let rpc = |channel| async move { BrokerAdminClient::new(channel).find_messages(request).await };
+        self.ask_member(api_address, rpc, |response| response.result.as_ref()).await
     }
 
     /// One call to one member, with its verdict.
     async fn ask_member<T, R>(
         &self,
         api_address: &str,
-        call: impl FnOnce(Channel) -> R,
+        rpc: impl FnOnce(Channel) -> R,
         result: impl FnOnce(&T) -> Option<&cluster::AdminResult>,
     ) -> Result<T, AdminError>
     where
         R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let answer = self.core.call(api_address, CHANGE_TIMEOUT, call).await;
-        let answer = answer.map_err(|error| unanswered(error, api_address))?;
-        check(result(&answer))?;
-        Ok(answer)
+        let response = self.core.rpc(api_address, WRITE_TIMEOUT, rpc).await;
+        let response = response.map_err(|error| rpc_error(error, api_address))?;
+        check(result(&response))?;
+        Ok(response)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mq_protocol::cluster;
 use mq_protocol::cluster::registry_client::RegistryClient;
 
-use super::{Admin, AdminError, unanswered};
+use super::{Admin, AdminError, rpc_error};
 
 /// Time for one member's answer: a member that needs longer is shown as not answering.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -72,7 +72,7 @@ impl GroupView {
             match &view.status {
                 Err(reason) => complaints.push(format!("{}: {node} does not answer: {reason}", self.name)),
                 Ok(status) => {
-                    let problems = self.problems(&view.member, status).into_iter();
+                    let problems = self.member_problems(&view.member, status).into_iter();
                     complaints.extend(problems.map(|problem| format!("{}: {node} {problem}", self.name)));
                 }
             }
@@ -81,7 +81,7 @@ impl GroupView {
     }
 
     /// What a member reports as wrong, as phrases that follow its name.
-    fn problems(&self, member: &cluster::MemberStatus, status: &cluster::GroupStatus) -> Vec<String> {
+    fn member_problems(&self, member: &cluster::MemberStatus, status: &cluster::GroupStatus) -> Vec<String> {
         let cluster::GroupStatus { state, waiting_for, unavailable, .. } = status;
         let mut problems = Vec::from_iter(match state.as_str() {
             "stopped" if waiting_for.is_empty() => Some("is stopped".to_owned()),
@@ -143,16 +143,16 @@ impl Admin {
             Err(_) if name_group.is_some() => Vec::new(),
             Err(error) => return Err(error),
         };
-        let asked = groups.iter().map(|group| self.group_view(&group.name, &group.members));
-        Ok(ClusterStatus { name_group, broker_groups: futures::future::join_all(asked).await })
+        let requests = groups.iter().map(|group| self.group_view(&group.name, &group.members));
+        Ok(ClusterStatus { name_group, broker_groups: futures::future::join_all(requests).await })
     }
 
     pub(super) async fn group_view(&self, name: &str, members: &[cluster::MemberStatus]) -> GroupView {
-        let asked = members.iter().map(|member| async {
-            let answer =
+        let requests = members.iter().map(|member| async {
+            let response =
                 tokio::time::timeout(MEMBER_TIMEOUT, self.broker_status(&member.api_address, name)).await;
-            let status = match answer {
-                Ok(Ok(answer)) => answer
+            let status = match response {
+                Ok(Ok(response)) => response
                     .groups
                     .into_iter()
                     .find(|status| status.group == name)
@@ -162,7 +162,7 @@ impl Admin {
             };
             MemberView { member: member.clone(), status }
         });
-        GroupView { name: name.to_owned(), members: futures::future::join_all(asked).await }
+        GroupView { name: name.to_owned(), members: futures::future::join_all(requests).await }
     }
 
     /// The name servers' group; `None` when no name server is configured.
@@ -186,32 +186,32 @@ impl Admin {
         more.dedup();
         views.extend(self.name_views(&more).await);
         addresses.extend(more);
-        let mut shown: Vec<MemberView> =
+        let mut member_views: Vec<MemberView> =
             views.into_iter().map(|(address, status)| name_view(address, status, &members)).collect();
-        shown.sort_by_key(|view| view.member.node_id);
+        member_views.sort_by_key(|view| view.member.node_id);
         // Two addresses of one server (a host name and its number) are one member.
-        shown.dedup_by(|one, other| {
+        member_views.dedup_by(|one, other| {
             one.member.node_id != 0 && one.member.node_id == other.member.node_id && one.status.is_ok()
         });
-        Some(GroupView { name: "name servers".to_owned(), members: shown })
+        Some(GroupView { name: "name servers".to_owned(), members: member_views })
     }
 
     async fn name_views(&self, addresses: &[String]) -> Vec<(String, Result<cluster::GroupStatus, String>)> {
-        let asked = addresses.iter().map(|address| async {
+        let requests = addresses.iter().map(|address| async {
             let status = self.name_status(address).await;
             (address.clone(), status.map_err(|error| error.to_string()))
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(requests).await
     }
 
     /// State of the name group as one name server sees it.
     pub async fn name_status(&self, address: &str) -> Result<cluster::GroupStatus, AdminError> {
         let request = self.core.identity.request(cluster::GetNameStatusRequest {}, MEMBER_TIMEOUT);
-        let call = |channel| async move { RegistryClient::new(channel).get_name_status(request).await };
-        let answer = self.core.call(address, MEMBER_TIMEOUT, call).await;
-        let answer = answer.map_err(|error| unanswered(error, address))?;
-        super::check(answer.result.as_ref())?;
-        answer.group.ok_or_else(|| AdminError::Failed(super::said(0, "answer without a group")))
+        let rpc = |channel| async move { RegistryClient::new(channel).get_name_status(request).await };
+        let response = self.core.rpc(address, MEMBER_TIMEOUT, rpc).await;
+        let response = response.map_err(|error| rpc_error(error, address))?;
+        super::check(response.result.as_ref())?;
+        response.group.ok_or_else(|| AdminError::Failed(super::status_cause(0, "answer without a group")))
     }
 }
 
@@ -287,12 +287,12 @@ mod tests {
 
     #[test]
     fn every_kind_of_trouble_is_named() {
-        let well = GroupView {
+        let healthy = GroupView {
             name: "a".into(),
             members: vec![member("b1", Ok(("leader", 1, 1, 1))), member("b2", Ok(("follower", 1, 1, 1)))],
         };
-        assert_eq!(well.complaints(), Vec::<String>::new());
-        let ill = GroupView {
+        assert_eq!(healthy.complaints(), Vec::<String>::new());
+        let unhealthy = GroupView {
             name: "a".into(),
             members: vec![
                 member("b1", Ok(("waiting", 0, 0, 0))),
@@ -300,7 +300,7 @@ mod tests {
                 member("b3", Ok(("stopped", 0, 0, 0))),
             ],
         };
-        let complaints = ill.complaints();
+        let complaints = unhealthy.complaints();
         assert_eq!(complaints.len(), 4, "{complaints:?}");
     }
 }

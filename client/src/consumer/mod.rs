@@ -4,7 +4,7 @@
 //! group, with a higher delivery attempt.
 
 mod receive;
-mod settle;
+mod ack;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,10 +17,10 @@ use crate::client::{Client, in_range, millis, timeout_in_range};
 use crate::core::Core;
 use crate::error::{AckError, Cause, ConfigError, ReceiveError};
 use crate::message::{FilterExpression, MessageView};
-use crate::outcome::status_of;
-use crate::pursuit::MessagingClient;
+use crate::response::status_of;
+use crate::leader_request::MessagingClient;
 use receive::Receive;
-use settle::Settlement;
+use ack::AckKind;
 
 /// Most messages of one receive.
 pub const RECEIVE_BATCH_MAX: usize = 32;
@@ -29,7 +29,7 @@ const INVISIBLE_MS_MAX: u64 = 7 * 86_400_000;
 /// A receive lasts at most this much longer than its wait.
 const RECEIVE_MARGIN: Duration = Duration::from_secs(3);
 /// With several topics or broker groups, one of them is waited for at most this long before the next one's turn.
-const TURN: Duration = Duration::from_millis(500);
+const POLL_SLICE: Duration = Duration::from_millis(500);
 
 /// Settings of a [`SimpleConsumer`].
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ struct Shared {
     group: v2::Resource,
     subscriptions: Vec<(v2::Resource, FilterExpression)>,
     timeout: Duration,
-    turn: AtomicUsize,
+    cursor: AtomicUsize,
 }
 
 impl SimpleConsumerBuilder {
@@ -108,7 +108,7 @@ impl SimpleConsumerBuilder {
                 group: v2::Resource { resource_namespace: self.namespace, name: self.group },
                 subscriptions,
                 timeout: self.timeout,
-                turn: AtomicUsize::new(0),
+                cursor: AtomicUsize::new(0),
             }),
         })
     }
@@ -134,14 +134,14 @@ impl SimpleConsumer {
         let mut first_round = true;
         loop {
             let sources = shared.sources(deadline).await?;
-            let start = shared.turn.fetch_add(1, Ordering::Relaxed);
-            for place in 0..sources.len() {
-                let (topic, filter, group) = &sources[start.wrapping_add(place) % sources.len()];
-                let left = poll_end.saturating_duration_since(Instant::now());
+            let start = shared.cursor.fetch_add(1, Ordering::Relaxed);
+            for index in 0..sources.len() {
+                let (topic, filter, group) = &sources[start.wrapping_add(index) % sources.len()];
+                let remaining = poll_end.saturating_duration_since(Instant::now());
                 let poll = match (sources.len(), first_round) {
-                    (1, _) => left,
+                    (1, _) => remaining,
                     (_, true) => Duration::ZERO,
-                    (_, false) => left.min(TURN),
+                    (_, false) => remaining.min(POLL_SLICE),
                 };
                 let request = Receive { topic, filter, group, max, invisible };
                 let messages = shared.receive_from(&request, Instant::now() + poll, deadline).await?;
@@ -166,26 +166,26 @@ impl SimpleConsumer {
     pub async fn ack_all(&self, messages: &[MessageView]) -> Vec<Result<(), AckError>> {
         let mut outcomes = vec![Err(AckError::Unknown(Cause::Closed)); messages.len()];
         let mut requests: Vec<Vec<usize>> = Vec::new();
-        for place in 0..messages.len() {
+        for index in 0..messages.len() {
             let same = |other: &usize| {
-                messages[*other].resource() == messages[place].resource()
-                    && messages[*other].broker_group() == messages[place].broker_group()
+                messages[*other].resource() == messages[index].resource()
+                    && messages[*other].broker_group() == messages[index].broker_group()
             };
             let open = requests
                 .iter_mut()
                 .find(|request| request.len() < RECEIVE_BATCH_MAX && request.first().is_some_and(same));
             match open {
-                Some(request) => request.push(place),
-                None => requests.push(vec![place]),
+                Some(request) => request.push(index),
+                None => requests.push(vec![index]),
             }
         }
-        let answers = requests.iter().map(|places| async move {
-            let some: Vec<_> = places.iter().map(|place| &messages[*place]).collect();
-            (places, self.shared.ack(&some).await)
+        let responses = requests.iter().map(|indexes| async move {
+            let batch: Vec<_> = indexes.iter().map(|index| &messages[*index]).collect();
+            (indexes, self.shared.ack(&batch).await)
         });
-        for (places, answer) in futures::future::join_all(answers).await {
-            for (place, outcome) in places.iter().zip(answer) {
-                outcomes[*place] = outcome;
+        for (indexes, response) in futures::future::join_all(responses).await {
+            for (index, outcome) in indexes.iter().zip(response) {
+                outcomes[*index] = outcome;
             }
         }
         outcomes
@@ -213,39 +213,39 @@ impl SimpleConsumer {
         };
         let group = shared.core.routes.group(message.broker_group());
         let key = mq_runtime::random::u64().max(1).to_string();
-        let call = |mut client: MessagingClient, time| {
-            let mut request = direct(&shared.core, body.clone(), time);
+        let rpc = |mut client: MessagingClient, time| {
+            let mut request = leader_only_request(&shared.core, body.clone(), time);
             crate::identity::put(request.metadata_mut(), headers::CALL_KEY, &key);
             async move { client.change_invisible_duration(request).await }
         };
-        let codes = |answer: &v2::ChangeInvisibleDurationResponse| vec![status_of(answer.status.as_ref())];
-        let (answer, outcomes) = shared.settle(Settlement::Change, &group, &topic, 1, call, codes).await?;
+        let codes = |response: &v2::ChangeInvisibleDurationResponse| vec![status_of(response.status.as_ref())];
+        let (response, outcomes) = shared.settle(AckKind::Change, &group, &topic, 1, rpc, codes).await?;
         outcomes.into_iter().next().unwrap_or(Err(AckError::Unknown(Cause::Closed)))?;
-        Ok(message.with_receipt_handle(answer.receipt_handle))
+        Ok(message.with_receipt_handle(response.receipt_handle))
     }
 
     /// Tells the brokers that this consumer is gone. Deliveries that it holds stay invisible until their time ends.
     pub async fn close(&self) {
         let shared = &self.shared;
-        let patience = Duration::from_secs(1);
+        let timeout = Duration::from_secs(1);
         for (topic, _) in &shared.subscriptions {
-            let Ok(route) = shared.core.route(topic, Instant::now() + patience).await else { continue };
+            let Ok(route) = shared.core.route(topic, Instant::now() + timeout).await else { continue };
             for leader in route.readable().filter_map(|group| group.leader()) {
                 let body = v2::NotifyClientTerminationRequest { group: Some(shared.group.clone()) };
-                let request = shared.core.identity.request(body, patience);
-                let call = |channel| {
+                let request = shared.core.identity.request(body, timeout);
+                let rpc = |channel| {
                     let mut client = shared.core.messaging(channel);
                     async move { client.notify_client_termination(request).await }
                 };
                 // Soft state: without this word the broker forgets the client by time.
-                let _ = shared.core.call(&leader.address, patience, call).await;
+                let _ = shared.core.rpc(&leader.address, timeout, rpc).await;
             }
         }
     }
 }
 
 /// A request that only the leader is to answer.
-fn direct<T>(core: &Core, body: T, time: Duration) -> tonic::Request<T> {
+fn leader_only_request<T>(core: &Core, body: T, time: Duration) -> tonic::Request<T> {
     let mut request = core.identity.request(body, time);
     crate::identity::put(request.metadata_mut(), headers::NO_FORWARD, "1");
     request

@@ -6,14 +6,14 @@ use std::time::Duration;
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::{Shared, direct, duration};
+use super::{Shared, leader_only_request, duration};
 use crate::error::{Cause, ReceiveError};
-use crate::group::BrokerGroup;
+use crate::broker_group::BrokerGroup;
 use crate::message::{FilterExpression, MessageView};
-use crate::outcome::{Beside, Verdict, cause, code, status_of};
-use crate::pursuit::{Attempt, MessagingClient, Patience, Pursuit};
+use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
+use crate::leader_request::{Attempt, MessagingClient, RetryPolicy, LeaderRequest};
 
-const DOUBT_AFTER: Duration = Duration::from_secs(1);
+const PROBE_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) type Source = (v2::Resource, FilterExpression, Arc<BrokerGroup>);
 
@@ -56,38 +56,38 @@ impl Shared {
         poll_end: Instant,
         deadline: Instant,
     ) -> Result<Vec<MessageView>, ReceiveError> {
-        let mut pursuit = Pursuit::new(&self.core, receive.group, receive.topic);
+        let mut leader_request = LeaderRequest::new(&self.core, receive.group, receive.topic);
         let mut last = Cause::NoLeader { broker_group: receive.group.name.clone() };
         while Instant::now() < deadline {
-            let patience = Patience { attempt: deadline - Instant::now(), doubt_after: DOUBT_AFTER };
-            let call = |client: MessagingClient, time: Duration| {
+            let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: PROBE_AFTER };
+            let rpc = |client: MessagingClient, time: Duration| {
                 let poll = poll_end.saturating_duration_since(Instant::now());
-                let request = direct(&self.core, self.receive_request(receive, poll), time);
+                let request = leader_only_request(&self.core, self.receive_request(receive, poll), time);
                 collect(client, request, receive.max)
             };
-            let response = match pursuit.attempt(deadline, patience, call).await {
-                Attempt::Answer(response) => response,
-                Attempt::NeverSent(cause) | Attempt::Lost(cause) => {
-                    pursuit.again(deadline, &cause).await;
+            let response = match leader_request.attempt(deadline, policy, rpc).await {
+                Attempt::Response(response) => response,
+                Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
+                    leader_request.before_retry(deadline, &cause).await;
                     last = cause;
                     continue;
                 }
             };
-            let beside = Beside::read(response.metadata());
+            let metadata = ResponseMetadata::parse(response.metadata());
             let received = response.into_inner();
             let (code, text) = status_of(received.status.as_ref());
             if !received.messages.is_empty() || code == code::OK || code == code::MESSAGE_NOT_FOUND {
                 let view = |message| MessageView::new(message, &receive.group.name);
                 return Ok(received.messages.into_iter().map(view).collect());
             }
-            last = cause(code, &text, &beside);
-            match Verdict::of(code) {
-                Verdict::Refused => {
+            last = cause(code, &text, &metadata);
+            match StatusClass::from_code(code) {
+                StatusClass::Rejected => {
                     self.core.routes.forget(receive.topic);
                     return Err(ReceiveError::Refused(last));
                 }
-                Verdict::NotLeader if pursuit.not_leader(beside.leader.as_ref()) => {}
-                _ => pursuit.pause(deadline).await,
+                StatusClass::NotLeader if leader_request.not_leader(metadata.leader.as_ref()) => {}
+                _ => leader_request.backoff(deadline).await,
             }
         }
         Err(ReceiveError::Unavailable(last))

@@ -12,8 +12,8 @@
 //! There is no timer: an idle producer sends a message at once, a busy one fills its next request meanwhile.
 //! Messages with a message group have a lane with one request slot: nothing later leaves before they have their outcomes.
 
-mod deliver;
-mod lane;
+mod sender;
+mod batch_queue;
 mod window;
 
 use std::collections::HashMap;
@@ -30,15 +30,15 @@ use tokio::time::Instant;
 use crate::client::{Client, in_range, timeout_in_range};
 use crate::core::Core;
 use crate::error::{Cause, ConfigError, InvalidMessage, NotStored, SendError};
-use crate::group::BrokerGroup;
+use crate::broker_group::BrokerGroup;
 use crate::message::Message;
-use lane::{Lane, Pending, Taken};
+use batch_queue::{BatchQueue, PendingSend, Claim};
 use window::Window;
 
 /// Bytes of messages that wait or are on their way, per producer.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+const BUFFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Topics and broker groups of one producer that messages wait for at the same time.
-const LANES_MAX: usize = 10_000;
+const BATCH_QUEUES_MAX: usize = 10_000;
 /// A task answers at its message's deadline; this much later something is wrong with the machine.
 const GRACE: Duration = Duration::from_millis(500);
 
@@ -84,18 +84,18 @@ pub(crate) struct Shared {
     timeout: Duration,
     requests_in_flight: usize,
     preserve_order: bool,
-    waiting: Arc<Semaphore>,
+    buffer_permits: Arc<Semaphore>,
     /// By topic. Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
-    turns: Mutex<HashMap<(String, String), Arc<Turn>>>,
-    lanes: Mutex<HashMap<LaneKey, Arc<Lane>>>,
+    order_locks: Mutex<HashMap<(String, String), Arc<OrderLock>>>,
+    batch_queues: Mutex<HashMap<BatchQueueKey, Arc<BatchQueue>>>,
     windows: Mutex<HashMap<String, Arc<Window>>>,
 }
 
 /// Given in the order in which it was asked for.
-type Turn = tokio::sync::Mutex<()>;
+type OrderLock = tokio::sync::Mutex<()>;
 
 /// Namespace, topic, broker group, and whether it keeps the order.
-type LaneKey = (String, String, String, bool);
+type BatchQueueKey = (String, String, String, bool);
 
 impl ProducerBuilder {
     pub(crate) fn new(client: Client) -> Self {
@@ -159,9 +159,9 @@ impl ProducerBuilder {
                 timeout: self.timeout,
                 requests_in_flight: self.requests_in_flight,
                 preserve_order: self.preserve_order,
-                waiting: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
-                turns: Mutex::default(),
-                lanes: Mutex::default(),
+                buffer_permits: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
+                order_locks: Mutex::default(),
+                batch_queues: Mutex::default(),
                 windows: Mutex::default(),
             }),
         })
@@ -196,21 +196,21 @@ impl Producer {
         let message_group = message.message_group.as_deref();
         let ordered = shared.preserve_order || message_group.is_some();
         // Unconstrained: it stands in line from the first poll on, whatever the task has done before.
-        let turn = ordered.then(|| {
-            tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.turn(&message).lock_owned()))
+        let order_lock = ordered.then(|| {
+            tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.order_lock(&message).lock_owned()))
         });
-        let turn = OptionFuture::from(turn).await.transpose();
-        let turn =
-            turn.map_err(|_| not_stored(NotStored::Unavailable(Cause::Deadline { after: timeout })))?;
+        let order_lock = OptionFuture::from(order_lock).await.transpose();
+        let order_lock =
+            order_lock.map_err(|_| not_stored(NotStored::Unavailable(Cause::Deadline { after: timeout })))?;
 
         let bytes = message.wire_bytes();
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let room = Arc::clone(&shared.waiting).acquire_many_owned(permits);
-        let room = match tokio::time::timeout_at(deadline, room).await {
-            Ok(Ok(room)) => room,
+        let permit = Arc::clone(&shared.buffer_permits).acquire_many_owned(permits);
+        let permit = match tokio::time::timeout_at(deadline, permit).await {
+            Ok(Ok(permit)) => permit,
             Ok(Err(_)) => return Err(not_stored(NotStored::Unavailable(Cause::Closed))),
             Err(_) => {
-                let cause = Cause::Overloaded { what: "bytes waiting", limit: WAITING_BYTES_MAX };
+                let cause = Cause::Overloaded { what: "bytes waiting", limit: BUFFER_BYTES_MAX };
                 return Err(not_stored(NotStored::Unavailable(cause)));
             }
         };
@@ -218,25 +218,25 @@ impl Producer {
         let topic =
             v2::Resource { resource_namespace: message.namespace.clone(), name: message.topic.clone() };
         let (group, queue) = shared.queue_for(&topic, message_group, deadline).await.map_err(&not_stored)?;
-        let lane = shared.lane(&topic, &group, ordered);
+        let batch_queue = shared.batch_queue(&topic, &group, ordered);
         let wire = message.into_wire(
             queue,
             message_id.clone(),
             &shared.core.identity.host,
             shared.core.identity.now_ms(),
         );
-        let (answer, outcome) = oneshot::channel();
-        let taken = Taken::default();
-        lane.push(Pending::new(wire, bytes, deadline, taken.clone(), answer, room));
-        drop(turn);
-        wait(outcome, taken, deadline, timeout, message_id).await
+        let (reply, outcome) = oneshot::channel();
+        let claim = Claim::default();
+        batch_queue.push(PendingSend::new(wire, bytes, deadline, claim.clone(), reply, permit));
+        drop(order_lock);
+        wait(outcome, claim, deadline, timeout, message_id).await
     }
 }
 
 /// Waits for the lane's answer; at the deadline it is decided whether the message can have left.
 async fn wait(
     mut outcome: oneshot::Receiver<Result<SendReceipt, SendError>>,
-    taken: Taken,
+    claim: Claim,
     deadline: Instant,
     timeout: Duration,
     message_id: String,
@@ -246,7 +246,7 @@ async fn wait(
         Ok(Err(_)) => Cause::Closed,
         Err(_) => Cause::Deadline { after: timeout },
     };
-    if taken.take() {
+    if claim.take() {
         // Still in the lane, and nobody will take it out any more.
         return Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id });
     }
@@ -267,7 +267,7 @@ impl Shared {
             Cause::Status { .. } => NotStored::Refused(cause),
             cause => NotStored::Unavailable(cause),
         })?;
-        let chosen = message_group.map_or_else(|| route.next_writable(), |name| route.of_message_group(name));
+        let chosen = message_group.map_or_else(|| route.next_writable(), |name| route.queue_for_group(name));
         if let Some((group, queue)) = chosen {
             return Ok((Arc::clone(group), queue));
         }
@@ -276,27 +276,27 @@ impl Shared {
         Err(NotStored::Refused(Cause::NoRoute { topic: topic.name.clone(), reason }))
     }
 
-    fn lane(self: &Arc<Self>, topic: &v2::Resource, group: &Arc<BrokerGroup>, ordered: bool) -> Arc<Lane> {
+    fn batch_queue(self: &Arc<Self>, topic: &v2::Resource, group: &Arc<BrokerGroup>, ordered: bool) -> Arc<BatchQueue> {
         let key = (topic.resource_namespace.clone(), topic.name.clone(), group.name.clone(), ordered);
-        let mut lanes = self.lanes.lock();
-        if let Some(lane) = lanes.get(&key) {
-            return Arc::clone(lane);
+        let mut batch_queues = self.batch_queues.lock();
+        if let Some(batch_queue) = batch_queues.get(&key) {
+            return Arc::clone(batch_queue);
         }
-        if lanes.len() >= LANES_MAX {
-            lanes.retain(|_, lane| !lane.is_idle());
+        if batch_queues.len() >= BATCH_QUEUES_MAX {
+            batch_queues.retain(|_, batch_queue| !batch_queue.is_idle());
         }
-        let lane =
-            Arc::new(Lane::new(self, topic.clone(), Arc::clone(group), self.window(&group.name), ordered));
-        lanes.insert(key, Arc::clone(&lane));
-        lane
+        let batch_queue =
+            Arc::new(BatchQueue::new(self, topic.clone(), Arc::clone(group), self.window(&group.name), ordered));
+        batch_queues.insert(key, Arc::clone(&batch_queue));
+        batch_queue
     }
 
-    fn turn(&self, message: &Message) -> Arc<Turn> {
-        let mut turns = self.turns.lock();
-        if turns.len() >= LANES_MAX {
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+    fn order_lock(&self, message: &Message) -> Arc<OrderLock> {
+        let mut order_locks = self.order_locks.lock();
+        if order_locks.len() >= BATCH_QUEUES_MAX {
+            order_locks.retain(|_, order_lock| Arc::strong_count(order_lock) > 1);
         }
-        Arc::clone(turns.entry((message.namespace.clone(), message.topic.clone())).or_default())
+        Arc::clone(order_locks.entry((message.namespace.clone(), message.topic.clone())).or_default())
     }
 
     fn window(&self, group: &str) -> Arc<Window> {

@@ -40,8 +40,8 @@ impl Window {
     pub(crate) async fn take(&self, wanted: usize) -> (u64, usize) {
         loop {
             let moved = self.moved.notified();
-            if let Some(taken) = self.try_take(wanted) {
-                return taken;
+            if let Some(claim) = self.try_take(wanted) {
+                return claim;
             }
             moved.await;
         }
@@ -62,11 +62,11 @@ impl Window {
     /// The outcome of a sequence is final: it will not be sent again.
     pub(crate) fn settle(&self, sequence: u64) {
         let mut state = self.state.lock();
-        let Some(place) = sequence.checked_sub(state.floor).and_then(|place| usize::try_from(place).ok())
+        let Some(index) = sequence.checked_sub(state.floor).and_then(|index| usize::try_from(index).ok())
         else {
             return;
         };
-        if let Some(settled) = state.settled.get_mut(place) {
+        if let Some(settled) = state.settled.get_mut(index) {
             *settled = true;
         }
         let before = state.floor;
@@ -82,7 +82,7 @@ impl Window {
     }
 
     /// Waits until the floor is above a sequence.
-    pub(crate) async fn passed(&self, sequence: u64) {
+    pub(crate) async fn wait_for_floor_above(&self, sequence: u64) {
         loop {
             let moved = self.moved.notified();
             if self.floor() > sequence {

@@ -11,8 +11,8 @@ use mq_protocol::cluster;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::topics::broker_groups;
 
@@ -34,7 +34,7 @@ pub(crate) struct BenchArguments {
           value_parser = clap::value_parser!(u32).range(1..=16_384))]
     in_flight: Vec<u32>,
     /// How long each is measured
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::arguments::time_limit)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::options::time_limit)]
     duration: Duration,
     /// How long each runs before it is measured
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
@@ -57,7 +57,7 @@ struct Measured {
     last_error: Option<String>,
 }
 
-pub(crate) async fn run(connection: &Connection, arguments: BenchArguments) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> CliResult {
     let longest = arguments.duration.max(arguments.warm_up);
     if longest > TIME_MAX {
         let text = format!(
@@ -65,28 +65,28 @@ pub(crate) async fn run(connection: &Connection, arguments: BenchArguments) -> O
             longest.as_secs(),
             TIME_MAX.as_secs()
         );
-        return Err(Failure::wrong_use(text));
+        return Err(CliError::usage(text));
     }
-    let client = connection.client()?;
+    let client = options.client()?;
     if !arguments.no_create {
-        create(&connection.admin()?, &arguments.topic).await?;
+        create(&options.admin()?, &arguments.topic).await?;
     }
     let producer = client
         .producer()
-        .timeout(connection.message_timeout())
+        .timeout(options.message_timeout())
         .requests_in_flight(arguments.requests as usize)
         .build()?;
     let mut rows = Vec::new();
     let mut failed = None;
     for in_flight in &arguments.in_flight {
         let measured = measure(&producer, &arguments, *in_flight).await?;
-        if connection.json {
+        if options.json {
             output::json(&measured.as_json(arguments.size))?;
         }
         rows.push(measured.row(arguments.size));
         failed = failed.or(measured.last_error);
     }
-    if !connection.json {
+    if !options.json {
         let heading = [
             "IN FLIGHT",
             "MSGS/S",
@@ -100,10 +100,10 @@ pub(crate) async fn run(connection: &Connection, arguments: BenchArguments) -> O
         ];
         output::table(&heading, rows)?;
     }
-    failed.map_or(Ok(()), |error| Err(Failure::failed(error)))
+    failed.map_or(Ok(()), |error| Err(CliError::failed(error)))
 }
 
-async fn create(admin: &Admin, topic: &str) -> Outcome {
+async fn create(admin: &Admin, topic: &str) -> CliResult {
     let groups = broker_groups(admin, &[]).await?;
     for group in &groups {
         if admin
@@ -122,8 +122,8 @@ async fn create(admin: &Admin, topic: &str) -> Outcome {
     Ok(())
 }
 
-async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32) -> Outcome<Measured> {
-    let latencies = Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(Failure::failed)?;
+async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32) -> CliResult<Measured> {
+    let latencies = Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(CliError::failed)?;
     let body: Vec<u8> = (0..arguments.size).map(|i| b'a' + u8::try_from(i % 26).unwrap_or(0)).collect();
     let message = Message::new(arguments.topic.clone(), body);
     let begin = Instant::now() + arguments.warm_up;

@@ -8,9 +8,9 @@ use mq_protocol::cluster::ClientSubscription;
 use mq_protocol::{names, v2};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::compatible::Target;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::rocketmq::Target;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::topics::broker_groups;
 
@@ -37,9 +37,9 @@ pub(crate) struct ProducerConnection {
     namespace: String,
 }
 
-pub(crate) async fn consumers(connection: &Connection, asked: ConsumerConnection) -> Outcome {
-    let ConsumerConnection { target, group, namespace } = asked;
-    let admin = connection.admin()?;
+pub(crate) async fn consumers(options: &GlobalOptions, arguments: ConsumerConnection) -> CliResult {
+    let ConsumerConnection { target, group, namespace } = arguments;
+    let admin = options.admin()?;
     let mut found = admin.consumers(&namespace, &group).await?;
     if let Some(nodes) = target.nodes(&admin).await? {
         found.clients.retain(|client| client.connections.iter().any(|(node, _)| nodes.contains(node)));
@@ -47,15 +47,15 @@ pub(crate) async fn consumers(connection: &Connection, asked: ConsumerConnection
     }
     let text = names::resource_key(&namespace, &group);
     if found.clients.is_empty() && !group_exists(&admin, &namespace, &group).await? {
-        return Err(Failure::not_found(format!("subscription group {text}")));
+        return Err(CliError::not_found(format!("subscription group {text}")));
     }
     let subscriptions: BTreeSet<(&str, &str, bool)> =
-        found.clients.iter().flat_map(|shown| &shown.client.subscriptions).map(parts).collect();
-    if connection.json {
+        found.clients.iter().flat_map(|entry| &entry.client.subscriptions).map(parts).collect();
+    if options.json {
         let subscriptions = subscriptions.iter().map(subscription).collect::<Vec<_>>();
         output::json(&json!({
-            "group": text, "clients": found.clients.iter().map(value).collect::<Vec<_>>(),
-            "subscriptions": subscriptions, "not_answering": silent(&found),
+            "group": text, "clients": found.clients.iter().map(client_json).collect::<Vec<_>>(),
+            "subscriptions": subscriptions, "not_answering": unreachable_nodes(&found),
         }))?;
     } else {
         table(&found)?;
@@ -66,27 +66,27 @@ pub(crate) async fn consumers(connection: &Connection, asked: ConsumerConnection
         output::line("")?;
         output::table(&["TOPIC", "FILTER", "EXPRESSION"], rows.collect())?;
     }
-    all_answered(&found)
+    check_complete(&found)
 }
 
-pub(crate) async fn producers(connection: &Connection, asked: ProducerConnection) -> Outcome {
-    let ProducerConnection { topic, namespace } = asked;
-    let admin = connection.admin()?;
+pub(crate) async fn producers(options: &GlobalOptions, arguments: ProducerConnection) -> CliResult {
+    let ProducerConnection { topic, namespace } = arguments;
+    let admin = options.admin()?;
     let found = admin.producers(&namespace, &topic).await?;
     let text = names::resource_key(&namespace, &topic);
     if found.clients.is_empty() && !topic_exists(&admin, &namespace, &topic).await? {
-        return Err(Failure::not_found(format!("topic {text}")));
+        return Err(CliError::not_found(format!("topic {text}")));
     }
-    if connection.json {
-        let clients = found.clients.iter().map(value).collect::<Vec<_>>();
-        output::json(&json!({ "topic": text, "clients": clients, "not_answering": silent(&found) }))?;
+    if options.json {
+        let clients = found.clients.iter().map(client_json).collect::<Vec<_>>();
+        output::json(&json!({ "topic": text, "clients": clients, "not_answering": unreachable_nodes(&found) }))?;
     } else {
         table(&found)?;
     }
-    all_answered(&found)
+    check_complete(&found)
 }
 
-async fn group_exists(admin: &Admin, namespace: &str, name: &str) -> Outcome<bool> {
+async fn group_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<bool> {
     for broker_group in broker_groups(admin, &[]).await? {
         let known = admin.subscription_groups(&broker_group).await?;
         if known.iter().any(|group| group.namespace == namespace && group.name == name) {
@@ -96,7 +96,7 @@ async fn group_exists(admin: &Admin, namespace: &str, name: &str) -> Outcome<boo
     Ok(false)
 }
 
-async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> Outcome<bool> {
+async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<bool> {
     for broker_group in broker_groups(admin, &[]).await? {
         let known = admin.topics(&broker_group, false).await?;
         if known.iter().any(|topic| topic.namespace == namespace && topic.name == name) {
@@ -107,9 +107,9 @@ async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> Outcome<boo
 }
 
 /// As text for people; a filter that is left out lets everything pass.
-fn parts(one: &ClientSubscription) -> (&str, &str, bool) {
-    let expression = if one.expression.is_empty() { "*" } else { &one.expression };
-    (&one.topic, expression, one.sql)
+fn parts(subscription: &ClientSubscription) -> (&str, &str, bool) {
+    let expression = if subscription.expression.is_empty() { "*" } else { &subscription.expression };
+    (&subscription.topic, expression, subscription.sql)
 }
 
 fn subscription((topic, expression, sql): &(&str, &str, bool)) -> serde_json::Value {
@@ -120,19 +120,19 @@ fn client_type(number: i32) -> &'static str {
     v2::ClientType::try_from(number).unwrap_or_default().as_str_name()
 }
 
-fn value(shown: &ConnectedClient) -> serde_json::Value {
-    let ConnectedClient { client, connections } = shown;
+fn client_json(entry: &ConnectedClient) -> serde_json::Value {
+    let ConnectedClient { client, connections } = entry;
     let connections = connections.iter().map(|(node, address)| json!({ "node": node, "address": address }));
     json!({
         "client_id": client.client_id, "type": client_type(client.client_type),
         "language": client.language, "version": client.version, "heard_ms_ago": client.heard_ms_ago,
         "connections": connections.collect::<Vec<_>>(),
-        "subscriptions": client.subscriptions.iter().map(|one| subscription(&parts(one))).collect::<Vec<_>>(),
+        "subscriptions": client.subscriptions.iter().map(|subscription| subscription(&parts(subscription))).collect::<Vec<_>>(),
         "subscriptions_left_out": client.left_out,
     })
 }
 
-fn table(found: &ConnectedClients) -> Outcome {
+fn table(found: &ConnectedClients) -> CliResult {
     let rows = found.clients.iter().map(|ConnectedClient { client, connections }| {
         let joined = |parts: Vec<&str>| parts.join(" ");
         vec![
@@ -147,17 +147,17 @@ fn table(found: &ConnectedClients) -> Outcome {
     output::table(&["CLIENT ID", "ADDRESS", "LANGUAGE", "VERSION", "TYPE", "BROKER"], rows.collect())
 }
 
-fn silent(found: &ConnectedClients) -> Vec<&str> {
+fn unreachable_nodes(found: &ConnectedClients) -> Vec<&str> {
     found.silent.iter().map(|(node, _)| node.as_str()).collect()
 }
 
 /// What is shown is not all while a broker does not answer.
-fn all_answered(found: &ConnectedClients) -> Outcome {
+fn check_complete(found: &ConnectedClients) -> CliResult {
     match found.silent.first() {
         None => Ok(()),
         Some((_, error)) => {
-            let names = silent(found).join(", ");
-            Err(Failure::unavailable(format!("what {names} would say is missing: {error}")))
+            let names = unreachable_nodes(found).join(", ");
+            Err(CliError::unavailable(format!("what {names} would say is missing: {error}")))
         }
     }
 }

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 
 #[derive(Debug, Args)]
 pub(crate) struct DumpArguments {
@@ -20,32 +20,32 @@ pub(crate) struct DumpArguments {
 }
 
 /// The server whose folder it is: a name server has one group, and no queues in it.
-fn server_of(data: &Path) -> &'static str {
+fn server_for(data: &Path) -> &'static str {
     let group = data.join("name");
-    let names = group.join("commitlog").exists() && !group.join("consumequeue").exists();
-    if names { "mqnamesrv" } else { "mqbroker" }
+    let is_name_server = group.join("commitlog").exists() && !group.join("consumequeue").exists();
+    if is_name_server { "mqnamesrv" } else { "mqbroker" }
 }
 
-pub(crate) fn run(connection: &Connection, arguments: &DumpArguments) -> Outcome {
-    if connection.cluster_name.is_some() {
-        return Err(Failure::wrong_use("dump reads a local directory and does not take -c"));
+pub(crate) fn run(options: &GlobalOptions, arguments: &DumpArguments) -> CliResult {
+    if options.cluster_name.is_some() {
+        return Err(CliError::usage("dump reads a local directory and does not take -c"));
     }
-    if connection.namesrv.is_some() || connection.broker.is_some() || connection.timeout.is_some() {
+    if options.namesrv.is_some() || options.broker.is_some() || options.timeout.is_some() {
         crate::output::warning(
             "dump reads a local directory: --namesrv, --broker and --timeout have no effect",
         );
     }
-    let name = server_of(&arguments.data);
-    let beside = std::env::current_exe().ok().map(|program| program.with_file_name(name));
-    let program = beside.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(name));
+    let name = server_for(&arguments.data);
+    let sibling = std::env::current_exe().ok().map(|program| program.with_file_name(name));
+    let program = sibling.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(name));
     let mut command = Command::new(&program);
     command.arg("dump").arg("--data").arg(&arguments.data).args(&arguments.options);
-    let told = arguments.options.iter().any(|option| option == "--json");
-    command.args((connection.json && !told).then_some("--json"));
+    let has_json = arguments.options.iter().any(|option| option == "--json");
+    command.args((options.json && !has_json).then_some("--json"));
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Failure::failed(format!("{} dump: {status}", program.display()))),
-        Err(error) => Err(Failure::failed(format!("{} cannot be run: {error}", program.display()))),
+        Ok(status) => Err(CliError::failed(format!("{} dump: {status}", program.display()))),
+        Err(error) => Err(CliError::failed(format!("{} cannot be run: {error}", program.display()))),
     }
 }
 
@@ -71,12 +71,12 @@ mod tests {
 
     #[test]
     fn the_folder_says_whose_it_is() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let make = |path: &str| std::fs::create_dir_all(folder.path().join(path)).expect("made");
-        assert_eq!(server_of(folder.path()), "mqbroker");
-        make("name/commitlog");
-        assert_eq!(server_of(folder.path()), "mqnamesrv");
-        make("name/consumequeue");
-        assert_eq!(server_of(folder.path()), "mqbroker", "a broker group of that name");
+        let dir = tempfile::tempdir().expect("a folder");
+        let create = |path: &str| std::fs::create_dir_all(dir.path().join(path)).expect("made");
+        assert_eq!(server_for(dir.path()), "mqbroker");
+        create("name/commitlog");
+        assert_eq!(server_for(dir.path()), "mqnamesrv");
+        create("name/consumequeue");
+        assert_eq!(server_for(dir.path()), "mqbroker", "a broker group of that name");
     }
 }

@@ -7,13 +7,13 @@ use clap::{Args, Subcommand};
 use mq_protocol::{cluster, names};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::creation;
+use crate::options::GlobalOptions;
+use crate::resources;
 use crate::deletion;
-use crate::outcome::Outcome;
+use crate::error::CliResult;
 use crate::output;
-use crate::table;
-use crate::topics::{broker_groups, shown};
+use crate::tsv;
+use crate::topics::{broker_groups, display_name};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -75,22 +75,22 @@ pub(crate) struct CreateGroup {
     pub(crate) create_only: bool,
 }
 
-pub(crate) async fn run(connection: &Connection, command: GroupCommand) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, command: GroupCommand) -> CliResult {
     match command {
-        GroupCommand::Create(create) => run_create(connection, create).await,
-        GroupCommand::List => list(connection).await,
-        GroupCommand::Delete(named) => delete(connection, &named).await,
+        GroupCommand::Create(create) => run_create(options, create).await,
+        GroupCommand::List => list(options).await,
+        GroupCommand::Delete(named) => delete(options, &named).await,
     }
 }
 
-pub(crate) async fn run_create(connection: &Connection, create: CreateGroup) -> Outcome {
-    let wanted = wanted(&create)?;
-    let admin = connection.admin()?;
+pub(crate) async fn run_create(options: &GlobalOptions, create: CreateGroup) -> CliResult {
+    let put_requests = put_requests(&create)?;
+    let admin = options.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
     for group in groups.iter().filter(|_| create.from_latest) {
         for existing in admin.subscription_groups(group).await? {
             let requested = existing.namespace == create.namespace
-                && wanted.iter().any(|request| request.name == existing.name);
+                && put_requests.iter().any(|request| request.name == existing.name);
             if requested && !existing.from_latest {
                 output::warning(format!(
                     "--from-latest has no effect on {}, which already exists in {group}; use resetOffsetByTime -s now",
@@ -99,9 +99,9 @@ pub(crate) async fn run_create(connection: &Connection, create: CreateGroup) -> 
             }
         }
     }
-    let requests = wanted.iter().map(|request| (request.name.as_str(), request));
-    creation::in_groups(
-        connection,
+    let requests = put_requests.iter().map(|request| (request.name.as_str(), request));
+    resources::in_groups(
+        options,
         ("group", "subscription group"),
         requests,
         &groups,
@@ -115,7 +115,7 @@ pub(crate) async fn run_create(connection: &Connection, create: CreateGroup) -> 
 }
 
 fn attempt_count(text: &str) -> Result<u32, String> {
-    table::number(text, 1..=u32::MAX)
+    tsv::number(text, 1..=u32::MAX)
 }
 
 fn exponential(text: &str) -> Result<cluster::ExponentialPolicy, String> {
@@ -138,7 +138,7 @@ fn exponential(text: &str) -> Result<cluster::ExponentialPolicy, String> {
     })
 }
 
-fn wanted(create: &CreateGroup) -> Outcome<Vec<cluster::PutSubscriptionGroupRequest>> {
+fn put_requests(create: &CreateGroup) -> CliResult<Vec<cluster::PutSubscriptionGroupRequest>> {
     let pauses = create.retry_pauses.iter();
     let base = cluster::PutSubscriptionGroupRequest {
         group: String::new(),
@@ -154,19 +154,19 @@ fn wanted(create: &CreateGroup) -> Outcome<Vec<cluster::PutSubscriptionGroupRequ
         from_latest: create.from_latest.then_some(true),
     };
     let Some(path) = &create.from else { return Ok(vec![base]) };
-    table::read(path, &["name", "ordered", "max_attempts"], |row| {
+    tsv::read(path, &["name", "ordered", "max_attempts"], |row| {
         row.parse("name", |name| names::group(name).map_err(|error| error.to_string()))?;
         Ok(cluster::PutSubscriptionGroupRequest {
             name: row.name()?.to_owned(),
-            ordered: row.parse("ordered", table::boolean)?.or(base.ordered),
+            ordered: row.parse("ordered", tsv::boolean)?.or(base.ordered),
             max_attempts: row.parse("max_attempts", attempt_count)?.or(base.max_attempts),
             ..base.clone()
         })
     })
 }
 
-async fn list(connection: &Connection) -> Outcome {
-    let admin = connection.admin()?;
+async fn list(options: &GlobalOptions) -> CliResult {
+    let admin = options.admin()?;
     let mut rows = Vec::new();
     let mut values = Vec::new();
     for broker_group in broker_groups(&admin, &[]).await? {
@@ -189,7 +189,7 @@ async fn list(connection: &Connection) -> Outcome {
                 })).collect::<Vec<_>>(),
             }));
             rows.push(vec![
-                shown(&info.namespace, &info.name),
+                display_name(&info.namespace, &info.name),
                 info.ordered.to_string(),
                 info.max_attempts.to_string(),
                 info.consume_enabled.to_string(),
@@ -199,7 +199,7 @@ async fn list(connection: &Connection) -> Outcome {
             ]);
         }
     }
-    if connection.json {
+    if options.json {
         return output::json(&json!(values));
     }
     output::table(
@@ -222,9 +222,9 @@ fn filters(found: &cluster::ContradictingFilters) -> String {
     format!("{}: {}", found.topic, clients.collect::<Vec<_>>().join(", "))
 }
 
-pub(crate) async fn delete(connection: &Connection, named: &NamedGroup) -> Outcome {
-    let name = shown(&named.namespace, &named.group);
-    deletion::in_every_group(connection, ("group", "subscription group"), &name, async |admin, group| {
+pub(crate) async fn delete(options: &GlobalOptions, named: &NamedGroup) -> CliResult {
+    let name = display_name(&named.namespace, &named.group);
+    deletion::in_every_group(options, ("group", "subscription group"), &name, async |admin, group| {
         let (namespace, name) = (named.namespace.clone(), named.group.clone());
         admin
             .delete_subscription_group(cluster::DeleteSubscriptionGroupRequest { group, namespace, name })

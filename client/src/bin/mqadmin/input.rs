@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 /// Bounds memory on input without line breaks. Larger than any valid message body in either encoding.
@@ -27,13 +27,13 @@ pub(crate) struct Lines {
 
 impl Lines {
     /// Opens a file, or standard input for `-`.
-    pub(crate) fn open(path: &Path) -> Outcome<Self> {
+    pub(crate) fn open(path: &Path) -> CliResult<Self> {
         let opened = if path == Path::new("-") {
             Self::new("standard input".to_owned(), io::stdin().lock())
         } else {
             File::open(path).and_then(|file| Self::new(path.display().to_string(), file))
         };
-        opened.map_err(|error| Failure::wrong_use(format!("{}: {error}", path.display())))
+        opened.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
     }
 
     fn new(name: String, mut reader: impl Read + 'static) -> io::Result<Self> {
@@ -109,12 +109,12 @@ impl Lines {
 }
 
 impl Iterator for Lines {
-    type Item = Outcome<String>;
+    type Item = CliResult<String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.number += 1;
         let line = self.read_line();
-        line.map_err(|error| Failure::failed(format!("{}: line {}: {error}", self.name, self.number)))
+        line.map_err(|error| CliError::failed(format!("{}: line {}: {error}", self.name, self.number)))
             .transpose()
     }
 }

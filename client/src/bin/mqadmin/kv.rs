@@ -5,8 +5,8 @@ use mq_client::admin::KvChange;
 use mq_protocol::cluster::{KvEntry, KvEvent};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Subcommand)]
@@ -74,13 +74,13 @@ pub(crate) struct WatchKv {
     after: Option<u64>,
 }
 
-pub(crate) async fn run(connection: &Connection, command: KvCommand) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, command: KvCommand) -> CliResult {
     match command {
-        KvCommand::Put(put) => self::put(connection, &put).await,
-        KvCommand::Get(named) => get(connection, &named).await,
-        KvCommand::List(list) => self::list(connection, &list).await,
-        KvCommand::Delete(delete) => self::delete(connection, &delete).await,
-        KvCommand::Watch(watch) => self::watch(connection, watch).await,
+        KvCommand::Put(put) => self::put(options, &put).await,
+        KvCommand::Get(named) => get(options, &named).await,
+        KvCommand::List(list) => self::list(options, &list).await,
+        KvCommand::Delete(delete) => self::delete(options, &delete).await,
+        KvCommand::Watch(watch) => self::watch(options, watch).await,
     }
 }
 
@@ -93,22 +93,22 @@ fn as_json(entry: &KvEntry) -> serde_json::Value {
     json!({ "namespace": namespace, "key": key, "value": text(entry), "revision": revision, "created": created })
 }
 
-pub(crate) async fn put(connection: &Connection, put: &PutKv) -> Outcome {
+pub(crate) async fn put(options: &GlobalOptions, put: &PutKv) -> CliResult {
     let PutKv { named: NamedKv { namespace, key }, value, expect } = put;
-    let change = connection.admin()?.put_kv(namespace, key, value.clone(), *expect).await?;
-    done(connection, &put.named, change)
+    let change = options.admin()?.put_kv(namespace, key, value.clone(), *expect).await?;
+    print_change(options, &put.named, change)
 }
 
-pub(crate) async fn delete(connection: &Connection, delete: &DeleteKv) -> Outcome {
+pub(crate) async fn delete(options: &GlobalOptions, delete: &DeleteKv) -> CliResult {
     let DeleteKv { named: NamedKv { namespace, key }, expect } = delete;
-    let change = connection.admin()?.delete_kv(namespace, key, *expect).await?;
-    done(connection, &delete.named, change)
+    let change = options.admin()?.delete_kv(namespace, key, *expect).await?;
+    print_change(options, &delete.named, change)
 }
 
-fn done(connection: &Connection, named: &NamedKv, change: KvChange) -> Outcome {
+fn print_change(options: &GlobalOptions, named: &NamedKv, change: KvChange) -> CliResult {
     let NamedKv { namespace, key } = named;
     match change {
-        KvChange::Done { changed, revision } if connection.json => output::json(
+        KvChange::Done { changed, revision } if options.json => output::json(
             &json!({ "namespace": namespace, "key": key, "changed": changed, "revision": revision }),
         ),
         KvChange::Done { changed: true, revision } => {
@@ -116,23 +116,23 @@ fn done(connection: &Connection, named: &NamedKv, change: KvChange) -> Outcome {
         }
         KvChange::Done { changed: false, .. } => output::line(format!("{namespace}/{key}: there is none")),
         KvChange::Conflict { current: None } => {
-            Err(Failure::failed(format!("{namespace}/{key}: there is no such key")))
+            Err(CliError::failed(format!("{namespace}/{key}: there is no such key")))
         }
         KvChange::Conflict { current: Some(entry) } => {
             let (revision, value) = (entry.revision, text(&entry));
-            Err(Failure::failed(format!("{namespace}/{key}: has revision {revision}, value {value:?}")))
+            Err(CliError::failed(format!("{namespace}/{key}: has revision {revision}, value {value:?}")))
         }
     }
 }
 
-async fn get(connection: &Connection, named: &NamedKv) -> Outcome {
-    let entry = connection.admin()?.get_kv(&named.namespace, &named.key).await?;
-    if connection.json { output::json(&as_json(&entry)) } else { output::line(&entry.value) }
+async fn get(options: &GlobalOptions, named: &NamedKv) -> CliResult {
+    let entry = options.admin()?.get_kv(&named.namespace, &named.key).await?;
+    if options.json { output::json(&as_json(&entry)) } else { output::line(&entry.value) }
 }
 
-async fn list(connection: &Connection, list: &ListKv) -> Outcome {
-    let listing = connection.admin()?.list_kv(&list.namespace).await?;
-    if connection.json {
+async fn list(options: &GlobalOptions, list: &ListKv) -> CliResult {
+    let listing = options.admin()?.list_kv(&list.namespace).await?;
+    if options.json {
         let entries: Vec<_> = listing.entries.iter().map(as_json).collect();
         return output::json(&json!({ "revision": listing.revision, "entries": entries }));
     }
@@ -143,36 +143,36 @@ async fn list(connection: &Connection, list: &ListKv) -> Outcome {
 }
 
 /// Goes on at another name server, from the last revision, when one goes away.
-async fn watch(connection: &Connection, watch: WatchKv) -> Outcome {
-    let admin = connection.admin()?;
+async fn watch(options: &GlobalOptions, watch: WatchKv) -> CliResult {
+    let admin = options.admin()?;
     let mut after = watch.after;
     loop {
         let mut stream = admin.watch_kv(&watch.namespace, &watch.prefix, after).await?;
         while let Ok(Some(message)) = stream.message().await {
             if let Some(result) = message.result {
                 if result.code == mq_protocol::v2::Code::NotFound as i32 {
-                    return Err(Failure::not_found(result.message));
+                    return Err(CliError::not_found(result.message));
                 }
                 if (40_000..=40_099).contains(&result.code) {
-                    return Err(Failure::wrong_use(result.message));
+                    return Err(CliError::usage(result.message));
                 }
                 break;
             }
-            message.events.iter().try_for_each(|event| show(connection, event))?;
+            message.events.iter().try_for_each(|event| show(options, event))?;
             after = Some(message.revision);
         }
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }
 
-fn show(connection: &Connection, event: &KvEvent) -> Outcome {
+fn show(options: &GlobalOptions, event: &KvEvent) -> CliResult {
     let entry = event.entry.clone().unwrap_or_default();
-    if connection.json {
-        let mut shown = as_json(&entry);
-        shown["deleted"] = event.deleted.into();
-        return output::json(&shown);
+    if options.json {
+        let mut value = as_json(&entry);
+        value["deleted"] = event.deleted.into();
+        return output::json(&value);
     }
     let KvEntry { namespace, key, revision, .. } = &entry;
-    let what = if event.deleted { "deleted".to_owned() } else { format!("= {}", text(&entry)) };
-    output::line(format!("{revision} {namespace}/{key} {what}"))
+    let change = if event.deleted { "deleted".to_owned() } else { format!("= {}", text(&entry)) };
+    output::line(format!("{revision} {namespace}/{key} {change}"))
 }

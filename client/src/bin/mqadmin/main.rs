@@ -1,37 +1,37 @@
 //! `mqadmin`: administration, sending, receiving and measuring from the command line.
 
-mod arguments;
+mod options;
 mod bench;
 mod clients;
-mod compatible;
-mod creation;
+mod rocketmq;
+mod resources;
 mod deletion;
-mod digest;
+mod verify;
 mod dump;
-mod find;
+mod query;
 mod groups;
 mod input;
 mod kv;
-mod leadership;
-mod lookup;
+mod transfer;
+mod queues;
 mod members;
-mod outcome;
+mod error;
 mod output;
 mod receive;
 mod reset;
 mod retention;
 mod send;
 mod status;
-mod table;
+mod tsv;
 mod time;
 mod topics;
 mod transactions;
 
 use std::process::ExitCode;
 
-use arguments::Connection;
+use options::GlobalOptions;
 use clap::{CommandFactory, Parser, Subcommand};
-use outcome::Outcome;
+use error::CliResult;
 
 /// Administration of a RaftMQ cluster.
 ///
@@ -41,7 +41,7 @@ use outcome::Outcome;
 #[command(name = "mqadmin", version, propagate_version = true)]
 struct Cli {
     #[command(flatten)]
-    connection: Connection,
+    options: GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
@@ -67,29 +67,29 @@ enum Command {
     Receive(receive::ReceiveArguments),
     /// Compares the replicas of every group; exit code 1 when they differ
     #[command(name = "verify", visible_alias = "digest")]
-    Digest(digest::DigestArguments),
+    Verify(verify::VerifyArguments),
     /// Shows a stopped node's data folder: identity, frames and what they hold, state; changes nothing in it
     Dump(dump::DumpArguments),
     /// Hands the leadership of a broker group to another member
-    Transfer(leadership::TransferArguments),
+    Transfer(transfer::TransferArguments),
     /// Measures confirmed sends in a closed loop
     Bench(bench::BenchArguments),
     #[command(flatten)]
     Member(members::MemberCommand),
     #[command(flatten)]
-    Compatible(compatible::CompatibleCommand),
+    RocketMq(rocketmq::RocketMqCommand),
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let outcome = arguments::check_repeated_options(Cli::command()).and_then(|()| run(cli));
+    let outcome = options::check_repeated_options(Cli::command()).and_then(|()| run(cli));
     if let Err(failure) = &outcome {
-        eprintln!("{}: {failure}", failure.heading());
+        eprintln!("{}: {failure}", failure.prefix());
     }
     outcome.map_or_else(|failure| ExitCode::from(failure.exit_code()), |()| ExitCode::SUCCESS)
 }
 
-fn run(cli: Cli) -> Outcome {
+fn run(cli: Cli) -> CliResult {
     // Administration is one call after the other; only sending and measuring have use for more threads.
     let busy = matches!(cli.command, Command::Bench(_) | Command::Send(_) | Command::Receive(_));
     let mut runtime = if busy {
@@ -97,7 +97,7 @@ fn run(cli: Cli) -> Outcome {
     } else {
         tokio::runtime::Builder::new_current_thread()
     };
-    let runtime = runtime.enable_all().build().map_err(outcome::Failure::failed)?;
+    let runtime = runtime.enable_all().build().map_err(error::CliError::failed)?;
     let done = runtime.block_on(dispatch(cli));
     // Background refreshes may be under way: nobody waits for them.
     runtime.shutdown_background();
@@ -105,49 +105,49 @@ fn run(cli: Cli) -> Outcome {
 }
 
 /// Decides which servers a command talks to, and checks that they belong to the intended cluster.
-async fn select_servers(mut connection: Connection, command: &Command) -> Outcome<Connection> {
+async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliResult<GlobalOptions> {
     let brokers_take_precedence = match command {
-        Command::Dump(_) => return Ok(connection),
-        Command::Compatible(command) => {
+        Command::Dump(_) => return Ok(options),
+        Command::RocketMq(command) => {
             if let Some(address) = command.broker_address()
-                && let Some(overridden) = connection.broker.replace(address.to_owned())
+                && let Some(overridden) = options.broker.replace(address.to_owned())
             {
                 let broker = Some(format!("{overridden},{address}"));
-                Connection { broker, ..connection.clone() }.compare_cluster_names().await?;
+                GlobalOptions { broker, ..options.clone() }.compare_cluster_names().await?;
             }
             !command.needs_name_servers()
         }
         Command::Topic(_) | Command::Group(_) | Command::Transfer(_) => true,
         _ => false,
     };
-    connection.check_cluster().await?;
-    if connection.broker.is_some() && connection.namesrv.is_some() {
+    options.check_cluster().await?;
+    if options.broker.is_some() && options.namesrv.is_some() {
         if brokers_take_precedence {
-            connection.namesrv = None;
+            options.namesrv = None;
             // The first check may have reached only the name servers.
-            connection.check_cluster().await?;
+            options.check_cluster().await?;
         } else {
             output::warning("--namesrv takes precedence over --broker for this command");
         }
     }
-    Ok(connection)
+    Ok(options)
 }
 
-async fn dispatch(cli: Cli) -> Outcome {
-    let connection = select_servers(cli.connection, &cli.command).await?;
+async fn dispatch(cli: Cli) -> CliResult {
+    let options = select_servers(cli.options, &cli.command).await?;
     match cli.command {
-        Command::Status => status::run(&connection).await,
-        Command::Topic(command) => topics::run(&connection, command).await,
-        Command::Group(command) => groups::run(&connection, command).await,
-        Command::Kv(command) => kv::run(&connection, command).await,
-        Command::Send(arguments) => send::run(&connection, arguments).await,
-        Command::Receive(arguments) => receive::run(&connection, arguments).await,
-        Command::Digest(arguments) => digest::run(&connection, arguments).await,
-        Command::Dump(arguments) => dump::run(&connection, &arguments),
-        Command::Transfer(arguments) => leadership::run(&connection, arguments).await,
-        Command::Bench(arguments) => bench::run(&connection, arguments).await,
-        Command::Member(command) => members::run(&connection, command).await,
-        Command::Compatible(command) => compatible::run(connection, command).await,
+        Command::Status => status::run(&options).await,
+        Command::Topic(command) => topics::run(&options, command).await,
+        Command::Group(command) => groups::run(&options, command).await,
+        Command::Kv(command) => kv::run(&options, command).await,
+        Command::Send(arguments) => send::run(&options, arguments).await,
+        Command::Receive(arguments) => receive::run(&options, arguments).await,
+        Command::Verify(arguments) => verify::run(&options, arguments).await,
+        Command::Dump(arguments) => dump::run(&options, &arguments),
+        Command::Transfer(arguments) => transfer::run(&options, arguments).await,
+        Command::Bench(arguments) => bench::run(&options, arguments).await,
+        Command::Member(command) => members::run(&options, command).await,
+        Command::RocketMq(command) => rocketmq::run(options, command).await,
     }
 }
 

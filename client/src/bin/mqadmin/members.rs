@@ -10,27 +10,27 @@ use mq_client::admin::{Admin, MemberGroup, Replacement};
 use mq_protocol::cluster::{GroupStatus, MemberStatus};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
     /// Members of a broker group, or of the name servers' group, by its leader's word
     #[command(name = "memberList")]
-    List(GroupChoice),
+    List(GroupSelector),
     /// Adds a node that was started with --join; it receives the log without a vote
     #[command(name = "addMember")]
     Add(AddMember),
     /// Gives a member a vote; refused while it lacks entries
     #[command(name = "promoteMember")]
-    Promote(ChosenMember),
+    Promote(MemberSelector),
     /// Takes a member's vote away; it goes on receiving the log
     #[command(name = "demoteMember")]
-    Demote(ChosenMember),
+    Demote(MemberSelector),
     /// Takes a member out of its group
     #[command(name = "removeMember")]
-    Remove(ChosenMember),
+    Remove(MemberSelector),
     /// Adds a node that was started with --join, waits for it, gives it the vote of another member and takes that one out
     #[command(name = "replaceMember")]
     Replace(ReplaceMember),
@@ -39,7 +39,7 @@ pub(crate) enum MemberCommand {
     UpdateAddress(UpdateAddress),
     /// Lets a member with a truncated log vote again; acknowledged messages that no running member has are lost permanently
     #[command(name = "acceptDataLoss")]
-    AcceptDataLoss(ChosenMember),
+    AcceptDataLoss(MemberSelector),
     /// Hands leadership to a member
     #[command(name = "transferLeader")]
     TransferLeader(TransferLeader),
@@ -56,7 +56,7 @@ pub(crate) enum MemberCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct GroupChoice {
+pub(crate) struct GroupSelector {
     /// Broker group; the only one by default
     #[arg(short = 'b', long = "brokerName", default_value = "", conflicts_with = "name_servers")]
     broker_group: String,
@@ -65,7 +65,7 @@ pub(crate) struct GroupChoice {
     name_servers: bool,
 }
 
-impl GroupChoice {
+impl GroupSelector {
     fn group(&self) -> MemberGroup {
         if self.name_servers { MemberGroup::Name } else { MemberGroup::Broker(self.broker_group.clone()) }
     }
@@ -74,7 +74,7 @@ impl GroupChoice {
 #[derive(Debug, Args)]
 pub(crate) struct AddMember {
     #[command(flatten)]
-    group: GroupChoice,
+    group: GroupSelector,
     /// Name of the node
     #[arg(long)]
     node: String,
@@ -84,9 +84,9 @@ pub(crate) struct AddMember {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ChosenMember {
+pub(crate) struct MemberSelector {
     #[command(flatten)]
-    group: GroupChoice,
+    group: GroupSelector,
     /// Name or id of the member
     #[arg(short = 'm', long)]
     member: String,
@@ -95,7 +95,7 @@ pub(crate) struct ChosenMember {
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceMember {
     #[command(flatten)]
-    group: GroupChoice,
+    group: GroupSelector,
     /// Name or id of the member that goes
     #[arg(long)]
     old: String,
@@ -113,7 +113,7 @@ pub(crate) struct ReplaceMember {
 #[derive(Debug, Args)]
 pub(crate) struct UpdateAddress {
     #[command(flatten)]
-    chosen: ChosenMember,
+    selector: MemberSelector,
     /// host:port of its Raft listener from now on
     #[arg(long = "raftAddr")]
     raft_address: String,
@@ -122,63 +122,63 @@ pub(crate) struct UpdateAddress {
 #[derive(Debug, Args)]
 pub(crate) struct TransferLeader {
     #[command(flatten)]
-    group: GroupChoice,
+    group: GroupSelector,
     /// Name or id of the member that is to lead; any that is current by default
     #[arg(short = 'm', long)]
     member: Option<String>,
 }
 
-pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliResult {
+    let admin = options.admin()?;
     match command {
-        MemberCommand::List(choice) => {
-            let group = admin.members(&choice.group()).await?;
-            list(connection, &group)?;
+        MemberCommand::List(selector) => {
+            let group = admin.members(&selector.group()).await?;
+            list(options, &group)?;
             if group.unavailable.is_empty() {
                 return Ok(());
             }
-            Err(Failure::unhealthy(format!("{}: {}", group.group, group.unavailable)))
+            Err(CliError::unhealthy(format!("{}: {}", group.group, group.unavailable)))
         }
-        MemberCommand::FeatureLevel(command) => feature_level::run(connection, &admin, command).await,
+        MemberCommand::FeatureLevel(command) => feature_level::run(options, &admin, command).await,
         MemberCommand::ForgetBrokerGroup { broker_group } => {
             admin.forget_broker_group(&broker_group).await?;
-            if connection.json {
+            if options.json {
                 return output::json(&json!({ "forgotten": broker_group }));
             }
             output::line(format!("the name servers have forgotten {broker_group}"))
         }
         MemberCommand::Add(add) => {
             let id = admin.add_member(&add.group.group(), &add.node, &add.raft_address).await?;
-            done(connection, id, "is added as a learner")
+            done(options, id, "is added as a learner")
         }
-        MemberCommand::Promote(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Promote(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.promote_member(&group, id).await?;
-            done(connection, id, "has a vote")
+            done(options, id, "has a vote")
         }
-        MemberCommand::Demote(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Demote(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.demote_member(&group, id).await?;
-            done(connection, id, "has no vote any more")
+            done(options, id, "has no vote any more")
         }
-        MemberCommand::Remove(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Remove(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.remove_member(&group, id).await?;
-            done(connection, id, "is no member any more")
+            done(options, id, "is no member any more")
         }
-        MemberCommand::AcceptDataLoss(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::AcceptDataLoss(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.accept_data_loss(&group, id).await?;
             eprintln!(
                 "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
             );
-            done(connection, id, "votes with its truncated log")
+            done(options, id, "votes with its truncated log")
         }
-        MemberCommand::Replace(replace) => self::replace(connection, &admin, replace).await,
-        MemberCommand::UpdateAddress(UpdateAddress { chosen, raft_address }) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Replace(replace) => self::replace(options, &admin, replace).await,
+        MemberCommand::UpdateAddress(UpdateAddress { selector, raft_address }) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.update_member_address(&group, id, &raft_address).await?;
-            done(connection, id, &format!("is reached at {raft_address}"))
+            done(options, id, &format!("is reached at {raft_address}"))
         }
         MemberCommand::TransferLeader(transfer) => {
             let group = transfer.group.group();
@@ -187,13 +187,13 @@ pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outc
                 Some(member) => find(&admin.members(&group).await?, member)?,
             };
             let leader = admin.transfer_leader(&group, target).await?;
-            done(connection, leader, "leads")
+            done(options, leader, "leads")
         }
     }
 }
 
-impl ChosenMember {
-    async fn resolve(&self, admin: &Admin) -> Outcome<(MemberGroup, u64)> {
+impl MemberSelector {
+    async fn resolve(&self, admin: &Admin) -> CliResult<(MemberGroup, u64)> {
         let group = self.group.group();
         let id = find(&admin.members(&group).await?, &self.member)?;
         Ok((group, id))
@@ -201,23 +201,23 @@ impl ChosenMember {
 }
 
 /// The id of the member with that id or name.
-fn find(group: &GroupStatus, member: &str) -> Outcome<u64> {
+fn find(group: &GroupStatus, member: &str) -> CliResult<u64> {
     let by_id = group.members.iter().find(|known| known.node_id.to_string() == member);
     let named: Vec<_> = group.members.iter().filter(|known| known.node == member).collect();
     match (by_id, named.as_slice()) {
         (Some(found), _) => Ok(found.node_id),
         (None, [found]) => Ok(found.node_id),
-        (None, []) => Err(Failure::not_found(format!("{} has no member {member}", group.group))),
+        (None, []) => Err(CliError::not_found(format!("{} has no member {member}", group.group))),
         (None, several) => {
             let ids: Vec<_> = several.iter().map(|known| known.node_id.to_string()).collect();
             let text =
                 format!("{member} is the name of several members, name one by its id: {}", ids.join(", "));
-            Err(Failure::wrong_use(text))
+            Err(CliError::usage(text))
         }
     }
 }
 
-async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember) -> Outcome {
+async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember) -> CliResult {
     let ReplaceMember { group, old, node, raft_address, within } = replace;
     let group = group.group();
     // An id is accepted even if it is not a member: an earlier, interrupted run may have removed it.
@@ -226,7 +226,7 @@ async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember)
         Err(_) => (find(&admin.members(&group).await?, &old)?, false),
     };
     let replacement = Replacement { old, node, raft_address, within };
-    let json = connection.json;
+    let json = options.json;
     let id = admin
         .replace_member(&group, &replacement, |text| {
             if !json {
@@ -246,15 +246,15 @@ async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember)
     output::line(format!("node {id} has taken the place of node {old}"))
 }
 
-fn done(connection: &Connection, id: u64, what: &str) -> Outcome {
-    if connection.json {
+fn done(options: &GlobalOptions, id: u64, what: &str) -> CliResult {
+    if options.json {
         return output::json(&json!({ "member": id, "result": what }));
     }
     output::line(format!("node {id} {what}"))
 }
 
-fn list(connection: &Connection, group: &GroupStatus) -> Outcome {
-    if connection.json {
+fn list(options: &GlobalOptions, group: &GroupStatus) -> CliResult {
+    if options.json {
         let members: Vec<_> = group.members.iter().map(|member| as_json(group, member)).collect();
         return output::json(&json!({ "group": group.group, "term": group.term, "members": members }));
     }
@@ -263,7 +263,7 @@ fn list(connection: &Connection, group: &GroupStatus) -> Outcome {
 }
 
 /// Entries that a member lacks; only a leader knows.
-fn lacks(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
+fn lag(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
     if member.node_id == group.leader_id {
         return Some(0);
     }
@@ -274,14 +274,14 @@ fn lacks(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
 }
 
 fn row(group: &GroupStatus, member: &MemberStatus) -> Vec<String> {
-    let word = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
+    let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     let MemberStatus { node_id, node, raft_address, api_address, client_address, voter, .. } = member;
     vec![
         node_id.to_string(),
         node.clone(),
-        word(*voter),
-        word(*node_id == group.leader_id),
-        lacks(group, member).map_or_else(|| "?".to_owned(), |lacks| lacks.to_string()),
+        yes_no(*voter),
+        yes_no(*node_id == group.leader_id),
+        lag(group, member).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
         raft_address.clone(),
         api_address.clone(),
         if client_address.is_empty() { "-".to_owned() } else { client_address.clone() },
@@ -295,7 +295,7 @@ fn as_json(group: &GroupStatus, member: &MemberStatus) -> Value {
         "role": member.role,
         "voter": member.voter,
         "leads": member.node_id == group.leader_id,
-        "lacks": lacks(group, member),
+        "lacks": lag(group, member),
         "raft_address": member.raft_address,
         "api_address": member.api_address,
         "client_address": member.client_address,

@@ -4,13 +4,13 @@ use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
 
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// Writes a line to the standard output. A reader that is gone ends the command.
-pub(crate) fn line(text: impl AsRef<[u8]>) -> Outcome {
+pub(crate) fn line(text: impl AsRef<[u8]>) -> CliResult {
     let mut out = std::io::stdout().lock();
     let written = out.write_all(text.as_ref()).and_then(|()| out.write_all(b"\n"));
-    written.map_err(Failure::failed)
+    written.map_err(CliError::failed)
 }
 
 /// Writes a warning to standard error.
@@ -18,12 +18,12 @@ pub(crate) fn warning(text: impl std::fmt::Display) {
     eprintln!("warning: {text}");
 }
 
-pub(crate) fn json(value: &serde_json::Value) -> Outcome {
+pub(crate) fn json(value: &serde_json::Value) -> CliResult {
     line(value.to_string())
 }
 
 /// Rows under a heading; without frames when it does not go to a terminal.
-pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> Outcome {
+pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> CliResult {
     let terminal = std::io::stdout().is_terminal();
     let mut table = Table::new();
     let style = if terminal { presets::UTF8_FULL_CONDENSED } else { presets::NOTHING };

@@ -6,8 +6,8 @@ use clap::Args;
 use mq_client::{FilterExpression, MessageView, RECEIVE_BATCH_MAX, SimpleConsumer};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Args)]
@@ -50,30 +50,30 @@ fn tag_filter(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub(crate) async fn run(connection: &Connection, arguments: ReceiveArguments) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, arguments: ReceiveArguments) -> CliResult {
     let tags = arguments.filter.split("||").map(str::trim);
     for tag in tags.filter(|tag| tag.contains([',', ';', ' ', '&', '='])) {
         output::warning(format!(
             "{tag:?} is read as one tag, and the group skips messages without it; separate tags with `||`"
         ));
     }
-    let consumer = connection
+    let consumer = options
         .client()?
         .simple_consumer(arguments.group.clone())
         .namespace(arguments.namespace.clone())
         .subscribe(arguments.topic.clone(), FilterExpression::tag(arguments.filter.clone()))
-        .timeout(connection.message_timeout())
+        .timeout(options.message_timeout())
         .build()?;
-    let outcome = receive(connection, &consumer, &arguments).await;
+    let outcome = receive(options, &consumer, &arguments).await;
     consumer.close().await;
     outcome
 }
 
 async fn receive(
-    connection: &Connection,
+    options: &GlobalOptions,
     consumer: &SimpleConsumer,
     arguments: &ReceiveArguments,
-) -> Outcome {
+) -> CliResult {
     let mut left = arguments.max.unwrap_or(u64::MAX);
     let mut not_acknowledged = 0_u64;
     while left > 0 {
@@ -83,7 +83,7 @@ async fn receive(
             break;
         }
         left = left.saturating_sub(messages.len() as u64);
-        messages.iter().try_for_each(|message| print(connection, message))?;
+        messages.iter().try_for_each(|message| print(options, message))?;
         if !arguments.no_ack {
             for outcome in consumer.ack_all(&messages).await {
                 if let Err(error) = outcome {
@@ -94,13 +94,13 @@ async fn receive(
         }
     }
     if not_acknowledged > 0 {
-        return Err(Failure::failed(format!("{not_acknowledged} messages are not acknowledged")));
+        return Err(CliError::failed(format!("{not_acknowledged} messages are not acknowledged")));
     }
     Ok(())
 }
 
-fn print(connection: &Connection, message: &MessageView) -> Outcome {
-    if !connection.json {
+fn print(options: &GlobalOptions, message: &MessageView) -> CliResult {
+    if !options.json {
         return output::line(message.body());
     }
     let properties: serde_json::Map<_, _> =

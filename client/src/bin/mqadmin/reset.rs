@@ -6,9 +6,9 @@ use mq_protocol::cluster::ResetOffsetRequest;
 use mq_protocol::cluster::reset_offset_request::To;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::compatible::Target;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::rocketmq::Target;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::time::TimeArgument;
 use crate::topics::broker_groups;
@@ -41,21 +41,21 @@ pub(crate) struct ResetOffset {
     broker_group: Option<String>,
 }
 
-pub(crate) async fn run(connection: &Connection, asked: ResetOffset) -> Outcome {
-    let admin = connection.admin()?;
-    let named: Vec<String> = asked.broker_group.into_iter().collect();
-    if let Some(time) = asked.timestamp {
+pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliResult {
+    let admin = options.admin()?;
+    let named: Vec<String> = arguments.broker_group.into_iter().collect();
+    if let Some(time) = arguments.timestamp {
         eprintln!("resetting to {time}");
     }
-    let to = asked.timestamp.map(|time| To::StoreTime(time.as_millis())).or(asked.offset.map(To::Offset));
+    let to = arguments.timestamp.map(|time| To::StoreTime(time.as_millis())).or(arguments.offset.map(To::Offset));
     let (mut rows, mut values, mut failed, mut missing) = (Vec::new(), Vec::new(), None, None);
     for broker_group in broker_groups(&admin, &named).await? {
         let request = ResetOffsetRequest {
             group: broker_group.clone(),
-            namespace: asked.namespace.clone(),
-            topic: asked.topic.clone(),
-            subscription_group: asked.group.clone(),
-            queue: asked.queue,
+            namespace: arguments.namespace.clone(),
+            topic: arguments.topic.clone(),
+            subscription_group: arguments.group.clone(),
+            queue: arguments.queue,
             to,
         };
         match admin.reset_offset(request).await {
@@ -81,11 +81,11 @@ pub(crate) async fn run(connection: &Connection, asked: ResetOffset) -> Outcome 
             }
         }
     }
-    let nowhere = missing.filter(|_| rows.is_empty());
-    if connection.json {
+    let not_found = missing.filter(|_| rows.is_empty());
+    if options.json {
         output::json(&json!(values))?;
     } else if !rows.is_empty() {
         output::table(&["BROKER GROUP", "QUEUE", "BEFORE", "AFTER"], rows)?;
     }
-    failed.or(nowhere).map_or(Ok(()), |error| Err(Failure::from(error)))
+    failed.or(not_found).map_or(Ok(()), |error| Err(CliError::from(error)))
 }

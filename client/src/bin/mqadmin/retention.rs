@@ -4,9 +4,9 @@ use clap::Args;
 use mq_protocol::cluster::DeleteExpiredCommitLogRequest;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::compatible::Target;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::rocketmq::Target;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::topics::broker_groups;
 
@@ -22,39 +22,39 @@ pub(crate) struct DeleteExpired {
     past_members: bool,
 }
 
-pub(crate) async fn delete_expired(connection: &Connection, arguments: DeleteExpired) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExpired) -> CliResult {
+    let admin = options.admin()?;
     let named: Vec<String> = arguments.broker_group.into_iter().collect();
     let mut rows = Vec::new();
     let mut values = Vec::new();
     for group in broker_groups(&admin, &named).await? {
         let request =
             DeleteExpiredCommitLogRequest { group: group.clone(), past_members: arguments.past_members };
-        let done = admin.delete_expired_commit_log(request).await?;
+        let response = admin.delete_expired_commit_log(request).await?;
         values.push(json!({
-            "broker_group": group, "segments": done.segments, "log_start": done.offset, "last_index": done.index,
+            "broker_group": group, "segments": response.segments, "log_start": response.offset, "last_index": response.index,
         }));
-        rows.push(vec![group, done.segments.to_string(), done.offset.to_string(), done.index.to_string()]);
+        rows.push(vec![group, response.segments.to_string(), response.offset.to_string(), response.index.to_string()]);
     }
-    if connection.json {
+    if options.json {
         return output::json(&json!(values));
     }
     output::table(&["BROKER GROUP", "FILES GIVEN UP", "LOG BEGINS AT", "LAST INDEX BELOW"], rows)
 }
 
-pub(crate) async fn broker_configs(connection: &Connection, target: &Target) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn broker_configs(options: &GlobalOptions, target: &Target) -> CliResult {
+    let admin = options.admin()?;
     let mut all = admin.broker_configs().await?;
     if let Some(nodes) = target.nodes(&admin).await? {
         all.retain(|(node, _)| nodes.contains(node));
         if let Some(missing) = nodes.iter().find(|wanted| all.iter().all(|(node, _)| node != *wanted)) {
-            return Err(Failure::unavailable(format!(
+            return Err(CliError::unavailable(format!(
                 "{missing} does not respond at its address in the member list"
             )));
         }
     }
-    let silent = all.iter().find_map(|(_, settings)| settings.as_ref().err().cloned());
-    if connection.json {
+    let first_error = all.iter().find_map(|(_, settings)| settings.as_ref().err().cloned());
+    if options.json {
         let nodes = all.iter().map(|(node, settings)| match settings {
             Ok(toml) => json!({ "node": node, "toml": toml }),
             Err(error) => json!({ "node": node, "error": error.to_string() }),
@@ -66,5 +66,5 @@ pub(crate) async fn broker_configs(connection: &Connection, target: &Target) -> 
             output::line(format!("# {node}\n{text}"))?;
         }
     }
-    silent.map_or(Ok(()), |error| Err(error.into()))
+    first_error.map_or(Ok(()), |error| Err(error.into()))
 }

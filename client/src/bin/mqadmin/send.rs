@@ -11,9 +11,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::arguments::Connection;
+use crate::options::GlobalOptions;
 use crate::input::Lines;
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 /// Lines buffered between the reader thread and the sender.
@@ -53,7 +53,7 @@ pub(crate) struct SendArguments {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Time for one message, retries included; overrides --timeout [default: 10s]
-    #[arg(long, value_name = "TIME", value_parser = crate::arguments::time_limit)]
+    #[arg(long, value_name = "TIME", value_parser = crate::options::time_limit)]
     send_timeout: Option<Duration>,
 }
 
@@ -64,17 +64,17 @@ fn property(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Default)]
 struct Summary {
-    confirmed: u64,
+    acknowledged: u64,
     not_stored: u64,
     unknown: u64,
     empty: u64,
     first_failure: Option<SendError>,
 }
 
-pub(crate) async fn run(connection: &Connection, arguments: SendArguments) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> CliResult {
     arguments.validate()?;
-    let timeout = arguments.send_timeout.unwrap_or(connection.message_timeout());
-    let producer = connection.client()?.producer().timeout(timeout).preserve_order(true).build()?;
+    let timeout = arguments.send_timeout.unwrap_or(options.message_timeout());
+    let producer = options.client()?.producer().timeout(timeout).preserve_order(true).build()?;
     let started = Instant::now();
     let mut summary = Summary::default();
     let mut lines = spawn_reader(&arguments);
@@ -89,7 +89,7 @@ pub(crate) async fn run(connection: &Connection, arguments: SendArguments) -> Ou
         };
         let accepts_input = running.len() < arguments.in_flight as usize && !summary.topic_is_missing();
         tokio::select! {
-            Some((number, outcome)) = running.next() => summary.count(connection, number, outcome)?,
+            Some((number, outcome)) = running.next() => summary.count(options, number, outcome)?,
             Some(line) = next_line, if accepts_input => {
                 match line {
                     Ok(line) if line.is_empty() => summary.empty += 1,
@@ -106,17 +106,17 @@ pub(crate) async fn run(connection: &Connection, arguments: SendArguments) -> Ou
             else => break,
         }
     }
-    let note = format!("{} messages before it were sent, none after it", summary.confirmed);
-    let outcome = summary.finish(connection, started.elapsed());
+    let note = format!("{} messages before it were sent, none after it", summary.acknowledged);
+    let outcome = summary.finish(options, started.elapsed());
     input_error.map_or(outcome, |error| Err(error.with_note(&note)))
 }
 
 impl SendArguments {
     /// Finds the mistakes that can be found before the first message is sent.
-    fn validate(&self) -> Outcome {
+    fn validate(&self) -> CliResult {
         for (name, value) in &self.properties {
             if self.properties.iter().any(|other| other.0 == *name && other.1 != *value) {
-                return Err(Failure::wrong_use(format!(
+                return Err(CliError::usage(format!(
                     "--property {name} is given twice with different values"
                 )));
             }
@@ -127,19 +127,19 @@ impl SendArguments {
                 Ok(_) => continue,
                 Err(error) => error.to_string(),
             };
-            return Err(Failure::wrong_use(format!("{}: {reason}", path.display())));
+            return Err(CliError::usage(format!("{}: {reason}", path.display())));
         }
         Ok(())
     }
 }
 
 /// Reads the input on its own thread, so that an idle pipe does not stall the sends in flight. Stops at the first error.
-fn spawn_reader(arguments: &SendArguments) -> mpsc::Receiver<Outcome<String>> {
+fn spawn_reader(arguments: &SendArguments) -> mpsc::Receiver<CliResult<String>> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let body = arguments.body.clone();
     let files = if arguments.files.is_empty() { vec![PathBuf::from("-")] } else { arguments.files.clone() };
     tokio::task::spawn_blocking(move || {
-        let forward = |line: Outcome<String>| sender.blocking_send(Ok(line?)).map_err(Failure::failed);
+        let forward = |line: CliResult<String>| sender.blocking_send(Ok(line?)).map_err(CliError::failed);
         let result = match body {
             Some(body) => forward(Ok(body)),
             None => files.iter().try_for_each(|path| Lines::open(path)?.try_for_each(forward)),
@@ -183,20 +183,20 @@ impl Summary {
         let Some(SendError::NotStored { why: NotStored::Refused(cause), .. }) = &self.first_failure else {
             return false;
         };
-        self.confirmed == 0 && cause.code() == Some(mq_protocol::v2::Code::TopicNotFound as i32)
+        self.acknowledged == 0 && cause.code() == Some(mq_protocol::v2::Code::TopicNotFound as i32)
     }
 
     fn count(
         &mut self,
-        connection: &Connection,
+        options: &GlobalOptions,
         number: usize,
         outcome: Result<SendReceipt, SendError>,
-    ) -> Outcome {
+    ) -> CliResult {
         let line = number + 1;
         match outcome {
             Ok(receipt) => {
-                self.confirmed += 1;
-                if connection.json {
+                self.acknowledged += 1;
+                if options.json {
                     output::json(&json!({
                         "line": line, "outcome": "confirmed", "message_id": receipt.message_id,
                         "topic": receipt.topic, "broker_group": receipt.broker_group, "queue": receipt.queue,
@@ -207,7 +207,7 @@ impl Summary {
             Err(error) => {
                 let unknown = error.is_unknown();
                 *(if unknown { &mut self.unknown } else { &mut self.not_stored }) += 1;
-                if connection.json {
+                if options.json {
                     let outcome = if unknown { "unknown" } else { "not stored" };
                     output::json(&json!({ "line": line, "outcome": outcome, "error": error.to_string() }))?;
                 } else {
@@ -219,12 +219,12 @@ impl Summary {
         Ok(())
     }
 
-    fn finish(self, connection: &Connection, took: Duration) -> Outcome {
-        let Self { confirmed, not_stored, unknown, empty, first_failure } = self;
-        if connection.json {
+    fn finish(self, options: &GlobalOptions, elapsed: Duration) -> CliResult {
+        let Self { acknowledged, not_stored, unknown, empty, first_failure } = self;
+        if options.json {
             output::json(&json!({
-                "confirmed": confirmed, "not_stored": not_stored, "unknown": unknown, "empty_lines": empty,
-                "seconds": took.as_secs_f64(),
+                "confirmed": acknowledged, "not_stored": not_stored, "unknown": unknown, "empty_lines": empty,
+                "seconds": elapsed.as_secs_f64(),
             }))?;
         } else {
             let skipped = if empty > 0 { format!(", {empty} empty lines left out") } else { String::new() };
@@ -233,17 +233,17 @@ impl Summary {
             } else {
                 String::new()
             };
-            output::line(format!("{confirmed} confirmed{failed}{skipped} in {:.2} s", took.as_secs_f64()))?;
+            output::line(format!("{acknowledged} confirmed{failed}{skipped} in {:.2} s", elapsed.as_secs_f64()))?;
         }
         match first_failure {
             None => Ok(()),
-            Some(error @ SendError::Unknown { cause: Cause::Transport { .. }, .. }) if confirmed == 0 => {
-                Err(Failure::from(error)
+            Some(error @ SendError::Unknown { cause: Cause::Transport { .. }, .. }) if acknowledged == 0 => {
+                Err(CliError::from(error)
                     .with_note("note that mqadmin cannot send to brokers that require TLS"))
             }
-            Some(error) if confirmed == 0 => Err(error.into()),
+            Some(error) if acknowledged == 0 => Err(error.into()),
             Some(_) => {
-                Err(Failure::failed(format!("{not_stored} not stored, {unknown} with an unknown outcome")))
+                Err(CliError::failed(format!("{not_stored} not stored, {unknown} with an unknown outcome")))
             }
         }
     }

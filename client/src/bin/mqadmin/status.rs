@@ -3,14 +3,14 @@
 use mq_client::admin::{ClusterStatus, GroupView, MemberView};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
-pub(crate) async fn run(connection: &Connection) -> Outcome {
-    let status = connection.admin()?.cluster_status().await?;
+pub(crate) async fn run(options: &GlobalOptions) -> CliResult {
+    let status = options.admin()?.cluster_status().await?;
     let complaints = status.complaints();
-    if connection.json {
+    if options.json {
         output::json(&as_json(&status, &complaints))?;
     } else {
         let heading =
@@ -19,7 +19,7 @@ pub(crate) async fn run(connection: &Connection) -> Outcome {
             groups(&status).flat_map(|group| group.members.iter().map(|view| row(group, view))).collect();
         output::table(&heading, rows)?;
     }
-    if complaints.is_empty() { Ok(()) } else { Err(Failure::unhealthy(complaints.join("; "))) }
+    if complaints.is_empty() { Ok(()) } else { Err(CliError::unhealthy(complaints.join("; "))) }
 }
 
 fn groups(status: &ClusterStatus) -> impl Iterator<Item = &GroupView> {

@@ -8,12 +8,12 @@ use mq_client::admin::{Admin, AdminError};
 use mq_protocol::{cluster, names, topic_type, v2};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::creation;
+use crate::options::GlobalOptions;
+use crate::resources;
 use crate::deletion;
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::output;
-use crate::table;
+use crate::tsv;
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
 const QUEUES_MAX: u32 = 1_024;
@@ -81,42 +81,42 @@ pub(crate) fn message_type(name: &str) -> Result<u32, String> {
     })
 }
 
-pub(crate) async fn run(connection: &Connection, command: TopicCommand) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, command: TopicCommand) -> CliResult {
     match command {
-        TopicCommand::Create(create) => run_create(connection, create).await,
-        TopicCommand::List => list(connection).await,
-        TopicCommand::Route(named) => route(connection, &named).await,
-        TopicCommand::Delete(named) => delete(connection, &named).await,
+        TopicCommand::Create(create) => run_create(options, create).await,
+        TopicCommand::List => list(options).await,
+        TopicCommand::Route(named) => route(options, &named).await,
+        TopicCommand::Delete(named) => delete(options, &named).await,
     }
 }
 
-pub(crate) async fn run_create(connection: &Connection, create: CreateTopic) -> Outcome {
-    let wanted = wanted(&create)?;
-    let admin = connection.admin()?;
+pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> CliResult {
+    let put_requests = put_requests(&create)?;
+    let admin = options.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
     let ordered = |topic: &cluster::PutTopicRequest| topic.message_type.is_some_and(topic_type::takes_fifo);
     if groups.len() > 1
         && !create.allow_several_broker_groups
-        && let Some(topic) = wanted.iter().find(|topic| ordered(topic))
+        && let Some(topic) = put_requests.iter().find(|topic| ordered(topic))
     {
         let text = "a FIFO topic lives in one broker group: name it by --broker-group, or --allow-several-broker-groups";
-        return Err(Failure::wrong_use(format!("topic {}: {text}", topic.name)));
+        return Err(CliError::usage(format!("topic {}: {text}", topic.name)));
     }
-    for topic in wanted.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32)) {
+    for topic in put_requests.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32)) {
         output::warning(format!(
             "topic {}: LITE messages are not supported; every send will be rejected",
             topic.name
         ));
     }
-    let requests = wanted.iter().map(|request| (request.name.as_str(), request));
-    creation::in_groups(connection, ("topic", "topic"), requests, &groups, async |request, group| {
+    let requests = put_requests.iter().map(|request| (request.name.as_str(), request));
+    resources::in_groups(options, ("topic", "topic"), requests, &groups, async |request, group| {
         admin.put_topic(cluster::PutTopicRequest { group, ..request.clone() }).await
     })
     .await
 }
 
 fn queue_count(text: &str) -> Result<u32, String> {
-    table::number(text, 1..=QUEUES_MAX)
+    tsv::number(text, 1..=QUEUES_MAX)
 }
 
 fn check_name(name: &str) -> Result<(), String> {
@@ -126,7 +126,7 @@ fn check_name(name: &str) -> Result<(), String> {
     names::topic(name).map_err(|error| error.to_string())
 }
 
-fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
+fn put_requests(create: &CreateTopic) -> CliResult<Vec<cluster::PutTopicRequest>> {
     let base = cluster::PutTopicRequest {
         group: String::new(),
         namespace: create.namespace.clone(),
@@ -139,7 +139,7 @@ fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
         allow_several_broker_groups: create.allow_several_broker_groups,
     };
     let Some(path) = &create.from else { return Ok(vec![base]) };
-    table::read(path, &["name", "type", "queues"], |row| {
+    tsv::read(path, &["name", "type", "queues"], |row| {
         row.parse("name", check_name)?;
         Ok(cluster::PutTopicRequest {
             name: row.name()?.to_owned(),
@@ -151,18 +151,18 @@ fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
 }
 
 /// The named broker groups, or all there are.
-pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> Outcome<Vec<String>> {
+pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> CliResult<Vec<String>> {
     // A single name is checked by the request that uses it; a list must be checked before its first entry is used.
     if named.len() == 1 {
         return Ok(named.to_vec());
     }
     let groups: Vec<_> = admin.broker_groups().await?.into_iter().map(|group| group.name).collect();
     if let Some(unknown) = named.iter().find(|name| !groups.contains(name)) {
-        Err(Failure::not_found(format!("unknown broker group {unknown:?}; found: {}", groups.join(", "))))
+        Err(CliError::not_found(format!("unknown broker group {unknown:?}; found: {}", groups.join(", "))))
     } else if !named.is_empty() {
         Ok(named.to_vec())
     } else if groups.is_empty() {
-        Err(Failure::unavailable("no broker group is registered yet"))
+        Err(CliError::unavailable("no broker group is registered yet"))
     } else {
         Ok(groups)
     }
@@ -171,17 +171,17 @@ pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> Outcome<Ve
 /// Namespace and name.
 type TopicName = (String, String);
 
-async fn topics_of_all(
+async fn all_topics(
     admin: &Admin,
     with_queues: bool,
-) -> Outcome<BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>>> {
+) -> CliResult<BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>>> {
     let groups = broker_groups(admin, &[]).await?;
-    let asked =
+    let requests =
         groups.iter().map(|group| async move { Ok((group, admin.topics(group, with_queues).await?)) });
-    let answers: Vec<(&String, Vec<cluster::TopicInfo>)> =
-        futures::future::join_all(asked).await.into_iter().collect::<Result<_, AdminError>>()?;
+    let responses: Vec<(&String, Vec<cluster::TopicInfo>)> =
+        futures::future::join_all(requests).await.into_iter().collect::<Result<_, AdminError>>()?;
     let mut topics: BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>> = BTreeMap::new();
-    for (group, infos) in answers {
+    for (group, infos) in responses {
         for info in infos {
             let name = (info.namespace.clone(), info.name.clone());
             topics.entry(name).or_default().push((group.clone(), info));
@@ -190,8 +190,8 @@ async fn topics_of_all(
     Ok(topics)
 }
 
-pub(crate) async fn list(connection: &Connection) -> Outcome {
-    let topics = topics_of_all(&connection.admin()?, true).await?;
+pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
+    let topics = all_topics(&options.admin()?, true).await?;
     let stored = |info: &cluster::TopicInfo| -> u64 {
         info.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
     };
@@ -209,7 +209,7 @@ pub(crate) async fn list(connection: &Connection) -> Outcome {
                 })).collect::<Vec<_>>(),
             }));
             rows.push(vec![
-                shown(&namespace, &name),
+                display_name(&namespace, &name),
                 kind.to_owned(),
                 info.queues.to_string(),
                 output::permission_name(info.permission),
@@ -218,13 +218,13 @@ pub(crate) async fn list(connection: &Connection) -> Outcome {
             ]);
         }
     }
-    if connection.json {
+    if options.json {
         return output::json(&json!(values));
     }
     output::table(&["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP"], rows)
 }
 
-pub(crate) fn shown(namespace: &str, name: &str) -> String {
+pub(crate) fn display_name(namespace: &str, name: &str) -> String {
     mq_protocol::names::resource_key(namespace, name)
 }
 
@@ -236,8 +236,8 @@ struct RouteRow {
     message_type: u32,
 }
 
-pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
+    let admin = options.admin()?;
     let rows = match admin.topic_route(&named.namespace, &named.topic).await {
         Ok(route) => route
             .groups
@@ -254,7 +254,7 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
         Err(AdminError::Invalid(_) | AdminError::NotFound(_)) => route_by_brokers(&admin, named).await?,
         Err(error) => return Err(error.into()),
     };
-    if connection.json {
+    if options.json {
         let groups = rows.iter().map(|row| {
             json!({
                 "broker_group": row.broker_group, "leader": row.leader, "queues": row.queues,
@@ -273,13 +273,13 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
     output::table(&["BROKER GROUP", "LEADER", "QUEUES", "PERM", "TYPE"], rows.collect())
 }
 
-async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> Outcome<Vec<RouteRow>> {
-    let (topics, groups) = tokio::join!(topics_of_all(admin, false), admin.broker_groups());
+async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> CliResult<Vec<RouteRow>> {
+    let (topics, groups) = tokio::join!(all_topics(admin, false), admin.broker_groups());
     let (mut topics, groups) = (topics?, groups?);
     let Some(found) = topics.remove(&(named.namespace.clone(), named.topic.clone())) else {
-        return Err(Failure::not_found(format!(
+        return Err(CliError::not_found(format!(
             "topic {} does not exist",
-            shown(&named.namespace, &named.topic)
+            display_name(&named.namespace, &named.topic)
         )));
     };
     let leader_of = |name: &str| {
@@ -297,9 +297,9 @@ async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> Outcome<Vec<Rout
     Ok(found.into_iter().map(row).collect())
 }
 
-pub(crate) async fn delete(connection: &Connection, named: &NamedTopic) -> Outcome {
-    let name = shown(&named.namespace, &named.topic);
-    deletion::in_every_group(connection, ("topic", "topic"), &name, async |admin, group| {
+pub(crate) async fn delete(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
+    let name = display_name(&named.namespace, &named.topic);
+    deletion::in_every_group(options, ("topic", "topic"), &name, async |admin, group| {
         let (namespace, name) = (named.namespace.clone(), named.topic.clone());
         admin.delete_topic(cluster::DeleteTopicRequest { group, namespace, name }).await
     })

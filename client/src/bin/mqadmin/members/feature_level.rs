@@ -4,8 +4,8 @@ use clap::Subcommand;
 use mq_client::admin::{Admin, GroupView, MemberView};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::Outcome;
+use crate::options::GlobalOptions;
+use crate::error::CliResult;
 use crate::output;
 
 #[derive(Debug, Subcommand)]
@@ -23,16 +23,16 @@ pub(crate) enum Command {
     },
 }
 
-pub(super) async fn run(connection: &Connection, admin: &Admin, command: Command) -> Outcome {
+pub(super) async fn run(options: &GlobalOptions, admin: &Admin, command: Command) -> CliResult {
     match command {
-        Command::Show => show(connection, admin).await,
+        Command::Show => show(options, admin).await,
         Command::Raise { to, name_servers } => {
             let (raised, level) = if name_servers {
                 ("the name servers", admin.raise_name_server_feature_level(to).await?)
             } else {
                 ("all groups", admin.raise_feature_level(to).await?)
             };
-            if connection.json {
+            if options.json {
                 return output::json(&json!({ "level": level }));
             }
             output::line(format!("{raised} are at feature level {level}"))
@@ -40,12 +40,12 @@ pub(super) async fn run(connection: &Connection, admin: &Admin, command: Command
     }
 }
 
-async fn show(connection: &Connection, admin: &Admin) -> Outcome {
+async fn show(options: &GlobalOptions, admin: &Admin) -> CliResult {
     // `cluster_status` would leave out broker groups that cannot be listed.
     admin.broker_groups().await?;
     let status = admin.cluster_status().await?;
     let groups = status.name_group.iter().chain(&status.broker_groups);
-    if connection.json {
+    if options.json {
         return output::json(&json!({ "groups": groups.map(group_json).collect::<Vec<_>>() }));
     }
     let text = |level: Option<u32>| level.map_or_else(|| "?".to_owned(), |level| level.to_string());

@@ -4,13 +4,13 @@ use clap::Args;
 use mq_client::admin::{AdminError, DigestReport};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
-pub(crate) struct DigestArguments {
+pub(crate) struct VerifyArguments {
     /// Broker groups; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     broker_groups: Vec<String>,
@@ -28,14 +28,14 @@ pub(crate) struct DigestArguments {
     parts: bool,
 }
 
-pub(crate) async fn run(connection: &Connection, arguments: DigestArguments) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> CliResult {
     if let Some(to) = arguments.log_to.filter(|to| *to <= arguments.log_from) {
-        return Err(Failure::wrong_use(format!(
+        return Err(CliError::usage(format!(
             "--log-to {to} is not above --log-from {}",
             arguments.log_from
         )));
     }
-    let admin = connection.admin()?;
+    let admin = options.admin()?;
     let mut reports = Vec::new();
     if !arguments.no_name_servers && arguments.broker_groups.is_empty() {
         match admin.name_digest().await {
@@ -48,15 +48,15 @@ pub(crate) async fn run(connection: &Connection, arguments: DigestArguments) -> 
     for group in broker_groups(&admin, &arguments.broker_groups).await? {
         reports.push(admin.digest(&group, arguments.log_from, arguments.log_to).await?);
     }
-    if connection.json {
+    if options.json {
         output::json(&json!(reports.iter().map(as_json).collect::<Vec<_>>()))?;
     } else {
         reports.iter().try_for_each(|report| show(report, arguments.parts))?;
     }
-    verdict(&reports)
+    check_reports(&reports)
 }
 
-fn verdict(reports: &[DigestReport]) -> Outcome {
+fn check_reports(reports: &[DigestReport]) -> CliResult {
     let named = |keep: fn(&DigestReport) -> bool| {
         let names: Vec<_> =
             reports.iter().filter(|report| keep(report)).map(|report| report.group.as_str()).collect();
@@ -64,28 +64,28 @@ fn verdict(reports: &[DigestReport]) -> Outcome {
     };
     let different = named(|report| report.difference.is_some());
     if !different.is_empty() {
-        return Err(Failure::failed(format!("replicas differ: {different}")));
+        return Err(CliError::failed(format!("replicas differ: {different}")));
     }
     let incomplete = named(|report| !report.is_complete());
     if !incomplete.is_empty() {
         let reasons: String = (reports.iter().flat_map(|report| &report.members))
             .filter_map(|member| Some(format!("; {}: {}", member.node, member.parts.as_ref().err()?)))
             .collect();
-        return Err(Failure::unavailable(format!("not all members answered: {incomplete}{reasons}")));
+        return Err(CliError::unavailable(format!("not all members answered: {incomplete}{reasons}")));
     }
     Ok(())
 }
 
-fn show(report: &DigestReport, parts: bool) -> Outcome {
-    let answered = report.members.iter().filter(|member| member.parts.is_ok()).count();
+fn show(report: &DigestReport, parts: bool) -> CliResult {
+    let responded = report.members.iter().filter(|member| member.parts.is_ok()).count();
     let count = report.members.iter().find_map(|member| member.parts.as_ref().ok()).map_or(0, Vec::len);
-    let word = match (&report.difference, report.is_complete()) {
+    let result = match (&report.difference, report.is_complete()) {
         (Some(_), _) => "DIFFERENT",
         (None, true) => "equal",
         (None, false) => "incomplete",
     };
     output::line(format!(
-        "{}: {word} up to index {}, {answered} of {} members, {count} parts",
+        "{}: {result} up to index {}, {responded} of {} members, {count} parts",
         report.group,
         report.index,
         report.members.len()
@@ -151,15 +151,15 @@ mod tests {
 
     #[test]
     fn different_is_1_and_incomplete_is_4() {
-        assert_eq!(verdict(&[report(None, Ok(Vec::new()))]), Ok(()));
+        assert_eq!(check_reports(&[report(None, Ok(Vec::new()))]), Ok(()));
         let difference = Difference {
             part: "p".into(),
             one: (String::new(), String::new()),
             other: (String::new(), String::new()),
         };
         let different = report(Some(difference), Ok(Vec::new()));
-        assert_eq!(verdict(&[different]).expect_err("different").exit_code(), 1);
+        assert_eq!(check_reports(&[different]).expect_err("different").exit_code(), 1);
         let incomplete = report(None, Err("refused".into()));
-        assert_eq!(verdict(&[incomplete]).expect_err("incomplete").exit_code(), 4);
+        assert_eq!(check_reports(&[incomplete]).expect_err("incomplete").exit_code(), 4);
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::{Admin, AdminError, PAUSE, is_said};
-use crate::core::CallError;
+use crate::core::RpcError;
 use crate::error::Cause;
 
 /// What an answer means: the last word, or why the next address is asked.
@@ -21,8 +21,8 @@ impl Admin {
         nobody: AdminError,
         mut addresses: impl AsyncFnMut() -> Result<Vec<String>, AdminError>,
         timeout: Duration,
-        call: impl Fn(Channel, Duration) -> R,
-        judge: impl Fn(Result<T, CallError>, &str) -> Judged<O>,
+        rpc: impl Fn(Channel, Duration) -> R,
+        judge: impl Fn(Result<T, RpcError>, &str) -> Judged<O>,
     ) -> Result<O, AdminError>
     where
         R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -34,8 +34,8 @@ impl Admin {
                 Ok(addresses) => {
                     for address in addresses {
                         let time = timeout.min(deadline.saturating_duration_since(Instant::now()));
-                        let answer = self.core.call(&address, time, |channel| call(channel, time)).await;
-                        match judge(answer, &address) {
+                        let response = self.core.rpc(&address, time, |channel| rpc(channel, time)).await;
+                        match judge(response, &address) {
                             ControlFlow::Break(outcome) => return outcome,
                             // A server's word says more than a connection that did not come up.
                             ControlFlow::Continue(AdminError::Unavailable(Cause::Connect { .. }))

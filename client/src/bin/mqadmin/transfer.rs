@@ -3,8 +3,8 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Args)]
@@ -17,8 +17,8 @@ pub(crate) struct TransferArguments {
     to: Option<String>,
 }
 
-pub(crate) async fn run(connection: &Connection, arguments: TransferArguments) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn run(options: &GlobalOptions, arguments: TransferArguments) -> CliResult {
+    let admin = options.admin()?;
     let groups = admin.broker_groups().await?;
     let mut named = groups
         .iter()
@@ -27,11 +27,11 @@ pub(crate) async fn run(connection: &Connection, arguments: TransferArguments) -
         (Some(group), None) => group,
         (Some(_), Some(_)) => {
             let names = groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>().join(", ");
-            return Err(Failure::wrong_use(format!(
+            return Err(CliError::usage(format!(
                 "several broker groups: name one of {names} with --broker-group"
             )));
         }
-        (None, _) => return Err(Failure::not_found(format!("broker group {}", arguments.broker_group))),
+        (None, _) => return Err(CliError::not_found(format!("broker group {}", arguments.broker_group))),
     };
     let target = match &arguments.to {
         None => 0,
@@ -40,10 +40,10 @@ pub(crate) async fn run(connection: &Connection, arguments: TransferArguments) -
                 group.members.iter().filter(|member| member.node == *to || member.node_id.to_string() == *to);
             let member = found
                 .next()
-                .ok_or_else(|| Failure::not_found(format!("{} has no member {to}", group.name)))?;
+                .ok_or_else(|| CliError::not_found(format!("{} has no member {to}", group.name)))?;
             if let Some(other) = found.next() {
                 let (first, second) = (member.node_id, other.node_id);
-                return Err(Failure::wrong_use(format!(
+                return Err(CliError::usage(format!(
                     "--to {to} matches members {first} and {second}; use the id"
                 )));
             }
@@ -51,7 +51,7 @@ pub(crate) async fn run(connection: &Connection, arguments: TransferArguments) -
         }
     };
     let changed = admin.transfer_leadership(&group.name, target).await?;
-    if connection.json {
+    if options.json {
         return output::json(&json!({ "broker_group": group.name, "target": target, "changed": changed }));
     }
     let what = if changed { "leadership is handed over" } else { "it leads already" };

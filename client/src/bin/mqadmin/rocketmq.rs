@@ -4,13 +4,13 @@ use clap::{Args, Subcommand};
 use mq_client::admin::Admin;
 use mq_protocol::topic_type;
 
-use crate::arguments::{Connection, address_list};
+use crate::options::{GlobalOptions, address_list};
 use crate::clients::{self, ConsumerConnection, ProducerConnection};
-use crate::find::{self, QueryById, QueryByKey};
+use crate::query::{self, QueryById, QueryByKey};
 use crate::groups::{self, CreateGroup, NamedGroup};
 use crate::kv::{self, DeleteKv, PutKv};
-use crate::lookup::{self, QueryByOffset, TopicStatus};
-use crate::outcome::{Failure, Outcome};
+use crate::queues::{self, QueryByOffset, TopicStatus};
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::reset::{self, ResetOffset};
 use crate::retention::{self, DeleteExpired};
@@ -18,7 +18,7 @@ use crate::topics::{self, CreateTopic, NamedTopic};
 use crate::transactions::{self, ListGivenUp};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CompatibleCommand {
+pub(crate) enum RocketMqCommand {
     /// RocketMQ's name for `topic create`
     #[command(name = "updateTopic")]
     UpdateTopic(UpdateTopic),
@@ -85,7 +85,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Node names of the brokers given with `-b`; `None` selects all brokers.
-    pub(crate) async fn nodes(&self, admin: &Admin) -> Outcome<Option<Vec<String>>> {
+    pub(crate) async fn nodes(&self, admin: &Admin) -> CliResult<Option<Vec<String>>> {
         let Some(list) = &self.broker_addr else { return Ok(None) };
         let mut nodes = Vec::new();
         for address in mq_runtime::host_port::split_list(list) {
@@ -95,7 +95,7 @@ impl Target {
     }
 }
 
-impl CompatibleCommand {
+impl RocketMqCommand {
     /// The broker selected by the command's own option, `-b` or `--local`.
     pub(crate) fn broker_address(&self) -> Option<&str> {
         match self {
@@ -109,8 +109,8 @@ impl CompatibleCommand {
             | Self::ResetOffsetByTime(ResetOffset { target, .. })
             | Self::GetBrokerConfig(target)
             | Self::DeleteExpiredCommitLog(DeleteExpired { target, .. }) => target.broker_addr.as_deref(),
-            Self::QueryMsgByKey(QueryByKey { at, .. }) | Self::QueryMsgById(QueryById { at, .. }) => {
-                at.local.as_deref()
+            Self::QueryMsgByKey(QueryByKey { scope, .. }) | Self::QueryMsgById(QueryById { scope, .. }) => {
+                scope.local.as_deref()
             }
             Self::TopicStatus(_)
             | Self::QueryMsgByOffset(_)
@@ -198,54 +198,54 @@ pub(crate) struct UpdateSubGroup {
     broadcast_enable: Option<bool>,
 }
 
-pub(crate) async fn run(connection: Connection, command: CompatibleCommand) -> Outcome {
+pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> CliResult {
     match command {
-        CompatibleCommand::UpdateTopic(update) => topics::run_create(&connection, update.translate()?).await,
-        CompatibleCommand::TopicList(_) => topics::list(&connection).await,
-        CompatibleCommand::TopicRoute(named) => {
-            topics::route(&connection, &NamedTopic { topic: named.topic, namespace: String::new() }).await
+        RocketMqCommand::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
+        RocketMqCommand::TopicList(_) => topics::list(&options).await,
+        RocketMqCommand::TopicRoute(named) => {
+            topics::route(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
-        CompatibleCommand::TopicStatus(status) => lookup::topic_status(&connection, status).await,
-        CompatibleCommand::QueryMsgByOffset(query) => lookup::by_offset(&connection, query).await,
-        CompatibleCommand::QueryMsgByKey(query) => find::by_key(&connection, query).await,
-        CompatibleCommand::QueryMsgById(query) => find::by_id(&connection, query).await,
-        CompatibleCommand::DeleteTopic(named) => {
-            topics::delete(&connection, &NamedTopic { topic: named.topic, namespace: String::new() }).await
+        RocketMqCommand::TopicStatus(status) => queues::topic_status(&options, status).await,
+        RocketMqCommand::QueryMsgByOffset(query) => queues::by_offset(&options, query).await,
+        RocketMqCommand::QueryMsgByKey(query) => query::by_key(&options, query).await,
+        RocketMqCommand::QueryMsgById(query) => query::by_id(&options, query).await,
+        RocketMqCommand::DeleteTopic(named) => {
+            topics::delete(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
-        CompatibleCommand::UpdateSubGroup(update) => {
-            groups::run_create(&connection, update.translate()).await
+        RocketMqCommand::UpdateSubGroup(update) => {
+            groups::run_create(&options, update.translate()).await
         }
-        CompatibleCommand::ConsumerConnection(asked) => clients::consumers(&connection, asked).await,
-        CompatibleCommand::ProducerConnection(asked) => clients::producers(&connection, asked).await,
-        CompatibleCommand::ResetOffsetByTime(asked) => reset::run(&connection, asked).await,
-        CompatibleCommand::GetBrokerConfig(target) => retention::broker_configs(&connection, &target).await,
-        CompatibleCommand::DeleteExpiredCommitLog(expired) => {
-            retention::delete_expired(&connection, expired).await
+        RocketMqCommand::ConsumerConnection(arguments) => clients::consumers(&options, arguments).await,
+        RocketMqCommand::ProducerConnection(arguments) => clients::producers(&options, arguments).await,
+        RocketMqCommand::ResetOffsetByTime(arguments) => reset::run(&options, arguments).await,
+        RocketMqCommand::GetBrokerConfig(target) => retention::broker_configs(&options, &target).await,
+        RocketMqCommand::DeleteExpiredCommitLog(expired) => {
+            retention::delete_expired(&options, expired).await
         }
-        CompatibleCommand::ListGivenUpTransactions(list) => {
-            transactions::list_given_up(&connection, list).await
+        RocketMqCommand::ListGivenUpTransactions(list) => {
+            transactions::list_given_up(&options, list).await
         }
-        CompatibleCommand::UpdateKvConfig(put) => kv::put(&connection, &put).await,
-        CompatibleCommand::DeleteKvConfig(delete) => kv::delete(&connection, &delete).await,
-        CompatibleCommand::DeleteSubGroup(named) => {
-            groups::delete(&connection, &NamedGroup { group: named.group, namespace: String::new() }).await
+        RocketMqCommand::UpdateKvConfig(put) => kv::put(&options, &put).await,
+        RocketMqCommand::DeleteKvConfig(delete) => kv::delete(&options, &delete).await,
+        RocketMqCommand::DeleteSubGroup(named) => {
+            groups::delete(&options, &NamedGroup { group: named.group, namespace: String::new() }).await
         }
     }
 }
 
 impl UpdateTopic {
-    fn translate(self) -> Outcome<CreateTopic> {
+    fn translate(self) -> CliResult<CreateTopic> {
         if let (Some(read), Some(write)) = (self.read_queues, self.write_queues)
             && read != write
         {
             let text = "a queue that can be written can be read here: give -r and -w the same number";
-            return Err(Failure::wrong_use(format!("-r {read} -w {write}: {text}")));
+            return Err(CliError::usage(format!("-r {read} -w {write}: {text}")));
         }
         let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
         match (self.order, message_type) {
             (Some(true), Some(kind)) if !topic_type::takes_fifo(kind) => {
                 let name = topic_type::name(kind);
-                return Err(Failure::wrong_use(format!(
+                return Err(CliError::usage(format!(
                     "-o true means FIFO and contradicts +message.type={name}"
                 )));
             }
@@ -273,18 +273,18 @@ impl UpdateTopic {
 }
 
 /// Reads `+message.type=FIFO`, alone or among others that are refused.
-fn message_type(attributes: &str) -> Outcome<Option<u32>> {
+fn message_type(attributes: &str) -> CliResult<Option<u32>> {
     let mut found = None;
     for attribute in attributes.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
         match attribute.strip_prefix('+').and_then(|attribute| attribute.split_once('=')) {
             Some(("message.type", name)) => {
-                let kind = topics::message_type(name).map_err(Failure::wrong_use)?;
+                let kind = topics::message_type(name).map_err(CliError::usage)?;
                 if found.replace(kind).is_some_and(|previous| previous != kind) {
-                    return Err(Failure::wrong_use("+message.type is given twice with different values"));
+                    return Err(CliError::usage("+message.type is given twice with different values"));
                 }
             }
             _ => {
-                return Err(Failure::wrong_use(format!(
+                return Err(CliError::usage(format!(
                     "attribute `{attribute}`: only +message.type=... is known"
                 )));
             }

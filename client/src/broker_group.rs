@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::core::Core;
 
 /// How long a leader that could not be reached is not believed in on the word of others.
-const SUSPICION: Duration = Duration::from_secs(1);
+const SUSPECT_DURATION: Duration = Duration::from_secs(1);
 /// Time for one member's answer to "who leads?".
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Members kept per group; they come from servers' answers, so there is a bound.
@@ -71,10 +71,10 @@ struct State {
 
 /// What one member answered.
 #[derive(Debug)]
-pub(crate) struct Sighting {
+pub(crate) struct LeaderProbe {
     pub(crate) leader: Option<Leader>,
     /// The member itself is that leader.
-    pub(crate) is_itself: bool,
+    pub(crate) from_leader: bool,
     pub(crate) members: Vec<Member>,
 }
 
@@ -107,10 +107,10 @@ impl BrokerGroup {
     }
 
     /// Takes over who leads, unless a newer term is known or that leader is under suspicion.
-    /// `is_itself`: the leader's own word, which ends a suspicion. True when it is now the one to ask.
-    pub(crate) fn learn(&self, leader: &Leader, is_itself: bool) -> bool {
+    /// `from_leader`: the leader's own word, which ends a suspicion. True when it is now the one to ask.
+    pub(crate) fn update_leader(&self, leader: &Leader, from_leader: bool) -> bool {
         let mut state = self.state.lock();
-        if !is_itself && state.is_suspect(leader) {
+        if !from_leader && state.is_suspect(leader) {
             return false;
         }
         if let Some(known) = &state.leader {
@@ -141,7 +141,7 @@ impl BrokerGroup {
     }
 
     /// Resolves when another address than `address` is known to lead.
-    pub(crate) async fn moved_from(&self, address: &str) {
+    pub(crate) async fn leader_changed_from(&self, address: &str) {
         let mut changes = self.changed.subscribe();
         loop {
             if self.leader().is_some_and(|leader| leader.address != address) {
@@ -155,56 +155,56 @@ impl BrokerGroup {
 
     /// Asks all members who leads; at most one round at a time. True when a leader is known afterwards.
     pub(crate) async fn find_leader(&self, core: &Core) -> bool {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut last_round = self.round.lock().await;
-        if last_round.is_none_or(|ended| ended < asked) {
-            self.ask_members(core).await;
+        if last_round.is_none_or(|ended| ended < requested_at) {
+            self.probe_members(core).await;
             *last_round = Some(Instant::now());
         }
         self.leader().is_some()
     }
 
-    async fn ask_members(&self, core: &Core) {
+    async fn probe_members(&self, core: &Core) {
         let (members, topic) = {
             let state = self.state.lock();
             (state.members.clone(), state.topic.clone())
         };
-        let majority = members.len() / 2 + 1;
-        let mut answers: futures::stream::FuturesUnordered<_> =
-            members.iter().map(|member| self.ask(core, member, topic.clone())).collect();
-        let mut named: Vec<(Leader, usize)> = Vec::new();
-        while let Some(answer) = futures::StreamExt::next(&mut answers).await {
-            let Some(sighting) = answer else { continue };
-            self.set_members(sighting.members);
-            let Some(leader) = sighting.leader else { continue };
-            if sighting.is_itself && self.learn(&leader, true) {
+        let quorum = members.len() / 2 + 1;
+        let mut responses: futures::stream::FuturesUnordered<_> =
+            members.iter().map(|member| self.probe_member(core, member, topic.clone())).collect();
+        let mut votes: Vec<(Leader, usize)> = Vec::new();
+        while let Some(response) = futures::StreamExt::next(&mut responses).await {
+            let Some(probe) = response else { continue };
+            self.set_members(probe.members);
+            let Some(leader) = probe.leader else { continue };
+            if probe.from_leader && self.update_leader(&leader, true) {
                 return;
             }
-            let count = count_named(&mut named, leader.clone());
-            if count >= majority && self.learn(&leader, false) {
+            let count = count_vote(&mut votes, leader.clone());
+            if count >= quorum && self.update_leader(&leader, false) {
                 return;
             }
         }
         // Nobody leads by its own word, and no majority agrees: the newest word is worth a try.
-        if let Some((leader, _)) = named.into_iter().max_by_key(|(leader, _)| leader.term) {
-            self.learn(&leader, false);
+        if let Some((leader, _)) = votes.into_iter().max_by_key(|(leader, _)| leader.term) {
+            self.update_leader(&leader, false);
         }
     }
 
-    async fn ask(&self, core: &Core, member: &Member, topic: Option<v2::Resource>) -> Option<Sighting> {
+    async fn probe_member(&self, core: &Core, member: &Member, topic: Option<v2::Resource>) -> Option<LeaderProbe> {
         let by_status = async {
             if member.api_address.is_empty() {
                 return None;
             }
             core.group_status(&member.api_address, &self.name, PROBE_TIMEOUT).await.ok()
         };
-        if let Some(sighting) = by_status.await {
-            return Some(sighting);
+        if let Some(probe) = by_status.await {
+            return Some(probe);
         }
         let leader = core.leader_by_route(&member.client_address, &self.name, topic?, PROBE_TIMEOUT).await?;
-        Some(Sighting {
+        Some(LeaderProbe {
             leader: Some(Leader { address: leader, term: 0 }),
-            is_itself: false,
+            from_leader: false,
             members: Vec::new(),
         })
     }
@@ -213,17 +213,17 @@ impl BrokerGroup {
 impl State {
     fn is_suspect(&self, leader: &Leader) -> bool {
         self.suspect.as_ref().is_some_and(|(suspect, since)| {
-            suspect.address == leader.address && leader.term <= suspect.term && since.elapsed() < SUSPICION
+            suspect.address == leader.address && leader.term <= suspect.term && since.elapsed() < SUSPECT_DURATION
         })
     }
 }
 
-fn count_named(named: &mut Vec<(Leader, usize)>, leader: Leader) -> usize {
-    if let Some((_, count)) = named.iter_mut().find(|(known, _)| *known == leader) {
+fn count_vote(votes: &mut Vec<(Leader, usize)>, leader: Leader) -> usize {
+    if let Some((_, count)) = votes.iter_mut().find(|(known, _)| *known == leader) {
         *count += 1;
         return *count;
     }
-    named.push((leader, 1));
+    votes.push((leader, 1));
     1
 }
 
@@ -247,35 +247,35 @@ mod tests {
     #[test]
     fn an_older_term_never_replaces_a_newer_one() {
         let group = BrokerGroup::new("broker-a");
-        assert!(group.learn(&leader(1, 5), false));
-        assert!(!group.learn(&leader(2, 4), false));
+        assert!(group.update_leader(&leader(1, 5), false));
+        assert!(!group.update_leader(&leader(2, 4), false));
         assert_eq!(group.leader(), Some(leader(1, 5)));
-        assert!(group.learn(&leader(2, 6), false));
+        assert!(group.update_leader(&leader(2, 6), false));
         assert_eq!(group.leader(), Some(leader(2, 6)));
     }
 
     #[test]
     fn a_suspect_is_believed_again_only_at_a_newer_term_or_on_its_own_word() {
         let group = BrokerGroup::new("broker-a");
-        group.learn(&leader(1, 5), false);
+        group.update_leader(&leader(1, 5), false);
         group.suspect("127.0.0.1:1");
-        assert!(!group.learn(&leader(1, 5), false));
+        assert!(!group.update_leader(&leader(1, 5), false));
         assert_eq!(group.leader(), None);
-        assert!(group.learn(&leader(1, 5), true));
+        assert!(group.update_leader(&leader(1, 5), true));
         group.suspect("127.0.0.1:1");
-        assert!(group.learn(&leader(1, 6), false));
+        assert!(group.update_leader(&leader(1, 6), false));
     }
 
     #[tokio::test]
     async fn a_move_wakes_those_who_wait_at_the_old_leader() {
         let group = BrokerGroup::new("broker-a");
-        group.learn(&leader(1, 5), false);
-        let wait = group.moved_from("127.0.0.1:1");
+        group.update_leader(&leader(1, 5), false);
+        let wait = group.leader_changed_from("127.0.0.1:1");
         tokio::pin!(wait);
         assert!(futures::poll!(&mut wait).is_pending());
-        group.learn(&leader(1, 6), false);
+        group.update_leader(&leader(1, 6), false);
         assert!(futures::poll!(&mut wait).is_pending());
-        group.learn(&leader(2, 7), false);
+        group.update_leader(&leader(2, 7), false);
         assert!(futures::poll!(&mut wait).is_ready());
     }
 }

@@ -9,7 +9,7 @@ use mq_protocol::{headers, v2};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
-use super::{GROUP, Seen, State, Step};
+use super::{GROUP, SendRecord, State, Step};
 
 /// What the leader does with the next receive.
 #[derive(Debug, Clone)]
@@ -17,9 +17,9 @@ pub enum ReceiveStep {
     /// These bodies.
     Messages(Vec<&'static str>),
     /// A status without messages.
-    Say(i32),
+    Status(i32),
     /// A status and one body, then the stream breaks.
-    BreakAfterOne(&'static str),
+    DisconnectAfterOne(&'static str),
     /// No answer.
     Hang,
 }
@@ -34,12 +34,12 @@ fn status(code: i32) -> Option<v2::Status> {
     Some(v2::Status { code, message: format!("code {code}") })
 }
 
-fn text<T>(request: &Request<T>, key: &str) -> String {
+fn header<T>(request: &Request<T>, key: &str) -> String {
     let value = request.metadata().get(key).and_then(|value| value.to_str().ok());
     value.unwrap_or_default().to_owned()
 }
 
-async fn never<T>() -> Result<T, Status> {
+async fn hang<T>() -> Result<T, Status> {
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     Err(Status::internal("an hour is over"))
 }
@@ -52,77 +52,77 @@ impl Node {
             return None;
         }
         let mut response = Response::new(body(status(50_002)));
-        let named = state.hint.unwrap_or(state.leader);
-        if let Some(address) = state.addresses.get(named) {
-            let hint = format!("{},{},{address}", named + 1, state.term).parse().expect("header text");
+        let hinted = state.hint.unwrap_or(state.leader);
+        if let Some(address) = state.addresses.get(hinted) {
+            let hint = format!("{},{},{address}", hinted + 1, state.term).parse().expect("header text");
             response.metadata_mut().insert(headers::LEADER, hint);
         }
         Some(response)
     }
 
-    fn store(&self, seen: &Seen) -> Vec<v2::SendResultEntry> {
+    fn store(&self, sends: &SendRecord) -> Vec<v2::SendResultEntry> {
         let mut state = self.state.lock();
-        let stored = seen.sequences().zip(&seen.bodies);
+        let stored = sends.sequences().zip(&sends.bodies);
         stored
             .map(|(sequence, body)| v2::SendResultEntry {
                 status: status(20_000),
-                offset: state.store(seen.numbers, sequence, body.clone()),
+                offset: state.store(sends.producer_header, sequence, body.clone()),
                 ..Default::default()
             })
             .collect()
     }
 }
 
-fn answer(code: i32, entries: Vec<v2::SendResultEntry>) -> Response<v2::SendMessageResponse> {
+fn send_response(code: i32, entries: Vec<v2::SendResultEntry>) -> Response<v2::SendMessageResponse> {
     Response::new(v2::SendMessageResponse { status: status(code), entries })
 }
 
 impl Node {
-    async fn scripted(&self, seen: Seen) -> Result<Response<v2::SendMessageResponse>, Status> {
+    async fn scripted(&self, sends: SendRecord) -> Result<Response<v2::SendMessageResponse>, Status> {
         let step = self.state.lock().script.pop_front();
         match step {
-            None => Ok(answer(20_000, self.store(&seen))),
+            None => Ok(send_response(20_000, self.store(&sends))),
             Some(Step::Slow(time)) => {
                 tokio::time::sleep(time).await;
-                Ok(answer(20_000, self.store(&seen)))
+                Ok(send_response(20_000, self.store(&sends)))
             }
-            Some(Step::Held) => {
+            Some(Step::Block) => {
                 while !self.state.lock().released {
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
-                Ok(answer(20_000, self.store(&seen)))
+                Ok(send_response(20_000, self.store(&sends)))
             }
-            Some(Step::Refuse(code, reason)) => {
-                let mut response = answer(code, Vec::new());
+            Some(Step::Reject(code, reason)) => {
+                let mut response = send_response(code, Vec::new());
                 if let Some(reason) = reason {
                     response.metadata_mut().insert(headers::REASON, reason.parse().expect("header text"));
                 }
                 Ok(response)
             }
-            Some(Step::RefuseSeveral(code)) if seen.bodies.len() > 1 => Ok(answer(code, Vec::new())),
-            Some(Step::RefuseSeveral(_)) => Ok(answer(20_000, self.store(&seen))),
-            Some(Step::RefuseSecond(code)) => {
-                let first = Seen { bodies: vec![seen.bodies[0].clone()], ..seen.clone() };
+            Some(Step::RejectBatch(code)) if sends.bodies.len() > 1 => Ok(send_response(code, Vec::new())),
+            Some(Step::RejectBatch(_)) => Ok(send_response(20_000, self.store(&sends))),
+            Some(Step::RejectSecond(code)) => {
+                let first = SendRecord { bodies: vec![sends.bodies[0].clone()], ..sends.clone() };
                 let mut entries = self.store(&first);
-                if seen.bodies.len() > 1 {
+                if sends.bodies.len() > 1 {
                     entries.push(v2::SendResultEntry { status: status(code), ..Default::default() });
-                    let mut rest = seen.clone();
+                    let mut rest = sends.clone();
                     rest.bodies.drain(..2);
-                    rest.numbers.first_sequence += 2;
+                    rest.producer_header.first_sequence += 2;
                     entries.extend(self.store(&rest));
                 }
-                Ok(answer(30_000, entries))
+                Ok(send_response(30_000, entries))
             }
-            Some(Step::StoreAndBreak) => {
-                self.store(&seen);
+            Some(Step::StoreAndDisconnect) => {
+                self.store(&sends);
                 Err(Status::unavailable("the connection broke"))
             }
-            Some(Step::StoreAndSay(code)) => {
-                self.store(&seen);
-                Ok(answer(code, Vec::new()))
+            Some(Step::StoreAndRespond(code)) => {
+                self.store(&sends);
+                Ok(send_response(code, Vec::new()))
             }
-            Some(Step::Break) => Err(Status::unavailable("the connection broke")),
-            Some(Step::Hang) => never().await,
+            Some(Step::Disconnect) => Err(Status::unavailable("the connection broke")),
+            Some(Step::Hang) => hang().await,
         }
     }
 }
@@ -151,11 +151,11 @@ fn delivered(topic: Option<v2::Resource>, body: &str) -> v2::Message {
 }
 
 /// What an asynchronous method of a service returns: macros inside of its implementation have to say it.
-type Unserved<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-macro_rules! not_here {
+macro_rules! unimplemented_rpcs {
     ($($name:ident: $request:ident -> $response:ident),*) => {
-        $(fn $name<'a, 'async_trait>(&'a self, _: Request<v2::$request>) -> Unserved<'async_trait, v2::$response>
+        $(fn $name<'a, 'async_trait>(&'a self, _: Request<v2::$request>) -> RpcFuture<'async_trait, v2::$response>
         where
             'a: 'async_trait,
             Self: 'async_trait,
@@ -178,7 +178,7 @@ impl MessagingService for Node {
     ) -> Result<Response<v2::QueryRouteResponse>, Status> {
         let topic = request.into_inner().topic;
         let mut state = self.state.lock();
-        state.routes_asked += 1;
+        state.route_queries += 1;
         if topic.as_ref().is_none_or(|topic| topic.name == "unknown") {
             return Ok(Response::new(v2::QueryRouteResponse {
                 status: status(40_402),
@@ -211,22 +211,22 @@ impl MessagingService for Node {
         &self,
         request: Request<v2::SendMessageRequest>,
     ) -> Result<Response<v2::SendMessageResponse>, Status> {
-        let numbers = text(&request, headers::PRODUCER).parse().expect("every send has its numbers");
-        let no_forward = text(&request, headers::NO_FORWARD) == "1";
-        let client_id = text(&request, headers::CLIENT_ID);
+        let producer_header = header(&request, headers::PRODUCER).parse().expect("every send has its numbers");
+        let no_forward = header(&request, headers::NO_FORWARD) == "1";
+        let client_id = header(&request, headers::CLIENT_ID);
         let messages = request.into_inner().messages;
         let bodies =
             messages.iter().map(|message| String::from_utf8_lossy(&message.body).into_owned()).collect();
         let queue = |message: &v2::Message| message.system_properties.as_ref().expect("set").queue_id;
         let queues = messages.iter().map(queue).collect();
-        let seen = Seen { node: self.id, numbers, no_forward, client_id, bodies, queues };
-        self.state.lock().seen.push(seen.clone());
+        let sends = SendRecord { node: self.id, producer_header, no_forward, client_id, bodies, queues };
+        self.state.lock().sends.push(sends.clone());
         if let Some(response) =
             self.redirect(|status| v2::SendMessageResponse { status, entries: Vec::new() })
         {
             return Ok(response);
         }
-        self.scripted(seen).await
+        self.scripted(sends).await
     }
 
     async fn receive_message(
@@ -243,18 +243,18 @@ impl MessagingService for Node {
             return Ok(response);
         }
         let topic = request.into_inner().message_queue.and_then(|queue| queue.topic);
-        let step = self.state.lock().receive.pop_front().unwrap_or(ReceiveStep::Say(40_401));
-        let said = |code| part(Content::Status(v2::Status { code, message: String::new() }));
+        let step = self.state.lock().receive.pop_front().unwrap_or(ReceiveStep::Status(40_401));
+        let status_part = |code| part(Content::Status(v2::Status { code, message: String::new() }));
         let message = |body: &str| part(Content::Message(delivered(topic.clone(), body)));
         let parts = match step {
-            ReceiveStep::Say(code) => vec![said(code)],
+            ReceiveStep::Status(code) => vec![status_part(code)],
             ReceiveStep::Messages(bodies) => {
-                std::iter::once(said(20_000)).chain(bodies.into_iter().map(message)).collect()
+                std::iter::once(status_part(20_000)).chain(bodies.into_iter().map(message)).collect()
             }
-            ReceiveStep::BreakAfterOne(body) => {
-                vec![said(20_000), message(body), Err(Status::unavailable("the stream broke"))]
+            ReceiveStep::DisconnectAfterOne(body) => {
+                vec![status_part(20_000), message(body), Err(Status::unavailable("the stream broke"))]
             }
-            ReceiveStep::Hang => return never().await,
+            ReceiveStep::Hang => return hang().await,
         };
         Ok(Response::new(stream(parts)))
     }
@@ -313,7 +313,7 @@ impl MessagingService for Node {
         Err(Status::unimplemented("telemetry"))
     }
 
-    not_here! {
+    unimplemented_rpcs! {
         heartbeat: HeartbeatRequest -> HeartbeatResponse,
         query_assignment: QueryAssignmentRequest -> QueryAssignmentResponse,
         forward_message_to_dead_letter_queue:

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use crate::input::Lines;
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::output;
 
 /// Columns that hold free text for human readers, like any column whose heading starts with `#`.
@@ -35,13 +35,13 @@ pub(crate) fn read<T: PartialEq>(
     path: &Path,
     known: &[&str],
     parse_row: impl Fn(&Row<'_>) -> Result<T, String>,
-) -> Outcome<Vec<T>> {
+) -> CliResult<Vec<T>> {
     let mut heading: Option<Vec<String>> = None;
     let mut rows = Vec::new();
     let mut first_use = HashMap::new();
     for (number, line) in (1_usize..).zip(Lines::open(path)?) {
-        let invalid = |reason: String| Failure::wrong_use(format!("{}:{number}: {reason}", path.display()));
-        let line = line.map_err(Failure::wrong_use)?;
+        let invalid = |reason: String| CliError::usage(format!("{}:{number}: {reason}", path.display()));
+        let line = line.map_err(CliError::usage)?;
         let cells: Vec<_> = line.split('\t').map(unquote).collect();
         let first_column = heading.as_ref().and_then(|columns| columns.first());
         if line.starts_with('#') && cells.len() > 1 && first_column.is_some_and(|column| is_comment(column)) {
@@ -73,7 +73,7 @@ pub(crate) fn read<T: PartialEq>(
         }
     }
     if heading.is_none() {
-        return Err(Failure::wrong_use(format!("{}: no heading", path.display())));
+        return Err(CliError::usage(format!("{}: no heading", path.display())));
     }
     if rows.is_empty() {
         output::warning(format!("{}: the table has no rows", path.display()));

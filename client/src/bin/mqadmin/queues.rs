@@ -5,8 +5,8 @@ use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::{QueueOffsetsRequest, QueueOffsetsResponse, QueueRecord, ReadQueueRequest};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::topics::broker_groups;
 
@@ -40,8 +40,8 @@ pub(crate) struct QueryByOffset {
 }
 
 /// Positions of every queue of a topic, in all broker groups that have it.
-pub(crate) async fn topic_status(connection: &Connection, arguments: TopicStatus) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus) -> CliResult {
+    let admin = options.admin()?;
     let mut found = Vec::new();
     for group in broker_groups(&admin, &[]).await? {
         let request = QueueOffsetsRequest {
@@ -51,21 +51,21 @@ pub(crate) async fn topic_status(connection: &Connection, arguments: TopicStatus
             local: false,
         };
         match admin.queue_offsets(request).await {
-            Ok(answer) => found.push((group, answer)),
+            Ok(response) => found.push((group, response)),
             Err(AdminError::NotFound(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
     if found.is_empty() {
-        return Err(Failure::not_found(format!("topic {}", arguments.topic)));
+        return Err(CliError::not_found(format!("topic {}", arguments.topic)));
     }
-    if connection.json {
-        let queues = found.iter().flat_map(|(group, answer)| queues_of(group, answer));
+    if options.json {
+        let queues = found.iter().flat_map(|(group, response)| queues_of(group, response));
         return output::json(&json!(queues.collect::<Vec<_>>()));
     }
-    let rows = found.iter().flat_map(|(group, answer)| {
-        let queues = answer.topic.iter().flat_map(|topic| &topic.queue_info);
-        queues.zip(&answer.last_store_times).map(move |(queue, stored)| {
+    let rows = found.iter().flat_map(|(group, response)| {
+        let queues = response.topic.iter().flat_map(|topic| &topic.queue_info);
+        queues.zip(&response.last_store_times).map(move |(queue, stored)| {
             let numbers = [u64::from(queue.queue), queue.min_offset, queue.max_offset, *stored];
             std::iter::once(group.clone()).chain(numbers.iter().map(u64::to_string)).collect()
         })
@@ -73,9 +73,9 @@ pub(crate) async fn topic_status(connection: &Connection, arguments: TopicStatus
     output::table(&["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows.collect())
 }
 
-fn queues_of<'a>(group: &'a str, answer: &'a QueueOffsetsResponse) -> impl Iterator<Item = Value> + 'a {
-    let queues = answer.topic.iter().flat_map(|topic| &topic.queue_info);
-    queues.zip(&answer.last_store_times).map(move |(queue, stored)| {
+fn queues_of<'a>(group: &'a str, response: &'a QueueOffsetsResponse) -> impl Iterator<Item = Value> + 'a {
+    let queues = response.topic.iter().flat_map(|topic| &topic.queue_info);
+    queues.zip(&response.last_store_times).map(move |(queue, stored)| {
         json!({
             "broker_group": group,
             "queue": queue.queue,
@@ -87,9 +87,9 @@ fn queues_of<'a>(group: &'a str, answer: &'a QueueOffsetsResponse) -> impl Itera
 }
 
 /// One message by its position.
-pub(crate) async fn by_offset(connection: &Connection, arguments: QueryByOffset) -> Outcome {
-    let record = message_at(&connection.admin()?, &arguments).await?;
-    show(connection, &arguments.topic, arguments.queue, &record)
+pub(crate) async fn by_offset(options: &GlobalOptions, arguments: QueryByOffset) -> CliResult {
+    let record = message_at(&options.admin()?, &arguments).await?;
+    show(options, &arguments.topic, arguments.queue, &record)
 }
 
 pub(crate) fn as_json(topic: &str, queue: u32, record: &QueueRecord) -> Value {
@@ -107,8 +107,8 @@ pub(crate) fn as_json(topic: &str, queue: u32, record: &QueueRecord) -> Value {
 }
 
 /// One message with everything that is stored of it.
-pub(crate) fn show(connection: &Connection, topic: &str, queue: u32, record: &QueueRecord) -> Outcome {
-    if connection.json {
+pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &QueueRecord) -> CliResult {
+    if options.json {
         return output::json(&as_json(topic, queue, record));
     }
     output::line(format!("message id   {}", record.message_id))?;
@@ -126,7 +126,7 @@ pub(crate) fn show(connection: &Connection, topic: &str, queue: u32, record: &Qu
     output::line(&record.body)
 }
 
-async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> Outcome<QueueRecord> {
+async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> CliResult<QueueRecord> {
     let request = ReadQueueRequest {
         group: arguments.broker_group.clone(),
         namespace: arguments.namespace.clone(),
@@ -137,12 +137,12 @@ async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> Outcome<QueueRe
         local: false,
         raw: false,
     };
-    let answer = admin.read_queue(request).await?;
+    let response = admin.read_queue(request).await?;
     // Reading begins at the first position when the one that is asked for lies below it.
-    let found = answer.records.into_iter().find(|record| record.offset == arguments.offset);
+    let found = response.records.into_iter().find(|record| record.offset == arguments.offset);
     found.ok_or_else(|| {
-        let (min, max) = (answer.min_offset, answer.max_offset);
-        Failure::not_found(format!(
+        let (min, max) = (response.min_offset, response.max_offset);
+        CliError::not_found(format!(
             "offset {} of queue {}: it holds {min} to {max}, the last one excluded",
             arguments.offset, arguments.queue
         ))

@@ -7,16 +7,16 @@ use mq_protocol::cluster::{FindMessagesRequest, FoundMessage, QueueRecord};
 use mq_protocol::message::id::offset_of_message_id;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::lookup;
-use crate::outcome::{Failure, Outcome};
+use crate::options::GlobalOptions;
+use crate::queues;
+use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::time::TimeArgument;
 use crate::topics::broker_groups;
 
 /// Where a message is looked for.
 #[derive(Debug, Args)]
-pub(crate) struct Where {
+pub(crate) struct Scope {
     /// Broker group; all by default
     #[arg(long = "brokerName", alias = "broker-group", default_value = "")]
     broker_group: String,
@@ -46,7 +46,7 @@ pub(crate) struct QueryByKey {
     #[arg(short = 'm', long = "maxNum", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=64))]
     max: u32,
     #[command(flatten)]
-    pub(crate) at: Where,
+    pub(crate) scope: Scope,
 }
 
 #[derive(Debug, Args)]
@@ -61,56 +61,56 @@ pub(crate) struct QueryById {
     #[arg(long, default_value = "")]
     namespace: String,
     #[command(flatten)]
-    pub(crate) at: Where,
+    pub(crate) scope: Scope,
 }
 
 /// A message with its broker group.
 type Located = (String, FoundMessage);
 
 /// Asks the broker groups one after the other; newest first, with whether there are more.
-async fn find(admin: &Admin, at: &Where, request: FindMessagesRequest) -> Outcome<(Vec<Located>, bool)> {
+async fn find(admin: &Admin, scope: &Scope, request: FindMessagesRequest) -> CliResult<(Vec<Located>, bool)> {
     let named: Vec<String> =
-        Some(at.broker_group.clone()).filter(|name| !name.is_empty()).into_iter().collect();
-    let groups = match &at.local {
+        Some(scope.broker_group.clone()).filter(|name| !name.is_empty()).into_iter().collect();
+    let groups = match &scope.local {
         Some(address) if named.is_empty() => {
             admin.broker_status(address, "").await?.groups.into_iter().map(|status| status.group).collect()
         }
         _ => broker_groups(admin, &named).await?,
     };
-    let (mut found, mut more, mut known) = (Vec::new(), false, false);
+    let (mut found, mut more, mut topic_exists) = (Vec::new(), false, false);
     for group in groups {
         let request = FindMessagesRequest { group: group.clone(), ..request.clone() };
-        let answer = match &at.local {
+        let response = match &scope.local {
             Some(address) => admin.find_messages_at(address, request).await,
             None => admin.find_messages(request).await,
         };
-        match answer {
-            Ok(answer) => {
-                known = true;
-                more |= answer.more;
-                found.extend(answer.messages.into_iter().map(|message| (group.clone(), message)));
+        match response {
+            Ok(response) => {
+                topic_exists = true;
+                more |= response.more;
+                found.extend(response.messages.into_iter().map(|message| (group.clone(), message)));
             }
             // Another broker group may have the topic.
             Err(AdminError::NotFound(_)) if named.is_empty() => {}
             Err(error) => return Err(error.into()),
         }
     }
-    if !known {
-        return Err(Failure::not_found(format!("topic {}", request.topic)));
+    if !topic_exists {
+        return Err(CliError::not_found(format!("topic {}", request.topic)));
     }
-    found.sort_by_key(|(_, message)| std::cmp::Reverse(stored(message)));
+    found.sort_by_key(|(_, message)| std::cmp::Reverse(store_time(message)));
     Ok((found, more))
 }
 
-fn stored(message: &FoundMessage) -> u64 {
+fn store_time(message: &FoundMessage) -> u64 {
     message.record.as_ref().map_or(0, |record| record.store_time)
 }
 
-pub(crate) async fn by_key(connection: &Connection, arguments: QueryByKey) -> Outcome {
+pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> CliResult {
     let begin = arguments.begin.unwrap_or(TimeArgument::Millis(0));
     let end = arguments.end.filter(|end| end.as_millis() != 0).unwrap_or(TimeArgument::Now);
     if begin.as_millis() > end.as_millis() {
-        return Err(Failure::wrong_use(format!("-b {begin} is after -e {end}")));
+        return Err(CliError::usage(format!("-b {begin} is after -e {end}")));
     }
     if arguments.begin.is_some() || arguments.end.is_some() {
         eprintln!("searching from {begin} to {end}");
@@ -124,13 +124,13 @@ pub(crate) async fn by_key(connection: &Connection, arguments: QueryByKey) -> Ou
         max: arguments.max,
         ..FindMessagesRequest::default()
     };
-    let (mut found, more) = find(&connection.admin()?, &arguments.at, request).await?;
+    let (mut found, more) = find(&options.admin()?, &arguments.scope, request).await?;
     let more = more || found.len() > arguments.max as usize;
     found.truncate(arguments.max as usize);
-    if connection.json {
+    if options.json {
         let values = found.iter().map(|(group, message)| {
             let record = message.record.clone().unwrap_or_default();
-            let mut value = lookup::as_json(&message.topic, message.queue, &record);
+            let mut value = queues::as_json(&message.topic, message.queue, &record);
             value["broker_group"] = json!(group);
             value
         });
@@ -150,7 +150,7 @@ pub(crate) async fn by_key(connection: &Connection, arguments: QueryByKey) -> Ou
     Ok(())
 }
 
-pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outcome {
+pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliResult {
     if arguments.topic.is_none() && !arguments.namespace.is_empty() {
         output::warning("--namespace has no effect without --topic");
     }
@@ -161,7 +161,7 @@ pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outc
         (None, None) => {
             let text =
                 "it is no offset id (32 or 56 hexadecimal digits); an id that the client gave needs --topic";
-            return Err(Failure::wrong_use(format!("message id {}: {text}", arguments.id)));
+            return Err(CliError::usage(format!("message id {}: {text}", arguments.id)));
         }
     };
     let request = FindMessagesRequest {
@@ -170,23 +170,23 @@ pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outc
         by: Some(by),
         ..FindMessagesRequest::default()
     };
-    let admin = connection.admin()?;
-    let (mut found, _) = find(&admin, &arguments.at, request.clone()).await?;
+    let admin = options.admin()?;
+    let (mut found, _) = find(&admin, &arguments.scope, request.clone()).await?;
     // RocketMQ requires the topic for an offset id too.
     if found.is_empty()
         && let (Some(topic), Some(offset)) = (&arguments.topic, offset)
     {
         let by_offset = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..request.clone() };
-        (found, _) = find(&admin, &arguments.at, by_offset).await?;
+        (found, _) = find(&admin, &arguments.scope, by_offset).await?;
         found.retain(|(_, message)| message.topic == *topic && message.namespace == request.namespace);
     }
     if found.is_empty() {
-        return Err(Failure::not_found(format!("message {}", arguments.id)));
+        return Err(CliError::not_found(format!("message {}", arguments.id)));
     }
-    if connection.json {
+    if options.json {
         let values = found.iter().map(|(group, message)| {
             let record = message.record.clone().unwrap_or_default();
-            let mut value = lookup::as_json(&message.topic, message.queue, &record);
+            let mut value = queues::as_json(&message.topic, message.queue, &record);
             value["broker_group"] = json!(group);
             value
         });
@@ -194,7 +194,7 @@ pub(crate) async fn by_id(connection: &Connection, arguments: QueryById) -> Outc
     }
     for (group, message) in &found {
         output::line(format!("broker group {group}"))?;
-        lookup::show(connection, &message.topic, message.queue, &message.record.clone().unwrap_or_default())?;
+        queues::show(options, &message.topic, message.queue, &message.record.clone().unwrap_or_default())?;
     }
     Ok(())
 }

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::deliver::deliver;
+use super::sender::send_batch;
 use super::window::Window;
 use super::{SendReceipt, Shared};
 use crate::error::{Cause, NotStored, SendError};
-use crate::group::BrokerGroup;
+use crate::broker_group::BrokerGroup;
 
 /// Messages of one request.
 const REQUEST_MESSAGES_MAX: usize = 256;
@@ -22,9 +22,9 @@ const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
 /// Decides once whether the lane hands a message over or its sender has given up before.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Taken(Arc<AtomicBool>);
+pub(crate) struct Claim(Arc<AtomicBool>);
 
-impl Taken {
+impl Claim {
     /// True for the first caller only.
     pub(crate) fn take(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
@@ -33,7 +33,7 @@ impl Taken {
 
 /// A message whose sender waits.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingSend {
     pub(crate) wire: v2::Message,
     pub(crate) bytes: usize,
     pub(crate) deadline: Instant,
@@ -41,21 +41,21 @@ pub(crate) struct Pending {
     pub(crate) attempts: u32,
     /// A hand-over has ended without a certain answer: from then on it may be stored.
     pub(crate) maybe_stored: bool,
-    taken: Taken,
-    answer: oneshot::Sender<Result<SendReceipt, SendError>>,
-    _room: OwnedSemaphorePermit,
+    claim: Claim,
+    reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Pending {
+impl PendingSend {
     pub(crate) fn new(
         wire: v2::Message,
         bytes: usize,
         deadline: Instant,
-        taken: Taken,
-        answer: oneshot::Sender<Result<SendReceipt, SendError>>,
-        room: OwnedSemaphorePermit,
+        claim: Claim,
+        reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
-        Self { wire, bytes, deadline, attempts: 0, maybe_stored: false, taken, answer, _room: room }
+        Self { wire, bytes, deadline, attempts: 0, maybe_stored: false, claim, reply, _permit: permit }
     }
 
     fn message_id(&self) -> String {
@@ -64,10 +64,10 @@ impl Pending {
 
     /// Takes the message from its sender for good; false when the sender has given up or the time is over.
     pub(crate) fn take(&self, now: Instant) -> bool {
-        self.deadline > now && self.taken.take()
+        self.deadline > now && self.claim.take()
     }
 
-    pub(crate) fn confirm(self, broker_group: &str, offset: i64) {
+    pub(crate) fn complete(self, broker_group: &str, offset: i64) {
         let queue =
             self.wire.system_properties.as_ref().and_then(|system| u32::try_from(system.queue_id).ok());
         let receipt = SendReceipt {
@@ -79,7 +79,7 @@ impl Pending {
             attempts: self.attempts,
         };
         // The sender may have stopped waiting.
-        let _ = self.answer.send(Ok(receipt));
+        let _ = self.reply.send(Ok(receipt));
     }
 
     /// Ends without a confirmation. Not stored is certain only when every hand-over was.
@@ -96,30 +96,30 @@ impl Pending {
         } else {
             SendError::NotStored { why, message_id }
         };
-        let _ = self.answer.send(Err(error));
+        let _ = self.reply.send(Err(error));
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct BatchQueue {
     pub(crate) producer: Weak<Shared>,
     pub(crate) topic: v2::Resource,
     pub(crate) group: Arc<BrokerGroup>,
     pub(crate) window: Arc<Window>,
     /// Its messages must be stored in the order in which they were queued.
     pub(crate) ordered: bool,
-    requests_max: usize,
-    queue: Mutex<Queue>,
+    in_flight_max: usize,
+    state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct State {
     /// Bounded by the producer's permits.
-    waiting: VecDeque<Pending>,
-    requests: usize,
+    pending: VecDeque<PendingSend>,
+    in_flight: usize,
 }
 
-impl Lane {
+impl BatchQueue {
     pub(crate) fn new(
         producer: &Arc<Shared>,
         topic: v2::Resource,
@@ -127,60 +127,60 @@ impl Lane {
         window: Arc<Window>,
         ordered: bool,
     ) -> Self {
-        let requests_max = if ordered { 1 } else { producer.requests_in_flight };
+        let in_flight_max = if ordered { 1 } else { producer.requests_in_flight };
         Self {
             producer: Arc::downgrade(producer),
             topic,
             group,
             window,
             ordered,
-            requests_max,
-            queue: Mutex::default(),
+            in_flight_max,
+            state: Mutex::default(),
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        let queue = self.queue.lock();
-        queue.requests == 0 && queue.waiting.is_empty()
+        let state = self.state.lock();
+        state.in_flight == 0 && state.pending.is_empty()
     }
 
     /// Takes a message in. A free request slot starts to send at once.
-    pub(crate) fn push(self: &Arc<Self>, pending: Pending) {
-        let mut queue = self.queue.lock();
-        queue.waiting.push_back(pending);
-        if queue.requests >= self.requests_max {
+    pub(crate) fn push(self: &Arc<Self>, pending: PendingSend) {
+        let mut state = self.state.lock();
+        state.pending.push_back(pending);
+        if state.in_flight >= self.in_flight_max {
             return;
         }
-        queue.requests += 1;
-        drop(queue);
-        let slot = Slot { lane: Arc::clone(self), given_up: false };
+        state.in_flight += 1;
+        drop(state);
+        let slot = Slot { batch_queue: Arc::clone(self), released: false };
         crate::spawn("send", async move { slot.run().await });
     }
 
     /// What could not be sent goes back to the front.
-    pub(crate) fn put_back(&self, rest: Vec<Pending>) {
-        let mut queue = self.queue.lock();
+    pub(crate) fn requeue(&self, rest: Vec<PendingSend>) {
+        let mut state = self.state.lock();
         for pending in rest.into_iter().rev() {
-            queue.waiting.push_front(pending);
+            state.pending.push_front(pending);
         }
     }
 
     /// The next request's messages; `None` gives the slot up.
-    fn next_request(&self) -> Option<Vec<Pending>> {
-        let mut queue = self.queue.lock();
+    fn next_request(&self) -> Option<Vec<PendingSend>> {
+        let mut state = self.state.lock();
         let mut request = Vec::new();
         let mut bytes = 0;
-        while let Some(next) = queue.waiting.front() {
+        while let Some(next) = state.pending.front() {
             let full = request.len() >= REQUEST_MESSAGES_MAX || bytes + next.bytes > REQUEST_BYTES_MAX;
             if full && !request.is_empty() {
                 break;
             }
-            let Some(next) = queue.waiting.pop_front() else { break };
+            let Some(next) = state.pending.pop_front() else { break };
             bytes += next.bytes;
             request.push(next);
         }
         if request.is_empty() {
-            queue.requests -= 1;
+            state.in_flight -= 1;
             return None;
         }
         Some(request)
@@ -189,26 +189,26 @@ impl Lane {
 
 /// One request slot of a lane while it is in use.
 struct Slot {
-    lane: Arc<Lane>,
-    given_up: bool,
+    batch_queue: Arc<BatchQueue>,
+    released: bool,
 }
 
 impl Slot {
     async fn run(mut self) {
-        while let Some(request) = self.lane.next_request() {
+        while let Some(request) = self.batch_queue.next_request() {
             // The producer is gone only when nobody waits for these messages any more.
-            if let Some(producer) = self.lane.producer.upgrade() {
-                deliver(&producer, &self.lane, request).await;
+            if let Some(producer) = self.batch_queue.producer.upgrade() {
+                send_batch(&producer, &self.batch_queue, request).await;
             }
         }
-        self.given_up = true;
+        self.released = true;
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if !self.given_up {
-            self.lane.queue.lock().requests -= 1;
+        if !self.released {
+            self.batch_queue.state.lock().in_flight -= 1;
         }
     }
 }

@@ -5,9 +5,9 @@ use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
 use tonic::{Request, Response, Status};
 
 use super::GROUP;
-use super::services::Node;
+use super::messaging::Node;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 fn result(code: i32, changed: bool) -> cluster::AdminResult {
     cluster::AdminResult { code, message: format!("code {code}"), changed }
@@ -24,12 +24,12 @@ impl Node {
 
 #[tonic::async_trait]
 impl BrokerAdmin for Node {
-    async fn get_status(&self, _: Request<cluster::GetStatusRequest>) -> Answer<cluster::GetStatusResponse> {
+    async fn get_status(&self, _: Request<cluster::GetStatusRequest>) -> RpcResult<cluster::GetStatusResponse> {
         let mut state = self.state.lock();
-        state.statuses_asked += 1;
-        let member = |(place, address): (usize, &String)| cluster::MemberStatus {
-            node_id: place as u64 + 1,
-            node: format!("b{}", place + 1),
+        state.status_queries += 1;
+        let member = |(index, address): (usize, &String)| cluster::MemberStatus {
+            node_id: index as u64 + 1,
+            node: format!("b{}", index + 1),
             api_address: address.clone(),
             client_address: address.clone(),
             ..Default::default()
@@ -48,7 +48,7 @@ impl BrokerAdmin for Node {
         Ok(Response::new(cluster::GetStatusResponse { groups: vec![group], ..Default::default() }))
     }
 
-    async fn put_topic(&self, request: Request<cluster::PutTopicRequest>) -> Answer<cluster::AdminResult> {
+    async fn put_topic(&self, request: Request<cluster::PutTopicRequest>) -> RpcResult<cluster::AdminResult> {
         let code = self.code();
         let request = request.into_inner();
         let info = cluster::TopicInfo {
@@ -69,7 +69,7 @@ impl BrokerAdmin for Node {
     async fn delete_topic(
         &self,
         request: Request<cluster::DeleteTopicRequest>,
-    ) -> Answer<cluster::AdminResult> {
+    ) -> RpcResult<cluster::AdminResult> {
         let name = request.into_inner().name;
         let mut state = self.state.lock();
         let before = state.topics.len();
@@ -81,7 +81,7 @@ impl BrokerAdmin for Node {
     async fn list_topics(
         &self,
         _: Request<cluster::ListTopicsRequest>,
-    ) -> Answer<cluster::ListTopicsResponse> {
+    ) -> RpcResult<cluster::ListTopicsResponse> {
         let topics = self.state.lock().topics.clone();
         Ok(Response::new(cluster::ListTopicsResponse { result: Some(result(20_000, false)), topics }))
     }
@@ -89,7 +89,7 @@ impl BrokerAdmin for Node {
     async fn put_subscription_group(
         &self,
         request: Request<cluster::PutSubscriptionGroupRequest>,
-    ) -> Answer<cluster::AdminResult> {
+    ) -> RpcResult<cluster::AdminResult> {
         let code = self.code();
         let request = request.into_inner();
         let info = cluster::SubscriptionGroupInfo {
@@ -105,7 +105,7 @@ impl BrokerAdmin for Node {
     async fn delete_subscription_group(
         &self,
         request: Request<cluster::DeleteSubscriptionGroupRequest>,
-    ) -> Answer<cluster::AdminResult> {
+    ) -> RpcResult<cluster::AdminResult> {
         let name = request.into_inner().name;
         let mut state = self.state.lock();
         let before = state.groups.len();
@@ -117,27 +117,27 @@ impl BrokerAdmin for Node {
     async fn list_subscription_groups(
         &self,
         _: Request<cluster::ListSubscriptionGroupsRequest>,
-    ) -> Answer<cluster::ListSubscriptionGroupsResponse> {
+    ) -> RpcResult<cluster::ListSubscriptionGroupsResponse> {
         let groups = self.state.lock().groups.clone();
         let result = Some(result(20_000, false));
         Ok(Response::new(cluster::ListSubscriptionGroupsResponse { result, groups }))
     }
 
-    async fn get_config(&self, _: Request<cluster::GetConfigRequest>) -> Answer<cluster::GetConfigResponse> {
+    async fn get_config(&self, _: Request<cluster::GetConfigRequest>) -> RpcResult<cluster::GetConfigResponse> {
         Err(Status::unimplemented("a stand-in has no settings"))
     }
 
     async fn delete_expired_commit_log(
         &self,
         _: Request<cluster::DeleteExpiredCommitLogRequest>,
-    ) -> Answer<cluster::DeleteExpiredCommitLogResponse> {
+    ) -> RpcResult<cluster::DeleteExpiredCommitLogResponse> {
         Err(Status::unimplemented("a stand-in has no log"))
     }
 
     async fn mark_digest(
         &self,
         _: Request<cluster::MarkDigestRequest>,
-    ) -> Answer<cluster::MarkDigestResponse> {
+    ) -> RpcResult<cluster::MarkDigestResponse> {
         let result = Some(result(self.code(), true));
         let mut state = self.state.lock();
         let mark = if state.outdated_marks > 0 { OUTDATED_MARK } else { 5 };
@@ -148,13 +148,13 @@ impl BrokerAdmin for Node {
     async fn read_digest(
         &self,
         request: Request<cluster::ReadDigestRequest>,
-    ) -> Answer<cluster::ReadDigestResponse> {
+    ) -> RpcResult<cluster::ReadDigestResponse> {
         let code = match request.into_inner().mark {
             5 => 20_000,
             OUTDATED_MARK => 42_800,
             _ => 40_400,
         };
-        let own = u8::from(self.state.lock().differs == Some(self.id));
+        let own = u8::from(self.state.lock().divergent_node == Some(self.id));
         let part = |name: &str, byte: u8| cluster::DigestPart {
             name: name.to_owned(),
             count: 1,
@@ -172,7 +172,7 @@ impl BrokerAdmin for Node {
     async fn read_queue(
         &self,
         request: Request<cluster::ReadQueueRequest>,
-    ) -> Answer<cluster::ReadQueueResponse> {
+    ) -> RpcResult<cluster::ReadQueueResponse> {
         let offset = request.into_inner().from;
         let record = cluster::QueueRecord { offset, body: "seven".into(), ..Default::default() };
         Ok(Response::new(cluster::ReadQueueResponse {
@@ -187,7 +187,7 @@ impl BrokerAdmin for Node {
     async fn queue_offsets(
         &self,
         request: Request<cluster::QueueOffsetsRequest>,
-    ) -> Answer<cluster::QueueOffsetsResponse> {
+    ) -> RpcResult<cluster::QueueOffsetsResponse> {
         let name = request.into_inner().topic;
         let queue = cluster::QueueInfo { queue: 0, min_offset: 2, max_offset: 8 };
         let topic = cluster::TopicInfo { name, queues: 1, queue_info: vec![queue], ..Default::default() };
@@ -202,7 +202,7 @@ impl BrokerAdmin for Node {
     async fn find_messages(
         &self,
         request: Request<cluster::FindMessagesRequest>,
-    ) -> Answer<cluster::FindMessagesResponse> {
+    ) -> RpcResult<cluster::FindMessagesResponse> {
         let record = cluster::QueueRecord { offset: 2, body: "found".into(), ..Default::default() };
         let topic = request.into_inner().topic;
         let found = cluster::FoundMessage { topic, record: Some(record), ..Default::default() };
@@ -216,7 +216,7 @@ impl BrokerAdmin for Node {
     async fn reset_offset(
         &self,
         request: Request<cluster::ResetOffsetRequest>,
-    ) -> Answer<cluster::ResetOffsetResponse> {
+    ) -> RpcResult<cluster::ResetOffsetResponse> {
         use cluster::reset_offset_request::To;
         let after = match request.into_inner().to {
             Some(To::StoreTime(at) | To::Offset(at)) => at,
@@ -230,7 +230,7 @@ impl BrokerAdmin for Node {
     async fn list_clients(
         &self,
         request: Request<cluster::ListClientsRequest>,
-    ) -> Answer<cluster::ListClientsResponse> {
+    ) -> RpcResult<cluster::ListClientsResponse> {
         use cluster::list_clients_request::Of;
         let (id, client_type, topic) = match request.get_ref().of.clone() {
             Some(Of::SubscriptionGroup(group)) if group == "readers" => ("reader", 2, "orders"),
@@ -262,8 +262,8 @@ impl BrokerAdmin for Node {
     async fn list_given_up(
         &self,
         request: Request<cluster::ListGivenUpRequest>,
-    ) -> Answer<cluster::ListGivenUpResponse> {
-        let given_up = cluster::GivenUp {
+    ) -> RpcResult<cluster::ListGivenUpResponse> {
+        let abandoned = cluster::GivenUp {
             namespace: String::new(),
             topic: super::TOPIC.to_owned(),
             message_id: "m1".to_owned(),
@@ -274,7 +274,7 @@ impl BrokerAdmin for Node {
         };
         Ok(Response::new(cluster::ListGivenUpResponse {
             result: Some(cluster::AdminResult { code: 20_000, ..cluster::AdminResult::default() }),
-            transactions: vec![given_up],
+            transactions: vec![abandoned],
             total: 1,
         }))
     }
@@ -282,21 +282,21 @@ impl BrokerAdmin for Node {
     async fn confirm_deliveries(
         &self,
         _: Request<cluster::ConfirmDeliveriesRequest>,
-    ) -> Answer<cluster::AdminResult> {
+    ) -> RpcResult<cluster::AdminResult> {
         Err(Status::unimplemented("not asked for here"))
     }
 
     async fn check_transaction(
         &self,
         _: Request<cluster::CheckTransactionRequest>,
-    ) -> Answer<cluster::CheckTransactionResponse> {
+    ) -> RpcResult<cluster::CheckTransactionResponse> {
         Err(Status::unimplemented("not asked for here"))
     }
 
     async fn transfer_leadership(
         &self,
         request: Request<cluster::TransferLeadershipRequest>,
-    ) -> Answer<cluster::AdminResult> {
+    ) -> RpcResult<cluster::AdminResult> {
         let code = self.code();
         let mut state = self.state.lock();
         if code == 20_000 {

@@ -4,15 +4,15 @@ use std::io::{Seek, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::standin::{Standin, Step};
+use crate::mock::{MockCluster, Step};
 
 // POSIX rules, so that the tests need no time zone database.
 const SHANGHAI: &str = "CST-8";
 const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
 
-fn mqadmin(standin: &Standin, arguments: &str) -> Command {
+fn mqadmin(mock: &MockCluster, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mqadmin"));
-    command.args(["--broker", &standin.address(0)]).args(arguments.split(' ')).env_remove("NAMESRV_ADDR");
+    command.args(["--broker", &mock.address(0)]).args(arguments.split(' ')).env_remove("NAMESRV_ADDR");
     command
 }
 
@@ -41,9 +41,9 @@ fn expect(command: &mut Command, code: i32, text: &str) -> String {
 
 #[test]
 fn commands_for_another_cluster_change_nothing() {
-    let standin = Standin::with_nodes(1);
-    expect(&mut mqadmin(&standin, "updateTopic -t t"), 0, "created");
-    expect(&mut mqadmin(&standin, "updateSubGroup -g g"), 0, "created");
+    let mock = MockCluster::with_nodes(1);
+    expect(&mut mqadmin(&mock, "updateTopic -t t"), 0, "created");
+    expect(&mut mqadmin(&mock, "updateSubGroup -g g"), 0, "created");
     for command in [
         "deleteTopic -t t",
         "topic delete -t t",
@@ -55,16 +55,16 @@ fn commands_for_another_cluster_change_nothing() {
         "topicList",
         "clusterList",
     ] {
-        expect(mqadmin(&standin, command).args(["-c", "staging"]), 2, "-c names cluster \"staging\"");
+        expect(mqadmin(&mock, command).args(["-c", "staging"]), 2, "-c names cluster \"staging\"");
     }
-    let state = standin.state.lock();
+    let state = mock.state.lock();
     assert_eq!((state.topics.len(), state.groups.len(), state.log.len()), (1, 1, 0));
 }
 
 #[test]
 fn every_time_format_resolves_to_the_same_instant() {
-    let standin = Standin::with_nodes(1);
-    let reset = || mqadmin(&standin, "resetOffsetByTime --json -g g -t demo -s");
+    let mock = MockCluster::with_nodes(1);
+    let reset = || mqadmin(&mock, "resetOffsetByTime --json -g g -t demo -s");
     for time in [
         "2025-11-30#05:03:11:000",
         "2025-11-30#05:03:11",
@@ -87,12 +87,12 @@ fn every_time_format_resolves_to_the_same_instant() {
         expect(reset().arg(time).env("TZ", "UTC0"), 0, &format!("\"after\":{millis},"));
     }
     let query = "queryMsgByKey -t demo -k k -b 1764450191 -e 9223372036854775807";
-    expect(&mut mqadmin(&standin, query), 0, "1764450191000 ms");
+    expect(&mut mqadmin(&mock, query), 0, "1764450191000 ms");
 }
 
 #[test]
 fn ambiguous_and_future_times_are_rejected() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     for (zone, time, reason) in [
         (SHANGHAI, "2999-01-01#00:00:00:000", "in the future"),
         (SHANGHAI, "1764450191000000", "in the future"),
@@ -106,13 +106,13 @@ fn ambiguous_and_future_times_are_rejected() {
         (BERLIN, "2025-03-30#02:30:00:000", "skips or repeats"),
         ("Asia/Shangai", "2025-11-29#21:03:11:000", "not a time zone"),
     ] {
-        expect(mqadmin(&standin, "resetOffsetByTime -g g -t demo -s").arg(time).env("TZ", zone), 2, reason);
+        expect(mqadmin(&mock, "resetOffsetByTime -g g -t demo -s").arg(time).env("TZ", zone), 2, reason);
     }
 }
 
 #[test]
 fn contradictory_and_empty_options_are_rejected() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     for (arguments, reason) in [
         ("topicList --namesrv=", "at least one host:port"),
         ("topicList --namesrvAddr localhost", "the port is missing"),
@@ -128,22 +128,22 @@ fn contradictory_and_empty_options_are_rejected() {
         ("receive -t demo -g g --filter a|b", "separate tags"),
         ("bench --duration 0s", "between 1ms and 24h"),
     ] {
-        expect(&mut mqadmin(&standin, arguments), 2, reason);
+        expect(&mut mqadmin(&mock, arguments), 2, reason);
     }
-    expect(&mut mqadmin(&standin, "updateTopic -t t --broker-group broker-a,typo"), 3, "\"typo\"");
-    assert!(standin.log().is_empty());
-    assert!(standin.state.lock().topics.is_empty());
+    expect(&mut mqadmin(&mock, "updateTopic -t t --broker-group broker-a,typo"), 3, "\"typo\"");
+    assert!(mock.log().is_empty());
+    assert!(mock.state.lock().topics.is_empty());
 }
 
 #[test]
 fn options_without_effect_cause_a_warning() {
-    let standin = Standin::with_nodes(1);
-    expect(&mut mqadmin(&standin, "topic create -t t --type LITE"), 0, "not supported");
-    expect(&mut mqadmin(&standin, "updateTopic -t t -o false"), 0, "does not change");
-    expect(&mut mqadmin(&standin, "group create -g g"), 0, "created");
-    expect(&mut mqadmin(&standin, "group create -g g --from-latest"), 0, "has no effect");
+    let mock = MockCluster::with_nodes(1);
+    expect(&mut mqadmin(&mock, "topic create -t t --type LITE"), 0, "not supported");
+    expect(&mut mqadmin(&mock, "updateTopic -t t -o false"), 0, "does not change");
+    expect(&mut mqadmin(&mock, "group create -g g"), 0, "created");
+    expect(&mut mqadmin(&mock, "group create -g g --from-latest"), 0, "has no effect");
     expect(
-        &mut mqadmin(&standin, "receive -t demo -g g --max 0 --filter a,b"),
+        &mut mqadmin(&mock, "receive -t demo -g g --max 0 --filter a,b"),
         0,
         "\"a,b\" is read as one tag",
     );
@@ -151,28 +151,28 @@ fn options_without_effect_cause_a_warning() {
         ("name\t# queues\na\t2\n", "\"# queues\" is a comment column"),
         ("note\tname\nok\tb\n#4711\tc\n", ":3: skipped as a comment"),
     ] {
-        expect(mqadmin(&standin, "topic create --from -").stdin(input(table)), 0, warning);
+        expect(mqadmin(&mock, "topic create --from -").stdin(input(table)), 0, warning);
     }
 }
 
 #[test]
 fn tables_saved_by_spreadsheets_are_read() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     let table = "\u{FEFF}Name\tType\t\"QUEUES\"\t#team\t\r\n\t\t\r\n\r\n\"t1\"\tfifo\t 2\tbilling\t\r\n";
     for bytes in [table.as_bytes().to_vec(), utf16(table, u16::to_le_bytes)] {
-        expect(mqadmin(&standin, "topic create --from -").stdin(input(bytes)), 0, "created");
-        let topic = standin.state.lock().topics.pop().expect("created");
+        expect(mqadmin(&mock, "topic create --from -").stdin(input(bytes)), 0, "created");
+        let topic = mock.state.lock().topics.pop().expect("created");
         assert_eq!((topic.name.as_str(), topic.message_type, topic.queues), ("t1", 2, 2));
     }
     let table = input("name\tOrdered\tMax Attempts\ng\tTRUE\t3\n");
-    expect(mqadmin(&standin, "group create --from -").stdin(table), 0, "created");
-    let group = standin.state.lock().groups.pop().expect("created");
+    expect(mqadmin(&mock, "group create --from -").stdin(table), 0, "created");
+    let group = mock.state.lock().groups.pop().expect("created");
     assert_eq!((group.ordered, group.max_attempts), (true, 3));
 }
 
 #[test]
 fn an_invalid_table_creates_nothing() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     for (kind, table, reason) in [
         ("topic", "\n", "no heading"),
         ("topic", "name\ttyp\na\tFIFO\n", ":1: unknown column \"typ\""),
@@ -186,17 +186,17 @@ fn an_invalid_table_creates_nothing() {
         ("group", "name\tmax_attempts\na\t1\nb\t0\n", ":3: max_attempts"),
         ("group", "name\na\nb c\n", ":3: name"),
     ] {
-        expect(mqadmin(&standin, &format!("{kind} create --from -")).stdin(input(table)), 2, reason);
+        expect(mqadmin(&mock, &format!("{kind} create --from -")).stdin(input(table)), 2, reason);
     }
-    let state = standin.state.lock();
+    let state = mock.state.lock();
     assert!(state.topics.is_empty() && state.groups.is_empty());
 }
 
 #[test]
 fn rows_created_before_a_server_error_are_reported() {
-    let standin = Standin::with_nodes(1);
-    standin.state.lock().admin.extend([20_000, 40_300]);
-    expect(mqadmin(&standin, "topic create --from -").stdin(input("name\na\nb\n")), 5, "created or changed");
+    let mock = MockCluster::with_nodes(1);
+    mock.state.lock().admin.extend([20_000, 40_300]);
+    expect(mqadmin(&mock, "topic create --from -").stdin(input("name\na\nb\n")), 5, "created or changed");
 }
 
 #[test]
@@ -204,61 +204,61 @@ fn send_decodes_input_with_a_byte_order_mark() {
     // In UTF-16, U+4E0A contains the byte of a line feed.
     let text = "\u{FEFF}café\r\n\u{4E0A}\u{1F600}";
     for bytes in [text.as_bytes().to_vec(), utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)] {
-        let standin = Standin::with_nodes(1);
-        expect(mqadmin(&standin, "send -t demo").stdin(input(bytes)), 0, "2 confirmed");
-        assert_eq!(standin.log(), ["café", "\u{4E0A}\u{1F600}"]);
+        let mock = MockCluster::with_nodes(1);
+        expect(mqadmin(&mock, "send -t demo").stdin(input(bytes)), 0, "2 confirmed");
+        assert_eq!(mock.log(), ["café", "\u{4E0A}\u{1F600}"]);
     }
 }
 
 #[test]
 fn send_rejects_utf16_without_a_byte_order_mark() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
         for text in ["a", "a\nb\n", "你好\n世界\n", "привет\r\nмир\r\n", "早上\n"] {
             expect(
-                mqadmin(&standin, "send -t demo").stdin(input(utf16(text, to_bytes))),
+                mqadmin(&mock, "send -t demo").stdin(input(utf16(text, to_bytes))),
                 1,
                 "UTF-16 without a BOM",
             );
         }
     }
-    assert!(standin.log().is_empty());
+    assert!(mock.log().is_empty());
 }
 
 #[test]
 fn send_stores_every_line_before_an_invalid_one_in_order() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     // Concurrent requests would overtake this one.
-    standin.script([Step::Slow(Duration::from_millis(100))]);
+    mock.script([Step::Slow(Duration::from_millis(100))]);
     let lines: Vec<_> = (1..=200).map(|number| number.to_string()).collect();
     let bytes = [lines.join("\n").as_bytes(), b"\ncaf\xe9\nlater\n"].concat();
-    let mut send = mqadmin(&standin, "send -t demo --rate 2000");
+    let mut send = mqadmin(&mock, "send -t demo --rate 2000");
     let printed = expect(send.stdin(input(bytes)), 1, "line 201: invalid UTF-8");
     assert!(printed.contains("200 messages before it were sent"), "{printed}");
-    assert_eq!(standin.log(), lines);
+    assert_eq!(mock.log(), lines);
 }
 
 #[test]
 fn send_does_not_wait_for_the_next_line_of_a_pipe() {
-    let standin = Standin::with_nodes(1);
+    let mock = MockCluster::with_nodes(1);
     let mut child =
-        mqadmin(&standin, "send -t demo").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
+        mqadmin(&mock, "send -t demo").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
     child.stdin.as_mut().expect("piped").write_all(b"first\n").expect("writable");
     let deadline = Instant::now() + Duration::from_secs(10);
-    while standin.log().is_empty() && Instant::now() < deadline {
+    while mock.log().is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
-    let stored_while_open = standin.log();
+    let stored_while_open = mock.log();
     assert!(child.wait().expect("exits").success());
     assert_eq!(stored_while_open, ["first"]);
 }
 
 #[test]
 fn send_honours_the_global_timeout() {
-    let standin = Standin::with_nodes(1);
-    standin.script(vec![Step::Hang; 100]);
+    let mock = MockCluster::with_nodes(1);
+    mock.script(vec![Step::Hang; 100]);
     let started = Instant::now();
-    let output = mqadmin(&standin, "send -t demo --body x --timeout 200ms").output().expect("runs");
+    let output = mqadmin(&mock, "send -t demo --body x --timeout 200ms").output().expect("runs");
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("0 confirmed"), "{output:?}");
     assert!(started.elapsed() < Duration::from_secs(9), "the default of 10 s was used");
 }
@@ -273,6 +273,6 @@ fn a_send_that_times_out_before_its_first_response_names_the_deadline() {
 
 #[test]
 fn send_stops_reading_if_the_topic_does_not_exist() {
-    let standin = Standin::with_nodes(1);
-    expect(mqadmin(&standin, "send -t unknown --in-flight 1").stdin(input("a\nb\nc\n")), 3, ", 1 not stored");
+    let mock = MockCluster::with_nodes(1);
+    expect(mqadmin(&mock, "send -t unknown --in-flight 1").stdin(input("a\nb\nc\n")), 3, ", 1 not stored");
 }

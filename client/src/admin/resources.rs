@@ -3,7 +3,7 @@
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::{cluster, names};
 
-use super::{ANSWER_TIMEOUT, Admin, AdminError, CHANGE_TIMEOUT, check, said, unanswered};
+use super::{READ_TIMEOUT, Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
 
 /// Routes per answer of a name server.
 const PAGE: u32 = 1_000;
@@ -14,7 +14,7 @@ impl Admin {
         names::topic(&request.name)?;
         let group = request.group.clone();
         self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move { broker.put_topic(request).await }
         })
         .await
@@ -24,7 +24,7 @@ impl Admin {
     pub async fn delete_topic(&self, request: cluster::DeleteTopicRequest) -> Result<bool, AdminError> {
         let group = request.group.clone();
         self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move { broker.delete_topic(request).await }
         })
         .await
@@ -37,16 +37,16 @@ impl Admin {
         with_queues: bool,
     ) -> Result<Vec<cluster::TopicInfo>, AdminError> {
         let request = cluster::ListTopicsRequest { group: group.to_owned(), with_queues };
-        let answer = self
+        let response = self
             .ask_group(group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
                 async move {
                     let response = broker.list_topics(request).await?;
-                    Ok(response.map(|answer| (answer.result.clone(), answer)))
+                    Ok(response.map(|response| (response.result.clone(), response)))
                 }
             })
             .await?;
-        Ok(answer.topics)
+        Ok(response.topics)
     }
 
     /// Creates a subscription group or changes what is named of it. True when something changed.
@@ -57,7 +57,7 @@ impl Admin {
         names::group(&request.name)?;
         let group = request.group.clone();
         self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move { broker.put_subscription_group(request).await }
         })
         .await
@@ -70,7 +70,7 @@ impl Admin {
     ) -> Result<bool, AdminError> {
         let group = request.group.clone();
         self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move { broker.delete_subscription_group(request).await }
         })
         .await
@@ -83,16 +83,16 @@ impl Admin {
     ) -> Result<Vec<cluster::SubscriptionGroupInfo>, AdminError> {
         let request =
             cluster::ListSubscriptionGroupsRequest { group: group.to_owned(), ..Default::default() };
-        let answer = self
+        let response = self
             .ask_group(group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
                 async move {
                     let response = broker.list_subscription_groups(request).await?;
-                    Ok(response.map(|answer| (answer.result.clone(), answer)))
+                    Ok(response.map(|response| (response.result.clone(), response)))
                 }
             })
             .await?;
-        Ok(answer.groups)
+        Ok(response.groups)
     }
 
     /// Gives up the files of a broker group's log that are old enough, whatever the hour.
@@ -102,10 +102,10 @@ impl Admin {
     ) -> Result<cluster::DeleteExpiredCommitLogResponse, AdminError> {
         let group = request.group.clone();
         self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move {
                 let response = broker.delete_expired_commit_log(request).await?;
-                Ok(response.map(|answer| (answer.result.clone(), answer)))
+                Ok(response.map(|response| (response.result.clone(), response)))
             }
         })
         .await
@@ -117,16 +117,16 @@ impl Admin {
         request: cluster::ResetOffsetRequest,
     ) -> Result<Vec<cluster::QueueReset>, AdminError> {
         let group = request.group.clone();
-        let answer = self
+        let response = self
             .ask_group(&group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
                 async move {
                     let response = broker.reset_offset(request).await?;
-                    Ok(response.map(|answer| (answer.result.clone(), answer)))
+                    Ok(response.map(|response| (response.result.clone(), response)))
                 }
             })
             .await?;
-        Ok(answer.queues)
+        Ok(response.queues)
     }
 
     /// Transactions of a broker group that were given up, oldest first.
@@ -136,10 +136,10 @@ impl Admin {
     ) -> Result<cluster::ListGivenUpResponse, AdminError> {
         let group = request.group.clone();
         self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), ANSWER_TIMEOUT);
+            let request = core.identity.request(request.clone(), READ_TIMEOUT);
             async move {
                 let response = broker.list_given_up(request).await?;
-                Ok(response.map(|answer| (answer.result.clone(), answer)))
+                Ok(response.map(|response| (response.result.clone(), response)))
             }
         })
         .await
@@ -154,12 +154,12 @@ impl Admin {
         addresses.dedup();
         let mut all = Vec::with_capacity(addresses.len());
         for address in addresses {
-            let request = self.core.identity.request(cluster::GetConfigRequest {}, ANSWER_TIMEOUT);
-            let asked = |channel| async move { BrokerAdminClient::new(channel).get_config(request).await };
-            match self.core.call(&address, ANSWER_TIMEOUT, asked).await {
-                Ok(answer) => all.push((answer.node, Ok(answer.toml))),
+            let request = self.core.identity.request(cluster::GetConfigRequest {}, READ_TIMEOUT);
+            let requests = |channel| async move { BrokerAdminClient::new(channel).get_config(request).await };
+            match self.core.rpc(&address, READ_TIMEOUT, requests).await {
+                Ok(response) => all.push((response.node, Ok(response.toml))),
                 Err(error) => {
-                    let why = unanswered(error, &address);
+                    let why = rpc_error(error, &address);
                     all.push((address, Err(why)));
                 }
             }
@@ -171,7 +171,7 @@ impl Admin {
     pub async fn transfer_leadership(&self, group: &str, target: u64) -> Result<bool, AdminError> {
         let request = cluster::TransferLeadershipRequest { group: group.to_owned(), target };
         self.change(group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), CHANGE_TIMEOUT);
+            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
             async move { broker.transfer_leadership(request).await }
         })
         .await
@@ -184,14 +184,14 @@ impl Admin {
             name: name.to_owned(),
             linearizable: false,
         };
-        let answer = self
+        let response = self
             .ask_name_server(|mut registry, core| {
-                let request = core.identity.request(request.clone(), ANSWER_TIMEOUT);
+                let request = core.identity.request(request.clone(), READ_TIMEOUT);
                 async move { registry.get_topic_route(request).await }
             })
             .await?;
-        check(answer.result.as_ref())?;
-        answer.route.ok_or_else(|| AdminError::Failed(said(0, "answer without a route")))
+        check(response.result.as_ref())?;
+        response.route.ok_or_else(|| AdminError::Failed(status_cause(0, "answer without a route")))
     }
 
     /// All topic routes as the name servers know them.
@@ -202,15 +202,15 @@ impl Admin {
             let start_after =
                 last.map_or_else(String::new, |topic| format!("{}%{}", topic.namespace, topic.name));
             let request = cluster::ListTopicRoutesRequest { start_after, limit: PAGE, changed_after: 0 };
-            let answer = self
+            let response = self
                 .ask_name_server(|mut registry, core| {
-                    let request = core.identity.request(request.clone(), ANSWER_TIMEOUT);
+                    let request = core.identity.request(request.clone(), READ_TIMEOUT);
                     async move { registry.list_topic_routes(request).await }
                 })
                 .await?;
-            check(answer.result.as_ref())?;
-            let more = answer.more && !answer.routes.is_empty();
-            routes.extend(answer.routes);
+            check(response.result.as_ref())?;
+            let more = response.more && !response.routes.is_empty();
+            routes.extend(response.routes);
             if !more {
                 return Ok(routes);
             }

@@ -6,8 +6,8 @@ use futures::StreamExt;
 use mq_client::admin::AdminError;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::outcome::Outcome;
+use crate::options::GlobalOptions;
+use crate::error::CliResult;
 use crate::output;
 
 const CONCURRENT_REQUESTS: usize = 16;
@@ -15,12 +15,12 @@ const CONCURRENT_REQUESTS: usize = 16;
 /// Sends each named request to each broker group. After a failure it starts no more requests, but still reports the
 /// result of all that were sent. `kind` is the key in JSON output, `noun` the term in text output.
 pub(crate) async fn in_groups<'a, T: 'a>(
-    connection: &Connection,
+    options: &GlobalOptions,
     (kind, noun): (&str, &str),
     requests: impl Iterator<Item = (&'a str, &'a T)>,
     groups: &[String],
     put: impl AsyncFn(&T, String) -> Result<bool, AdminError>,
-) -> Outcome {
+) -> CliResult {
     let (failure, put) = (OnceCell::new(), &put);
     let puts = requests
         .flat_map(|request| groups.iter().map(move |group| (request, group)))
@@ -34,7 +34,7 @@ pub(crate) async fn in_groups<'a, T: 'a>(
     // Printing comes last so that a closed pipe cannot interrupt the changes.
     for (name, group, result) in results.collect::<Vec<_>>().await {
         match result {
-            Ok(changed) if connection.json => {
+            Ok(changed) if options.json => {
                 output::json(&json!({ kind: name, "broker_group": group, "changed": changed }))?;
             }
             Ok(true) => output::line(format!("{noun} {name} in {group}: created or changed"))?,

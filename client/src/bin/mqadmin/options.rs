@@ -8,7 +8,7 @@ use mq_client::Client;
 use mq_client::admin::Admin;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// Long enough for the round trips of the `wan` timer profile.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -18,7 +18,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// Whom to ask, and how to answer.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Connection {
+pub(crate) struct GlobalOptions {
     /// Name servers, host:port, several separated by `,` or `;` [environment: NAMESRV_ADDR] [default: the local
     /// ones, else a local broker]
     #[arg(short = 'n', long, alias = "namesrvAddr", global = true, value_name = "ADDRESSES", value_parser = address_list)]
@@ -37,8 +37,8 @@ pub(crate) struct Connection {
     pub(crate) timeout: Option<Duration>,
 }
 
-impl Connection {
-    pub(crate) fn client(&self) -> Outcome<Client> {
+impl GlobalOptions {
+    pub(crate) fn client(&self) -> CliResult<Client> {
         let mut name_servers = split(self.namesrv.as_deref());
         let mut brokers = split(self.broker.as_deref());
         if name_servers.is_empty() && brokers.is_empty() {
@@ -58,7 +58,7 @@ impl Connection {
             .build()?)
     }
 
-    pub(crate) fn admin(&self) -> Outcome<Admin> {
+    pub(crate) fn admin(&self) -> CliResult<Admin> {
         Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
     }
 
@@ -68,7 +68,7 @@ impl Connection {
     }
 
     /// Fails if `-c` is given, or both name servers and brokers are, and they do not agree on the cluster.
-    pub(crate) async fn check_cluster(&self) -> Outcome {
+    pub(crate) async fn check_cluster(&self) -> CliResult {
         if self.cluster_name.is_none() && (self.namesrv.is_none() || self.broker.is_none()) {
             return Ok(());
         }
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     /// Fails if the servers that respond belong to different clusters, or to another one than `-c` names.
-    pub(crate) async fn compare_cluster_names(&self) -> Outcome {
+    pub(crate) async fn compare_cluster_names(&self) -> CliResult {
         let reported = match self.admin()?.cluster_names().await {
             Ok(reported) => reported,
             Err(error) if self.cluster_name.is_some() => return Err(error.into()),
@@ -90,7 +90,7 @@ impl Connection {
         };
         match reported.iter().find(|(_, name)| name != expected) {
             None => Ok(()),
-            Some((address, name)) => Err(Failure::wrong_use(format!(
+            Some((address, name)) => Err(CliError::usage(format!(
                 "{source} cluster {expected:?}, but {address} belongs to cluster {name:?}; nothing was changed"
             ))),
         }
@@ -99,7 +99,7 @@ impl Connection {
 
 /// Fails if a global option has different values before and after a subcommand. clap would keep only the last one, which
 /// defeats a shell alias that pins `-c`.
-pub(crate) fn check_repeated_options(command: Command) -> Outcome {
+pub(crate) fn check_repeated_options(command: Command) -> CliResult {
     fn declare_everywhere(command: Command, options: &[Arg]) -> Command {
         command.mut_subcommands(|subcommand| declare_everywhere(subcommand.args(options), options))
     }
@@ -114,7 +114,7 @@ pub(crate) fn check_repeated_options(command: Command) -> Outcome {
             && let Some(other) = values.find(|value| *value != first)
         {
             let name = option.get_long().unwrap_or_default();
-            return Err(Failure::wrong_use(format!("--{name} is given twice, as {first:?} and {other:?}")));
+            return Err(CliError::usage(format!("--{name} is given twice, as {first:?} and {other:?}")));
         }
     }
     Ok(())
@@ -137,11 +137,11 @@ pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
     in_range.then_some(limit).ok_or_else(|| "must be between 1ms and 24h".to_owned())
 }
 
-fn name_servers_from_environment() -> Outcome<Vec<String>> {
+fn name_servers_from_environment() -> CliResult<Vec<String>> {
     let list = std::env::var_os(NAME_SERVER_VARIABLE).filter(|list| !list.is_empty());
     let list = list.map(|list| address_list(&list.to_string_lossy())).transpose();
     Ok(split(
-        list.map_err(|reason| Failure::wrong_use(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref(),
+        list.map_err(|reason| CliError::usage(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref(),
     ))
 }
 

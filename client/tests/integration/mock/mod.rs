@@ -3,7 +3,7 @@
 //! They store what they are told to store, recognise repeats by (producer, epoch, sequence), and record every call.
 
 mod admin;
-pub mod services;
+pub mod messaging;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,39 +23,39 @@ pub const TOPIC: &str = "demo";
 #[derive(Debug, Clone)]
 pub enum Step {
     /// Stores nothing, answers this code, with this reason.
-    Refuse(i32, Option<&'static str>),
+    Reject(i32, Option<&'static str>),
     /// Stores, then the call breaks.
-    StoreAndBreak,
+    StoreAndDisconnect,
     /// Stores, then answers this code.
-    StoreAndSay(i32),
+    StoreAndRespond(i32),
     /// Stores nothing, the call breaks.
-    Break,
+    Disconnect,
     /// Stores nothing and never answers.
     Hang,
     /// Answers a request of several messages with this code for its second one, the others stored.
-    RefuseSecond(i32),
+    RejectSecond(i32),
     /// Refuses with this code as long as the request has more than one message.
-    RefuseSeveral(i32),
+    RejectBatch(i32),
     /// Takes this long, then stores.
     Slow(Duration),
-    /// Waits for [`Standin::release`], then stores.
-    Held,
+    /// Waits for [`MockCluster::release`], then stores.
+    Block,
 }
 
 /// A send as a node saw it.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct SendRecord {
     pub node: usize,
-    pub numbers: ProducerNumbers,
+    pub producer_header: ProducerNumbers,
     pub no_forward: bool,
     pub client_id: String,
     pub bodies: Vec<String>,
     pub queues: Vec<i32>,
 }
 
-impl Seen {
+impl SendRecord {
     pub fn sequences(&self) -> std::ops::Range<u64> {
-        self.numbers.first_sequence..self.numbers.first_sequence + self.bodies.len() as u64
+        self.producer_header.first_sequence..self.producer_header.first_sequence + self.bodies.len() as u64
     }
 }
 
@@ -69,13 +69,13 @@ pub struct State {
     pub route: Option<usize>,
     pub script: VecDeque<Step>,
     pub released: bool,
-    pub seen: Vec<Seen>,
-    pub routes_asked: usize,
-    pub statuses_asked: usize,
+    pub sends: Vec<SendRecord>,
+    pub route_queries: usize,
+    pub status_queries: usize,
     /// Bodies by offset.
     pub log: Vec<String>,
     results: HashMap<(u64, u32, u64), i64>,
-    pub receive: VecDeque<services::ReceiveStep>,
+    pub receive: VecDeque<messaging::ReceiveStep>,
     pub acks: VecDeque<i32>,
     /// Codes of changes of the invisible time; 20000 when there is none.
     pub changes: VecDeque<i32>,
@@ -85,16 +85,16 @@ pub struct State {
     pub topics: Vec<mq_protocol::cluster::TopicInfo>,
     pub groups: Vec<mq_protocol::cluster::SubscriptionGroupInfo>,
     /// The member whose digest differs from the others'.
-    pub differs: Option<usize>,
+    pub divergent_node: Option<usize>,
     /// How many of the next digest marks are outdated.
     pub outdated_marks: u32,
     addresses: Vec<String>,
 }
 
 impl State {
-    fn store(&mut self, numbers: ProducerNumbers, sequence: u64, body: String) -> i64 {
+    fn store(&mut self, producer_header: ProducerNumbers, sequence: u64, body: String) -> i64 {
         let next = i64::try_from(self.log.len()).expect("a short log");
-        let key = (numbers.producer_id, numbers.epoch, sequence);
+        let key = (producer_header.producer_id, producer_header.epoch, sequence);
         let offset = *self.results.entry(key).or_insert(next);
         if offset == next {
             self.log.push(body);
@@ -103,12 +103,12 @@ impl State {
     }
 }
 
-pub struct Standin {
+pub struct MockCluster {
     pub state: Arc<Mutex<State>>,
     nodes: Vec<Option<Runtime>>,
 }
 
-impl Standin {
+impl MockCluster {
     /// Three nodes; the first one leads in term 1.
     pub fn start() -> Self {
         Self::with_nodes(3)
@@ -141,7 +141,7 @@ impl Standin {
         self.state.lock().script.extend(steps);
     }
 
-    pub fn lead(&self, node: usize, term: u64) {
+    pub fn set_leader(&self, node: usize, term: u64) {
         let mut state = self.state.lock();
         (state.leader, state.term) = (node, term);
     }
@@ -153,20 +153,20 @@ impl Standin {
         }
     }
 
-    /// Lets those go on that are [`Step::Held`].
+    /// Lets those go on that are [`Step::Block`].
     pub fn release(&self) {
         self.state.lock().released = true;
     }
 
     /// Waits until this many sends have arrived.
-    pub async fn arrived(&self, count: usize) {
-        while self.state.lock().seen.len() < count {
+    pub async fn wait_for_sends(&self, count: usize) {
+        while self.state.lock().sends.len() < count {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.state.lock().seen.clone()
+    pub fn sends(&self) -> Vec<SendRecord> {
+        self.state.lock().sends.clone()
     }
 
     pub fn log(&self) -> Vec<String> {
@@ -174,7 +174,7 @@ impl Standin {
     }
 }
 
-impl Drop for Standin {
+impl Drop for MockCluster {
     fn drop(&mut self) {
         for node in 0..self.nodes.len() {
             self.kill(node);
@@ -191,14 +191,14 @@ fn start_node(state: &Arc<Mutex<State>>, node: usize) -> Runtime {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     state.lock().addresses.push(listener.local_addr().expect("bound").to_string());
     listener.set_nonblocking(true).expect("a setting of every socket");
-    let services = services::Node { id: node, state: Arc::clone(state) };
+    let messaging = messaging::Node { id: node, state: Arc::clone(state) };
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).expect("a listening socket");
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-        let messaging = MessagingServiceServer::new(services.clone()).max_decoding_message_size(16 << 20);
+        let messaging = MessagingServiceServer::new(messaging.clone()).max_decoding_message_size(16 << 20);
         tonic::transport::Server::builder()
             .add_service(messaging)
-            .add_service(BrokerAdminServer::new(services))
+            .add_service(BrokerAdminServer::new(messaging))
             .serve_with_incoming(incoming)
             .await
     });

@@ -6,8 +6,8 @@ use mq_protocol::feature_level::{LATEST, from_wire};
 use mq_protocol::v2::Code;
 use tonic::transport::Channel;
 
-use super::{MemberGroup, name_of};
-use crate::admin::{Admin, AdminError, BrokerGroupEntry, GroupView, MemberView, said};
+use super::{MemberGroup, group_name};
+use crate::admin::{Admin, AdminError, BrokerGroupEntry, GroupView, MemberView, status_cause};
 
 impl MemberView {
     /// The highest feature level this member supports; `None` if it did not respond.
@@ -70,13 +70,13 @@ impl Admin {
         let blockers: Vec<_> = groups.iter().flat_map(|(_, group)| blockers(group, level)).collect();
         if !blockers.is_empty() {
             let text = format!("cannot raise the feature level to {level}: {}", blockers.join("; "));
-            return Err(AdminError::Refused(said(Code::PreconditionFailed as i32, &text)));
+            return Err(AdminError::Refused(status_cause(Code::PreconditionFailed as i32, &text)));
         }
         for (group, _) in groups.iter().filter(|(_, view)| view.feature_level() < Some(level)) {
-            let call = |mut client: MemberAdminClient<Channel>, request| async move {
+            let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
                 client.raise_feature_level(request).await
             };
-            self.at_leader(group, RaiseFeatureLevelRequest { group: name_of(group), level }, call).await?;
+            self.change_membership(group, RaiseFeatureLevelRequest { group: group_name(group), level }, rpc).await?;
         }
         Ok(level)
     }

@@ -20,19 +20,19 @@ use mq_runtime::random;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::connection::chain;
+use crate::connection::error_chain;
 use crate::core::Core;
 use crate::error::Cause;
-use crate::group::{BrokerGroup, Leader};
+use crate::broker_group::{BrokerGroup, Leader};
 
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// Redirects followed at once before a pause: two nodes that name each other must not spin.
-const HOPS_AT_ONCE: u32 = 4;
+const IMMEDIATE_RETRIES_MAX: u32 = 4;
 /// Pause between two rounds of asking the members while an answer is missing.
-const DOUBT_PAUSE: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Without a leader for this long, the route is asked for again.
-const ROUTE_AGE_WITHOUT_LEADER: Duration = Duration::from_millis(500);
+const LEADERLESS_ROUTE_REFRESH: Duration = Duration::from_millis(500);
 
 pub(crate) type MessagingClient = MessagingServiceClient<Channel>;
 
@@ -40,34 +40,34 @@ pub(crate) type MessagingClient = MessagingServiceClient<Channel>;
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
     /// The node answered.
-    Answer(tonic::Response<T>),
+    Response(tonic::Response<T>),
     /// Nothing left this client.
-    NeverSent(Cause),
+    NotSent(Cause),
     /// The request left, and no answer came: it may have been done.
-    Lost(Cause),
+    NoResponse(Cause),
 }
 
 /// How patient a kind of call is.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     /// Longest time for one attempt.
     pub(crate) attempt: Duration,
     /// After this long without an answer the members are asked who leads.
-    pub(crate) doubt_after: Duration,
+    pub(crate) probe_after: Duration,
 }
 
-pub(crate) struct Pursuit<'a> {
+pub(crate) struct LeaderRequest<'a> {
     core: &'a Arc<Core>,
     group: &'a Arc<BrokerGroup>,
     topic: &'a mq_protocol::v2::Resource,
-    pause: Duration,
-    hops: u32,
+    backoff: Duration,
+    immediate_retries: u32,
     without_leader_since: Option<Instant>,
     /// Where the last attempt went.
     address: String,
 }
 
-impl<'a> Pursuit<'a> {
+impl<'a> LeaderRequest<'a> {
     pub(crate) fn new(
         core: &'a Arc<Core>,
         group: &'a Arc<BrokerGroup>,
@@ -77,19 +77,19 @@ impl<'a> Pursuit<'a> {
             core,
             group,
             topic,
-            pause: PAUSE_MIN,
-            hops: 0,
+            backoff: BACKOFF_MIN,
+            immediate_retries: 0,
             without_leader_since: None,
             address: String::new(),
         }
     }
 
-    /// Finds the leader and calls it once. `call` gets the time that the server has.
+    /// Finds the leader and calls it once. `rpc` gets the time that the server has.
     pub(crate) async fn attempt<T, F, R>(
         &mut self,
         deadline: Instant,
-        patience: Patience,
-        call: F,
+        policy: RetryPolicy,
+        rpc: F,
     ) -> Attempt<T>
     where
         F: FnOnce(MessagingClient, Duration) -> R,
@@ -98,7 +98,7 @@ impl<'a> Pursuit<'a> {
         let leader = match tokio::time::timeout_at(deadline, self.leader()).await {
             Ok(Some(leader)) => leader,
             Ok(None) | Err(_) => {
-                return Attempt::NeverSent(Cause::NoLeader { broker_group: self.group.name.clone() });
+                return Attempt::NotSent(Cause::NoLeader { broker_group: self.group.name.clone() });
             }
         };
         self.address.clone_from(&leader.address);
@@ -106,36 +106,36 @@ impl<'a> Pursuit<'a> {
             Ok(Ok(lease)) => lease,
             Ok(Err(cause)) => {
                 self.group.suspect(&leader.address);
-                return Attempt::NeverSent(cause);
+                return Attempt::NotSent(cause);
             }
             Err(_) => {
                 let reason = "no connection before the deadline".to_owned();
-                return Attempt::NeverSent(Cause::Connect { address: leader.address, reason });
+                return Attempt::NotSent(Cause::Connect { address: leader.address, reason });
             }
         };
         let started = Instant::now();
-        let until = deadline.min(started + patience.attempt);
-        let call = call(self.core.messaging(lease.channel.clone()), until - started);
+        let until = deadline.min(started + policy.attempt);
+        let rpc = rpc(self.core.messaging(lease.channel.clone()), until - started);
         tokio::select! {
-            answer = tokio::time::timeout_at(until, call) => match answer {
-                Ok(Ok(response)) => Attempt::Answer(response),
+            response = tokio::time::timeout_at(until, rpc) => match response {
+                Ok(Ok(response)) => Attempt::Response(response),
                 Ok(Err(status)) => {
                     lease.discard();
                     // A server that says "too late" is there; everything else may be its end.
                     if !matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                         self.group.suspect(&leader.address);
                     }
-                    Attempt::Lost(Cause::Transport { address: leader.address, reason: status_text(&status) })
+                    Attempt::NoResponse(Cause::Transport { address: leader.address, reason: status_text(&status) })
                 }
                 Err(_) => {
                     lease.discard();
-                    Attempt::Lost(Cause::Deadline { after: started.elapsed() })
+                    Attempt::NoResponse(Cause::Deadline { after: started.elapsed() })
                 }
             },
-            () = self.doubt(&leader.address, patience.doubt_after) => {
+            () = self.wait_for_new_leader(&leader.address, policy.probe_after) => {
                 lease.discard();
                 let reason = "another node leads now".to_owned();
-                Attempt::Lost(Cause::Transport { address: leader.address, reason })
+                Attempt::NoResponse(Cause::Transport { address: leader.address, reason })
             }
         }
     }
@@ -149,24 +149,24 @@ impl<'a> Pursuit<'a> {
         };
         // Its own word that it does not lead counts more than what was known about it.
         self.group.suspect(&self.address);
-        self.hops += 1;
-        self.group.learn(hint, false) && self.hops <= HOPS_AT_ONCE
+        self.immediate_retries += 1;
+        self.group.update_leader(hint, false) && self.immediate_retries <= IMMEDIATE_RETRIES_MAX
     }
 
     /// The attempt failed on its way: try again at once, or after a pause when that has been done too often.
-    pub(crate) async fn again(&mut self, deadline: Instant, cause: &Cause) {
-        self.hops += 1;
-        if matches!(cause, Cause::NoLeader { .. }) || self.hops > HOPS_AT_ONCE {
-            self.pause(deadline).await;
+    pub(crate) async fn before_retry(&mut self, deadline: Instant, cause: &Cause) {
+        self.immediate_retries += 1;
+        if matches!(cause, Cause::NoLeader { .. }) || self.immediate_retries > IMMEDIATE_RETRIES_MAX {
+            self.backoff(deadline).await;
         }
     }
 
     /// Waits before the next attempt, longer each time, at most until the deadline.
-    pub(crate) async fn pause(&mut self, deadline: Instant) {
+    pub(crate) async fn backoff(&mut self, deadline: Instant) {
         let jitter = Duration::from_micros(random::u64() % 5_000);
-        tokio::time::sleep_until(deadline.min(Instant::now() + self.pause + jitter)).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        self.hops = 0;
+        tokio::time::sleep_until(deadline.min(Instant::now() + self.backoff + jitter)).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.immediate_retries = 0;
     }
 
     async fn leader(&mut self) -> Option<Leader> {
@@ -179,35 +179,35 @@ impl<'a> Pursuit<'a> {
             return self.group.leader();
         }
         let since = *self.without_leader_since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= ROUTE_AGE_WITHOUT_LEADER {
+        if since.elapsed() >= LEADERLESS_ROUTE_REFRESH {
             self.without_leader_since = None;
             tokio::select! {
                 () = self.core.refresh_route(self.topic) => {}
-                () = self.group.moved_from("") => {}
+                () = self.group.leader_changed_from("") => {}
             }
         }
         self.group.leader()
     }
 
-    /// Resolves when, after `patience`, another node is found to lead.
-    async fn doubt(&self, address: &str, patience: Duration) {
-        let moved = self.group.moved_from(address);
-        let ask = async {
-            tokio::time::sleep(patience).await;
+    /// Resolves when, after `policy`, another node is found to lead.
+    async fn wait_for_new_leader(&self, address: &str, policy: Duration) {
+        let changed = self.group.leader_changed_from(address);
+        let probe = async {
+            tokio::time::sleep(policy).await;
             loop {
                 self.group.find_leader(self.core).await;
-                tokio::time::sleep(DOUBT_PAUSE).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
         };
         tokio::select! {
-            () = moved => {}
-            () = ask => {}
+            () = changed => {}
+            () = probe => {}
         }
     }
 }
 
 pub(crate) fn status_text(status: &tonic::Status) -> String {
-    let detail = std::error::Error::source(status).map(chain).unwrap_or_default();
+    let detail = std::error::Error::source(status).map(error_chain).unwrap_or_default();
     match (status.message().is_empty(), detail.is_empty()) {
         (false, true) => format!("{:?}: {}", status.code(), status.message()),
         (false, false) => format!("{:?}: {} ({detail})", status.code(), status.message()),

@@ -7,4 +7,4 @@ mod cli;
 mod operator_input;
 mod receive;
 mod send;
-mod standin;
+mod mock;

@@ -5,11 +5,11 @@ use std::fmt;
 use mq_client::admin::AdminError;
 use mq_client::{ConfigError, NotStored, ReceiveError, SendError};
 
-pub(crate) type Outcome<T = ()> = Result<T, Failure>;
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
 /// Why a command did not do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     kind: Kind,
     text: String,
 }
@@ -17,20 +17,20 @@ pub(crate) struct Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Failed,
-    WrongUse,
+    Usage,
     NotFound,
     Unavailable,
     Refused,
     Unhealthy,
 }
 
-impl Failure {
+impl CliError {
     pub(crate) fn failed(text: impl fmt::Display) -> Self {
         Self { kind: Kind::Failed, text: text.to_string() }
     }
 
-    pub(crate) fn wrong_use(text: impl fmt::Display) -> Self {
-        Self { kind: Kind::WrongUse, text: text.to_string() }
+    pub(crate) fn usage(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Usage, text: text.to_string() }
     }
 
     pub(crate) fn not_found(text: impl fmt::Display) -> Self {
@@ -53,7 +53,7 @@ impl Failure {
     pub(crate) fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::Failed => 1,
-            Kind::WrongUse => 2,
+            Kind::Usage => 2,
             Kind::NotFound => 3,
             Kind::Unavailable => 4,
             Kind::Refused => 5,
@@ -62,11 +62,11 @@ impl Failure {
     }
 
     /// The word before its text.
-    pub(crate) fn heading(&self) -> &'static str {
+    pub(crate) fn prefix(&self) -> &'static str {
         if self.kind == Kind::Unhealthy { "unhealthy" } else { "error" }
     }
 
-    fn by_code(code: Option<i32>, text: &impl fmt::Display) -> Self {
+    fn from_code(code: Option<i32>, text: &impl fmt::Display) -> Self {
         let kind = match code {
             Some(40_400..=40_499) => Kind::NotFound,
             Some(40_100..=40_399) => Kind::Refused,
@@ -76,22 +76,22 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
-        Self::wrong_use(error)
+        Self::usage(error)
     }
 }
 
-impl From<AdminError> for Failure {
+impl From<AdminError> for CliError {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
-            AdminError::Invalid(_) => Kind::WrongUse,
+            AdminError::Invalid(_) => Kind::Usage,
             AdminError::NotFound(_) => Kind::NotFound,
             AdminError::Refused(_) => Kind::Refused,
             AdminError::Unavailable(_) => Kind::Unavailable,
@@ -101,24 +101,24 @@ impl From<AdminError> for Failure {
     }
 }
 
-impl From<SendError> for Failure {
+impl From<SendError> for CliError {
     fn from(error: SendError) -> Self {
         match &error {
-            SendError::NotStored { why: NotStored::Invalid(_), .. } => Self::wrong_use(error),
+            SendError::NotStored { why: NotStored::Invalid(_), .. } => Self::usage(error),
             SendError::NotStored { why: NotStored::Unavailable(_), .. } => Self::unavailable(error),
             SendError::NotStored { why: NotStored::Refused(cause), .. } => {
-                Self::by_code(cause.code(), &error)
+                Self::from_code(cause.code(), &error)
             }
             SendError::Unknown { .. } => Self::failed(error),
         }
     }
 }
 
-impl From<ReceiveError> for Failure {
+impl From<ReceiveError> for CliError {
     fn from(error: ReceiveError) -> Self {
         match &error {
-            ReceiveError::Invalid(_) => Self::wrong_use(error),
-            ReceiveError::Refused(cause) => Self::by_code(cause.code(), &error),
+            ReceiveError::Invalid(_) => Self::usage(error),
+            ReceiveError::Refused(cause) => Self::from_code(cause.code(), &error),
             ReceiveError::Unavailable(_) => Self::unavailable(error),
         }
     }
@@ -130,20 +130,20 @@ mod tests {
 
     use super::*;
 
-    fn said(code: i32) -> Cause {
+    fn status(code: i32) -> Cause {
         Cause::Status { code, message: String::new(), reason: None }
     }
 
     #[test]
     fn exit_codes_are_those_of_the_documentation() {
-        assert_eq!(Failure::failed("").exit_code(), 1);
-        assert_eq!(Failure::from(ConfigError::NoAddress).exit_code(), 2);
-        assert_eq!(Failure::from(AdminError::NotFound(said(40_402))).exit_code(), 3);
-        assert_eq!(Failure::from(AdminError::Unavailable(Cause::Closed)).exit_code(), 4);
-        assert_eq!(Failure::from(AdminError::Refused(said(40_300))).exit_code(), 5);
-        assert_eq!(Failure::unhealthy("").exit_code(), 10);
-        assert_eq!(Failure::from(ReceiveError::Refused(said(40_403))).exit_code(), 3);
-        let unknown = SendError::Unknown { message_id: String::new(), cause: said(50_400) };
-        assert_eq!(Failure::from(unknown).exit_code(), 1);
+        assert_eq!(CliError::failed("").exit_code(), 1);
+        assert_eq!(CliError::from(ConfigError::NoAddress).exit_code(), 2);
+        assert_eq!(CliError::from(AdminError::NotFound(status(40_402))).exit_code(), 3);
+        assert_eq!(CliError::from(AdminError::Unavailable(Cause::Closed)).exit_code(), 4);
+        assert_eq!(CliError::from(AdminError::Refused(status(40_300))).exit_code(), 5);
+        assert_eq!(CliError::unhealthy("").exit_code(), 10);
+        assert_eq!(CliError::from(ReceiveError::Refused(status(40_403))).exit_code(), 3);
+        let unknown = SendError::Unknown { message_id: String::new(), cause: status(50_400) };
+        assert_eq!(CliError::from(unknown).exit_code(), 1);
     }
 }

@@ -1,0 +1,167 @@
+//! Acks and other calls that may be repeated without harm.
+//!
+//! What always holds: a refusal is reported as one only when no attempt before it may have done the part.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_protocol::v2;
+use tokio::time::Instant;
+
+use super::{Shared, leader_only_request};
+use crate::error::{AckError, Cause};
+use crate::broker_group::BrokerGroup;
+use crate::message::MessageView;
+use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
+use crate::leader_request::{Attempt, MessagingClient, RetryPolicy, LeaderRequest};
+
+const RETRY_POLICY: RetryPolicy =
+    RetryPolicy { attempt: Duration::from_secs(3), probe_after: Duration::from_millis(300) };
+
+/// What a call does with a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AckKind {
+    /// Ends it. The handle of a delivery that was acked before is answered with OK.
+    Ack,
+    /// Changes its invisible time. A later attempt gets the handle that an earlier one made, until the message is handed
+    /// out again: then it finds the old one invalid.
+    Change,
+}
+
+impl Shared {
+    /// Acks deliveries of one topic and broker group.
+    pub(super) async fn ack(&self, messages: &[&MessageView]) -> Vec<Result<(), AckError>> {
+        let Some(first) = messages.first() else { return Vec::new() };
+        let topic = first.resource().cloned().unwrap_or_default();
+        let entry = |message: &&MessageView| v2::AckMessageEntry {
+            message_id: message.message_id().to_owned(),
+            receipt_handle: message.receipt_handle().to_owned(),
+            ..Default::default()
+        };
+        let body = v2::AckMessageRequest {
+            group: Some(self.group.clone()),
+            topic: Some(topic.clone()),
+            entries: messages.iter().map(entry).collect(),
+        };
+        let group = self.core.routes.group(first.broker_group());
+        let rpc = |mut client: MessagingClient, time| {
+            let request = leader_only_request(&self.core, body.clone(), time);
+            async move { client.ack_message(request).await }
+        };
+        let codes = |response: &v2::AckMessageResponse| {
+            if response.entries.len() != messages.len() {
+                return vec![status_of(response.status.as_ref()); messages.len()];
+            }
+            let entries = response.entries.iter();
+            entries.map(|entry| status_of(entry.status.as_ref().or(response.status.as_ref()))).collect()
+        };
+        match self.settle(AckKind::Ack, &group, &topic, messages.len(), rpc, codes).await {
+            Ok((_, outcomes)) => outcomes,
+            Err(error) => vec![Err(error); messages.len()],
+        }
+    }
+
+    /// A call that may be repeated without harm, until every part of its answer is final or the time is over.
+    pub(super) async fn settle<T, R>(
+        &self,
+        kind: AckKind,
+        group: &Arc<BrokerGroup>,
+        topic: &v2::Resource,
+        entry_count: usize,
+        rpc: impl Fn(MessagingClient, Duration) -> R,
+        codes: impl Fn(&T) -> Vec<(i32, String)>,
+    ) -> Result<(T, Vec<Result<(), AckError>>), AckError>
+    where
+        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        if group.leader().is_none() && group.members().is_empty() {
+            self.core.refresh_route(topic).await;
+        }
+        let deadline = Instant::now() + self.timeout;
+        let mut leader_request = LeaderRequest::new(&self.core, group, topic);
+        let mut maybe_applied = vec![false; entry_count];
+        let mut last_error = Cause::NoLeader { broker_group: group.name.clone() };
+        while Instant::now() < deadline {
+            let response = match leader_request.attempt(deadline, RETRY_POLICY, &rpc).await {
+                Attempt::Response(response) => response,
+                Attempt::NotSent(cause) => {
+                    leader_request.before_retry(deadline, &cause).await;
+                    last_error = cause;
+                    continue;
+                }
+                Attempt::NoResponse(cause) => {
+                    maybe_applied.fill(true);
+                    leader_request.before_retry(deadline, &cause).await;
+                    last_error = cause;
+                    continue;
+                }
+            };
+            let metadata = ResponseMetadata::parse(response.metadata());
+            let response = response.into_inner();
+            let codes = codes(&response);
+            debug_assert_eq!(codes.len(), entry_count, "one code per part");
+            let unresolved = codes.iter().find(|(code, _)| !is_final(*code));
+            let Some((unresolved_code, text)) = unresolved else {
+                let outcomes = codes.iter().zip(maybe_applied).map(|((code, text), maybe_applied)| {
+                    outcome(kind, *code, cause(*code, text, &metadata), maybe_applied)
+                });
+                return Ok((response, outcomes.collect()));
+            };
+            for ((code, _), maybe_applied) in codes.iter().zip(&mut maybe_applied) {
+                *maybe_applied |= matches!(StatusClass::from_code(*code), StatusClass::Ok | StatusClass::Unknown);
+            }
+            last_error = cause(*unresolved_code, text, &metadata);
+            let follow = StatusClass::from_code(*unresolved_code) == StatusClass::NotLeader;
+            if !(follow && leader_request.not_leader(metadata.leader.as_ref())) {
+                leader_request.backoff(deadline).await;
+            }
+        }
+        Err(AckError::Unknown(last_error))
+    }
+}
+
+fn is_final(code: i32) -> bool {
+    matches!(StatusClass::from_code(code), StatusClass::Ok | StatusClass::Rejected)
+}
+
+/// What a final code says of a part that an attempt before may have done.
+fn outcome(kind: AckKind, code: i32, cause: Cause, maybe_applied: bool) -> Result<(), AckError> {
+    match code {
+        code::OK => Ok(()),
+        code::INVALID_RECEIPT_HANDLE if kind == AckKind::Ack || !maybe_applied => {
+            Err(AckError::Expired(cause))
+        }
+        _ if maybe_applied => Err(AckError::Unknown(cause)),
+        _ => Err(AckError::Refused(cause)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_counts_only_when_no_attempt_before_may_have_done_it() {
+        let classify = |kind, code, maybe_applied| {
+            outcome(
+                kind,
+                code,
+                Cause::Status { code, message: String::new(), reason: None },
+                maybe_applied,
+            )
+        };
+        for kind in [AckKind::Ack, AckKind::Change] {
+            assert!(classify(kind, 20_000, true).is_ok());
+            assert!(matches!(classify(kind, 40_013, false), Err(AckError::Expired(_))));
+            assert!(matches!(classify(kind, 40_300, false), Err(AckError::Refused(_))));
+            assert!(matches!(classify(kind, 40_000, true), Err(AckError::Unknown(_))));
+        }
+        let changed = classify(AckKind::Change, 40_013, true);
+        assert!(
+            matches!(changed, Err(AckError::Unknown(_))),
+            "the attempt before may have replaced the handle"
+        );
+        let acked = classify(AckKind::Ack, 40_013, true);
+        assert!(matches!(acked, Err(AckError::Expired(_))), "an ack that was done is answered with OK");
+    }
+}
