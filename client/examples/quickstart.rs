@@ -1,4 +1,5 @@
-//! Sends a message and receives it: `mqbroker dev` first, then `cargo run -p mq-client --example quickstart`.
+//! Sends a message and receives it. Start `mqbroker dev`, then run `cargo run -p mq-client --example
+//! quickstart`.
 
 use std::time::Duration;
 

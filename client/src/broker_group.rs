@@ -1,7 +1,7 @@
-//! A broker group as a client sees it: its members, and who leads it as far as is known.
+//! The client's cached view of a broker group: its members and its leader.
 //!
-//! What is known may be old. It decides only whom to ask first; a node that does not lead says so itself
-//! (50002 with `x-mq-leader`), and nothing is proposed there.
+//! The view may be stale, and only decides which node is tried first. A node that is not the leader proposes
+//! nothing and responds with code 50002 and an `x-mq-leader` hint.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,13 @@ use tokio::sync::watch;
 
 use crate::core::Core;
 
-/// How long a leader that could not be reached is not believed in on the word of others.
+/// How long other nodes' hints that point to an unreachable leader are ignored.
 const SUSPECT_DURATION: Duration = Duration::from_secs(1);
-/// Time for one member's answer to "who leads?".
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Members kept per group; they come from servers' answers, so there is a bound.
+/// Maximum members cached per group. The list comes from servers, so it must be bounded.
 const MEMBERS_MAX: usize = 32;
 
-/// A leader's address for clients and its term (0 = not known).
+/// A leader's client address and its term (0 if unknown).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) address: String,
@@ -27,25 +26,24 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Reads the value of `x-mq-leader`.
+    /// Parses the `x-mq-leader` header.
     pub(crate) fn parse(header: &str) -> Option<Self> {
         let hint: LeaderHint = header.parse().ok()?;
-        crate::address::check_address(&hint.address).ok()?;
+        crate::connection::check_address(&hint.address).ok()?;
         Some(Self { address: hint.address, term: hint.term })
     }
 }
 
-/// Where a member can be asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) client_address: String,
-    /// Empty when only the port for clients is known.
+    /// Empty if only the client port is known.
     pub(crate) api_address: String,
 }
 
 impl Member {
     pub(crate) fn from_status(status: &cluster::MemberStatus) -> Option<Self> {
-        crate::address::check_address(&status.client_address).ok()?;
+        crate::connection::check_address(&status.client_address).ok()?;
         Some(Self { client_address: status.client_address.clone(), api_address: status.api_address.clone() })
     }
 }
@@ -54,9 +52,9 @@ impl Member {
 pub(crate) struct BrokerGroup {
     pub(crate) name: String,
     state: Mutex<State>,
-    /// Bumped whenever another leader is known.
+    /// Incremented on every leader change.
     changed: watch::Sender<u64>,
-    /// Held while the members are asked: one round serves everybody who waits. Holds the end of the last round.
+    /// End of the last probe round. Locked during a round, so that all waiters share it.
     round: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -65,15 +63,15 @@ struct State {
     members: Vec<Member>,
     leader: Option<Leader>,
     suspect: Option<(Leader, Instant)>,
-    /// A topic of the group, for asking a port for clients.
+    /// Any topic of the group, for probing members by route query on their client port.
     topic: Option<v2::Resource>,
 }
 
-/// What one member answered.
-#[derive(Debug)]
+/// One node's view of the group.
+#[derive(Debug, Default)]
 pub(crate) struct LeaderProbe {
     pub(crate) leader: Option<Leader>,
-    /// The member itself is that leader.
+    /// Whether the responding node is itself the leader.
     pub(crate) from_leader: bool,
     pub(crate) members: Vec<Member>,
 }
@@ -106,8 +104,8 @@ impl BrokerGroup {
         self.state.lock().topic = Some(topic);
     }
 
-    /// Takes over who leads, unless a newer term is known or that leader is under suspicion.
-    /// `from_leader`: the leader's own word, which ends a suspicion. True when it is now the one to ask.
+    /// Records a leader, unless a newer term is known or the node is suspected. A report `from_leader`
+    /// overrides the suspicion. Returns whether the leader was accepted.
     pub(crate) fn update_leader(&self, leader: &Leader, from_leader: bool) -> bool {
         let mut state = self.state.lock();
         if !from_leader && state.is_suspect(leader) {
@@ -130,7 +128,7 @@ impl BrokerGroup {
         true
     }
 
-    /// The address did not answer as a leader: it is not the one to ask any more.
+    /// Forgets the leader if it is `address`, and temporarily ignores hints that point to it.
     pub(crate) fn suspect(&self, address: &str) {
         let mut state = self.state.lock();
         if state.leader.as_ref().is_some_and(|leader| leader.address == address)
@@ -140,7 +138,7 @@ impl BrokerGroup {
         }
     }
 
-    /// Resolves when another address than `address` is known to lead.
+    /// Resolves once a node other than `address` is known to be the leader.
     pub(crate) async fn leader_changed_from(&self, address: &str) {
         let mut changes = self.changed.subscribe();
         loop {
@@ -153,7 +151,7 @@ impl BrokerGroup {
         }
     }
 
-    /// Asks all members who leads; at most one round at a time. True when a leader is known afterwards.
+    /// Probes all members, one round at a time. Returns whether a leader is known afterwards.
     pub(crate) async fn find_leader(&self, core: &Core) -> bool {
         let requested_at = Instant::now();
         let mut last_round = self.round.lock().await;
@@ -185,35 +183,34 @@ impl BrokerGroup {
                 return;
             }
         }
-        // Nobody leads by its own word, and no majority agrees: the newest word is worth a try.
+        // No node claims leadership and no quorum agrees on one: try the hint with the highest term.
         if let Some((leader, _)) = votes.into_iter().max_by_key(|(leader, _)| leader.term) {
             self.update_leader(&leader, false);
         }
     }
 
-    async fn probe_member(&self, core: &Core, member: &Member, topic: Option<v2::Resource>) -> Option<LeaderProbe> {
-        let by_status = async {
-            if member.api_address.is_empty() {
-                return None;
-            }
-            core.group_status(&member.api_address, &self.name, PROBE_TIMEOUT).await.ok()
-        };
-        if let Some(probe) = by_status.await {
+    async fn probe_member(
+        &self,
+        core: &Core,
+        member: &Member,
+        topic: Option<v2::Resource>,
+    ) -> Option<LeaderProbe> {
+        if !member.api_address.is_empty()
+            && let Ok(probe) = core.group_status(&member.api_address, &self.name, PROBE_TIMEOUT).await
+        {
             return Some(probe);
         }
         let leader = core.leader_by_route(&member.client_address, &self.name, topic?, PROBE_TIMEOUT).await?;
-        Some(LeaderProbe {
-            leader: Some(Leader { address: leader, term: 0 }),
-            from_leader: false,
-            members: Vec::new(),
-        })
+        Some(LeaderProbe { leader: Some(Leader { address: leader, term: 0 }), ..LeaderProbe::default() })
     }
 }
 
 impl State {
     fn is_suspect(&self, leader: &Leader) -> bool {
         self.suspect.as_ref().is_some_and(|(suspect, since)| {
-            suspect.address == leader.address && leader.term <= suspect.term && since.elapsed() < SUSPECT_DURATION
+            suspect.address == leader.address
+                && leader.term <= suspect.term
+                && since.elapsed() < SUSPECT_DURATION
         })
     }
 }
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_header_is_read_and_checked() {
+    fn leader_header_is_parsed_and_validated() {
         assert_eq!(Leader::parse("2,7,127.0.0.1:8081"), Some(leader(8081, 7)));
         assert_eq!(Leader::parse("2, 7, 127.0.0.1:8081"), Some(leader(8081, 7)));
         for bad in ["", "2", "2,7", "2,7,", "2,7,nowhere", "x,7,a:1", "2,x,a:1"] {
@@ -255,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_is_believed_again_only_at_a_newer_term_or_on_its_own_word() {
+    fn suspect_is_trusted_again_after_a_newer_term_or_its_own_response() {
         let group = BrokerGroup::new("broker-a");
         group.update_leader(&leader(1, 5), false);
         group.suspect("127.0.0.1:1");
@@ -267,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_move_wakes_those_who_wait_at_the_old_leader() {
+    async fn leader_change_wakes_waiters() {
         let group = BrokerGroup::new("broker-a");
         group.update_leader(&leader(1, 5), false);
         let wait = group.leader_changed_from("127.0.0.1:1");

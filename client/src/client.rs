@@ -1,11 +1,10 @@
-//! The client: addresses in, producers and consumers out.
+//! The [`Client`] entry point and its builder.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::address::check_address;
 use crate::admin::Admin;
-use crate::connection::Pool;
+use crate::connection::{Pool, check_address};
 use crate::consumer::SimpleConsumerBuilder;
 use crate::core::Core;
 use crate::error::ConfigError;
@@ -14,13 +13,13 @@ use crate::producer::ProducerBuilder;
 
 /// A client of one cluster. Cheap to clone; all clones share connections and routes.
 ///
-/// Needs a running tokio runtime from the first call on; building it does no I/O.
+/// Building a client does no I/O. Requests must be made from within a Tokio runtime.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) core: Arc<Core>,
 }
 
-/// Settings of a [`Client`].
+/// Builder for a [`Client`].
 #[derive(Debug, Clone)]
 pub struct ClientBuilder {
     name_servers: Vec<String>,
@@ -31,7 +30,7 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Starts with no address and shipped settings.
+    /// Returns a builder with default settings. At least one name server or broker must be added.
     #[must_use]
     pub fn builder() -> ClientBuilder {
         ClientBuilder {
@@ -43,25 +42,25 @@ impl Client {
         }
     }
 
-    /// A producer with its own identity for repeats.
+    /// Returns a builder for a producer with its own producer id.
     #[must_use]
     pub fn producer(&self) -> ProducerBuilder {
         ProducerBuilder::new(self.clone())
     }
 
-    /// A consumer of a subscription group that asks for messages itself.
+    /// Returns a builder for a consumer that polls for messages as a member of a consumer group.
     #[must_use]
     pub fn simple_consumer(&self, subscription_group: impl Into<String>) -> SimpleConsumerBuilder {
         SimpleConsumerBuilder::new(self.clone(), subscription_group.into())
     }
 
-    /// Typed administration of this cluster.
+    /// Returns a handle for administering the cluster.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
 
-    /// The id that every call of this client carries.
+    /// Returns the client id that is sent with every request.
     #[must_use]
     pub fn client_id(&self) -> &str {
         &self.core.identity.client_id
@@ -69,42 +68,42 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Adds name servers, `host:port` (9876).
+    /// Adds name servers as `host:port`. Their default port is 9876.
     #[must_use]
     pub fn name_servers<I: IntoIterator<Item = S>, S: Into<String>>(mut self, addresses: I) -> Self {
         self.name_servers.extend(addresses.into_iter().map(Into::into));
         self
     }
 
-    /// Adds brokers, `host:port` of their port for clients (8081) or for nodes (10911).
+    /// Adds brokers as `host:port`, using either their client port (8081) or their API port (10911).
     #[must_use]
     pub fn brokers<I: IntoIterator<Item = S>, S: Into<String>>(mut self, addresses: I) -> Self {
         self.brokers.extend(addresses.into_iter().map(Into::into));
         self
     }
 
-    /// Sets the client's id; by default it is made of host, process and a random number.
+    /// Sets the client id. Defaults to the host name, the process id and a random number.
     #[must_use]
     pub fn client_id(mut self, id: impl Into<String>) -> Self {
         self.client_id = Some(id.into());
         self
     }
 
-    /// Longest time for one connection to come up; 200 ms by default.
+    /// Sets the timeout for establishing a connection. Defaults to 200 ms.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Most connections to one node, 3 by default; the second is made only when the first is busy.
+    /// Sets the maximum connections per node, 3 by default. Extra connections are opened only under load.
     #[must_use]
     pub fn connections_per_node(mut self, count: usize) -> Self {
         self.connections_per_node = count;
         self
     }
 
-    /// Checks the settings.
+    /// Validates the settings and builds the client.
     pub fn build(self) -> Result<Client, ConfigError> {
         if self.name_servers.is_empty() && self.brokers.is_empty() {
             return Err(ConfigError::NoAddress);
@@ -119,15 +118,14 @@ impl ClientBuilder {
     }
 }
 
-/// Longest time limit of a call.
+/// Maximum request timeout.
 const TIMEOUT_MS_MAX: u64 = 24 * 3_600_000;
 
-/// Checks a call's time limit. Within the range a deadline made of it cannot overflow.
+/// Validates a request timeout. A deadline computed from a valid timeout cannot overflow.
 pub(crate) fn timeout_in_range(what: &'static str, timeout: Duration) -> Result<(), ConfigError> {
     in_range(what, millis(timeout), 1, TIMEOUT_MS_MAX)
 }
 
-/// Whole milliseconds.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -141,11 +139,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_cannot_work_are_refused() {
+    fn invalid_settings_are_rejected() {
         assert_eq!(Client::builder().build().err(), Some(ConfigError::NoAddress));
-        let wrong = Client::builder().brokers(["localhost"]).build();
-        assert_eq!(wrong.err(), Some(ConfigError::Address("localhost".into())));
-        let wrong = Client::builder().brokers(["localhost:1"]).connections_per_node(0).build();
-        assert!(matches!(wrong.err(), Some(ConfigError::Range { value: 0, min: 1, max: 16, .. })));
+        let invalid = Client::builder().brokers(["localhost"]).build();
+        assert_eq!(invalid.err(), Some(ConfigError::Address("localhost".into())));
+        let invalid = Client::builder().brokers(["localhost:1"]).connections_per_node(0).build();
+        assert!(matches!(invalid.err(), Some(ConfigError::Range { value: 0, min: 1, max: 16, .. })));
     }
 }

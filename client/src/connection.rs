@@ -1,7 +1,7 @@
-//! Connections to nodes: a few per address, made when needed, dropped at the first sign of trouble.
+//! Connection pool. Connections are opened on demand and discarded after any transport error.
 //!
-//! One HTTP/2 connection handles its streams one after the other, so a busy address gets several. A failed
-//! *connect* is reported apart from everything later: only then is it certain that nothing was sent.
+//! An HTTP/2 connection processes its streams serially, so a busy address gets several connections. Connect
+//! failures are reported separately from later errors, because only they guarantee that nothing was sent.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -12,17 +12,16 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::error::Cause;
+use crate::error::{Cause, ConfigError};
 
-/// Addresses known at the same time. They come from servers' answers, so there is a bound.
+/// Number of addresses at which idle ones are evicted. Servers supply addresses, so a bound is needed.
 const NODES_MAX: usize = 256;
-/// A second connection is made when the first one carries this many calls.
+/// Another connection is opened once each existing one carries this many requests.
 const REQUESTS_PER_CONNECTION: usize = 2;
-/// Bytes of one answer that are in flight towards us before we read them.
+/// HTTP/2 flow-control window of one response.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 
-/// All connections of a client.
 #[derive(Debug)]
 pub(crate) struct Pool {
     connect_timeout: Duration,
@@ -39,24 +38,23 @@ struct Node {
 #[derive(Debug, Default)]
 struct Slot {
     in_flight: AtomicUsize,
-    /// Held while connecting, so that one attempt serves everybody who waits.
+    /// Locked while connecting, so that all waiters share one attempt.
     state: tokio::sync::Mutex<SlotState>,
 }
 
 #[derive(Debug, Default)]
 struct SlotState {
     channel: Option<Channel>,
-    /// Counts connections, so that a late complaint does not drop a newer one.
+    /// Incremented per connection, so that a late failure report cannot discard a newer connection.
     generation: u64,
     failure: Option<(Instant, Cause)>,
 }
 
-/// A connection for the length of one call.
+/// A connection borrowed for one request.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(crate) channel: Channel,
-    node: Arc<Node>,
-    slot: usize,
+    guard: InFlightGuard,
     generation: u64,
 }
 
@@ -65,17 +63,14 @@ impl Pool {
         Self { connect_timeout, connections_per_node, nodes: Mutex::default() }
     }
 
-    /// Takes the least busy connection to an address, making it when there is none.
-    ///
-    /// An error means that nothing was sent to that address.
+    /// Borrows the least busy connection to `address`, connecting if necessary. On error, nothing was sent.
     pub(crate) async fn lease(&self, address: &str) -> Result<Lease, Cause> {
         let node = self.node(address);
         let slot = node.least_busy();
         node.slots[slot].in_flight.fetch_add(1, Ordering::Relaxed);
         let guard = InFlightGuard { node, slot };
         let (channel, generation) = self.channel(&guard.node, slot).await?;
-        let node = guard.into_node();
-        Ok(Lease { channel, node, slot, generation })
+        Ok(Lease { channel, guard, generation })
     }
 
     fn node(&self, address: &str) -> Arc<Node> {
@@ -126,18 +121,11 @@ impl Node {
     }
 }
 
-/// Gives the count back when the caller stops waiting for the connection.
+/// Counts a request against a slot until it is dropped.
+#[derive(Debug)]
 struct InFlightGuard {
     node: Arc<Node>,
     slot: usize,
-}
-
-impl InFlightGuard {
-    fn into_node(self) -> Arc<Node> {
-        let node = Arc::clone(&self.node);
-        node.slots[self.slot].in_flight.fetch_add(1, Ordering::Relaxed);
-        node
-    }
 }
 
 impl Drop for InFlightGuard {
@@ -147,10 +135,10 @@ impl Drop for InFlightGuard {
 }
 
 impl Lease {
-    /// The connection is not to be used again: the next call makes a new one.
+    /// Discards the connection, so that the next request reconnects.
     pub(crate) fn discard(&self) {
-        // A slot that is locked is being connected just now: there is nothing to drop then.
-        if let Ok(mut state) = self.node.slots[self.slot].state.try_lock()
+        // A locked slot is reconnecting, so there is nothing to discard.
+        if let Ok(mut state) = self.guard.node.slots[self.guard.slot].state.try_lock()
             && state.generation == self.generation
         {
             state.channel = None;
@@ -158,10 +146,16 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.node.slots[self.slot].in_flight.fetch_sub(1, Ordering::Relaxed);
+/// Accepts `host:port`, with `[...]` around an IPv6 address.
+pub(crate) fn check_address(address: &str) -> Result<(), ConfigError> {
+    let invalid = || ConfigError::Address(address.to_owned());
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let bracketed = host.starts_with('[') && host.ends_with(']');
+    let plain = !host.is_empty() && !host.contains([':', '/', ' ', '[', ']', '@']);
+    if !(bracketed || plain) || port.parse::<u16>().is_err() {
+        return Err(invalid());
     }
+    Ok(())
 }
 
 async fn connect(address: &str, timeout: Duration) -> Result<Channel, String> {
@@ -173,11 +167,11 @@ async fn connect(address: &str, timeout: Duration) -> Result<Channel, String> {
         .initial_connection_window_size(CONNECTION_WINDOW);
     match tokio::time::timeout(timeout, endpoint.connect()).await {
         Ok(connected) => connected.map_err(|error| error_chain(&error)),
-        Err(_) => Err(format!("no connection within {} ms", timeout.as_millis())),
+        Err(_) => Err(format!("timed out after {} ms", timeout.as_millis())),
     }
 }
 
-/// An error with its sources: the outermost text alone says little.
+/// Formats an error with its sources, since tonic's outermost message is rarely informative.
 pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -196,13 +190,23 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
 mod tests {
     use super::*;
 
+    #[test]
+    fn addresses_have_a_host_and_a_port() {
+        for good in ["127.0.0.1:8081", "node-1.example:9876", "[::1]:8081"] {
+            assert_eq!(check_address(good), Ok(()), "{good}");
+        }
+        for bad in ["", "host", "host:", ":80", "::1:8081", "http://host:80", "host:99999"] {
+            assert!(check_address(bad).is_err(), "{bad}");
+        }
+    }
+
     #[tokio::test]
-    async fn a_refused_connection_is_told_apart_and_leaves_no_count() {
+    async fn connect_failure_is_reported_and_releases_the_slot() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         drop(listener);
         let pool = Pool::new(Duration::from_millis(200), 2);
-        let cause = pool.lease(&address).await.expect_err("nobody listens");
+        let cause = pool.lease(&address).await.expect_err("the port is closed");
         assert!(matches!(cause, Cause::Connect { .. }), "{cause}");
         assert_eq!(pool.node(&address).slots[0].in_flight.load(Ordering::Relaxed), 0);
     }

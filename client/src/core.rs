@@ -1,6 +1,5 @@
-//! What every part of a client shares: connections, identity, addresses, routes.
+//! State shared by all handles of a client, and the RPCs used for cluster discovery.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,28 +12,40 @@ use mq_protocol::{cluster, v2};
 use mq_runtime::addresses::Addresses;
 use tonic::transport::Channel;
 
+use crate::broker_group::{Leader, LeaderProbe, Member};
 use crate::connection::Pool;
 use crate::error::Cause;
-use crate::broker_group::{Leader, Member, LeaderProbe};
 use crate::identity::Identity;
-use crate::response::{code, status_of};
 use crate::leader_request::{MessagingClient, status_text};
+use crate::response::{code, status_of};
 use crate::route::Routes;
 
-/// Longest message that is accepted from a server: a body, its properties and room to spare.
+/// Maximum size of a response: a message body, its properties and headroom.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The next address is asked after this long without an answer from the one before.
+/// How long to wait for one address before also trying the next.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
+
+/// Expands `Client::method` to a closure that invokes that gRPC method with a channel and a request.
+macro_rules! method {
+    ($client:ident::$method:ident) => {
+        |channel, request| async move { $client::new(channel).$method(request).await }
+    };
+}
+pub(crate) use method;
+
+/// The future of a gRPC method that responds with a `T`.
+pub(crate) trait RpcFuture<T>: Future<Output = Result<tonic::Response<T>, tonic::Status>> {}
+impl<T, F: Future<Output = Result<tonic::Response<T>, tonic::Status>>> RpcFuture<T> for F {}
 
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) identity: Identity,
     pub(crate) pool: Pool,
-    /// They may be added and replaced while a client runs.
+    /// Updated at runtime as name servers are added or replaced.
     name_servers: Addresses,
     pub(crate) brokers: Vec<String>,
     pub(crate) routes: Routes,
-    /// Which address answered last.
+    /// Index of the address that responded most recently.
     preferred: AtomicUsize,
 }
 
@@ -55,12 +66,11 @@ impl Core {
         }
     }
 
-    /// Where name servers are.
     pub(crate) fn name_servers(&self) -> Arc<Vec<String>> {
         self.name_servers.all()
     }
 
-    /// Takes over what a name server says of all of them.
+    /// Adopts the name server addresses reported by a name server.
     pub(crate) fn update_name_servers(&self, addresses: &[String]) {
         self.name_servers.learn(addresses);
     }
@@ -69,17 +79,25 @@ impl Core {
         MessagingClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// A call to one address. An error says whether the request can have left.
-    pub(crate) async fn rpc<T, F, R>(
+    /// Sends `body` with the standard headers to one address, without retrying.
+    pub(crate) async fn unary<Q, T, R: RpcFuture<T>>(
         &self,
         address: &str,
         timeout: Duration,
-        rpc: F,
-    ) -> Result<T, RpcError>
-    where
-        F: FnOnce(Channel) -> R,
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
+        body: Q,
+        method: impl FnOnce(Channel, tonic::Request<Q>) -> R,
+    ) -> Result<T, RpcError> {
+        let request = self.identity.request(body, timeout);
+        self.rpc(address, timeout, |channel| method(channel, request)).await
+    }
+
+    /// Runs one RPC against one address. The error tells whether the request may have been sent.
+    pub(crate) async fn rpc<T, R: RpcFuture<T>>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        rpc: impl FnOnce(Channel) -> R,
+    ) -> Result<T, RpcError> {
         let started = tokio::time::Instant::now();
         let lease = match tokio::time::timeout(timeout, self.pool.lease(address)).await {
             Ok(lease) => lease.map_err(RpcError::NotSent)?,
@@ -102,8 +120,12 @@ impl Core {
         }
     }
 
-    /// Asks addresses one after the other, the next one early when an answer is slow; the first answer counts.
-    pub(crate) async fn first_success<'a, T, F, R>(&self, addresses: &'a [String], rpc: F) -> Result<T, RpcError>
+    /// Tries the addresses in turn, hedging when one is slow, and returns the first success.
+    pub(crate) async fn first_success<'a, T, F, R>(
+        &self,
+        addresses: &'a [String],
+        rpc: F,
+    ) -> Result<T, RpcError>
     where
         F: Fn(&'a str) -> R,
         R: Future<Output = Result<T, RpcError>>,
@@ -138,7 +160,7 @@ impl Core {
         Err(last_error)
     }
 
-    /// What one broker says about a broker group.
+    /// Asks one broker for the leader and members of a broker group.
     pub(crate) async fn group_status(
         &self,
         api_address: &str,
@@ -146,21 +168,18 @@ impl Core {
         timeout: Duration,
     ) -> Result<LeaderProbe, RpcError> {
         let request = cluster::GetStatusRequest { group: group.to_owned() };
-        let request = self.identity.request(request, timeout);
-        let status = self
-            .rpc(api_address, timeout, |channel| async move {
-                BrokerAdminClient::new(channel).get_status(request).await
-            })
-            .await?;
-        let found = status.groups.iter().find(|status| status.group == group);
-        Ok(found.map_or(LeaderProbe { leader: None, from_leader: false, members: Vec::new() }, probe))
+        let response =
+            self.unary(api_address, timeout, request, method!(BrokerAdminClient::get_status)).await?;
+        Ok(response.groups.iter().find(|status| status.group == group).map(probe).unwrap_or_default())
     }
 
-    /// All broker groups that the cluster's name servers, or the brokers given, know of.
+    /// Lists the broker groups known to the name servers, falling back to the configured brokers.
     pub(crate) async fn cluster(&self, timeout: Duration) -> Vec<(String, LeaderProbe)> {
         let name_servers = self.name_servers();
         if !name_servers.is_empty() {
-            let response = self.first_success(&name_servers, |address| self.groups_from_name_server(address, timeout)).await;
+            let response = self
+                .first_success(&name_servers, |address| self.groups_from_name_server(address, timeout))
+                .await;
             if let Ok(groups) = response {
                 return groups;
             }
@@ -174,12 +193,8 @@ impl Core {
         address: &str,
         timeout: Duration,
     ) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
-        let request = self.identity.request(cluster::GetClusterRequest {}, timeout);
-        let response = self
-            .rpc(address, timeout, |channel| async move {
-                RegistryClient::new(channel).get_cluster(request).await
-            })
-            .await?;
+        let request = cluster::GetClusterRequest {};
+        let response = self.unary(address, timeout, request, method!(RegistryClient::get_cluster)).await?;
         self.update_name_servers(&response.name_servers);
         let groups = response.groups.into_iter();
         Ok(groups
@@ -191,17 +206,17 @@ impl Core {
             .collect())
     }
 
-    async fn groups_from_broker(&self, address: &str, timeout: Duration) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
-        let request = self.identity.request(cluster::GetStatusRequest { group: String::new() }, timeout);
-        let response = self
-            .rpc(address, timeout, |channel| async move {
-                BrokerAdminClient::new(channel).get_status(request).await
-            })
-            .await?;
+    async fn groups_from_broker(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
+        let request = cluster::GetStatusRequest::default();
+        let response = self.unary(address, timeout, request, method!(BrokerAdminClient::get_status)).await?;
         Ok(response.groups.iter().map(|group| (group.group.clone(), probe(group))).collect())
     }
 
-    /// Queues of a topic by one node, or the node's refusal.
+    /// Asks one node for the queues of a topic. The inner error is a definitive rejection.
     pub(crate) async fn query_route(
         &self,
         address: &str,
@@ -210,16 +225,12 @@ impl Core {
     ) -> Result<Result<Vec<v2::MessageQueue>, Cause>, RpcError> {
         let request =
             v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: Some(endpoints(address)) };
-        let request = self.identity.request(request, timeout);
-        let response =
-            self.rpc(address, timeout, |channel| async move {
-                self.messaging(channel).query_route(request).await
-            })
-            .await?;
+        let query = |channel, request| async move { self.messaging(channel).query_route(request).await };
+        let response = self.unary(address, timeout, request, query).await?;
         let (status, message) = status_of(response.status.as_ref());
         match status {
             code::OK => Ok(Ok(response.message_queues)),
-            // The node itself cannot tell now: another one may.
+            // A server-side error: another node may succeed.
             50_000.. | ..=19_999 => {
                 Err(RpcError::NoResponse(Cause::Status { code: status, message, reason: None }))
             }
@@ -227,7 +238,7 @@ impl Core {
         }
     }
 
-    /// Who leads a broker group by a route answer of one of its nodes.
+    /// Returns the leader of a broker group according to the route served by one of its members.
     pub(crate) async fn leader_by_route(
         &self,
         address: &str,
@@ -244,14 +255,14 @@ impl Core {
     }
 }
 
-/// Why a call to one address gave nothing.
+/// Why an RPC to one address failed.
 #[derive(Debug, Clone)]
 pub(crate) enum RpcError {
-    /// Nothing left this client.
+    /// The request was not sent.
     NotSent(Cause),
-    /// The node does not offer this call.
+    /// The node does not implement the method.
     Unimplemented,
-    /// The request left, and no answer came.
+    /// The request was sent, but no usable response arrived.
     NoResponse(Cause),
 }
 
@@ -261,12 +272,12 @@ impl RpcError {
             Self::NotSent(cause) | Self::NoResponse(cause) => cause,
             Self::Unimplemented => Cause::Transport {
                 address: address.to_owned(),
-                reason: "it does not offer this call; administration is at a name server's 9876 and a broker's 10911".into(),
+                reason: "method not available on this port; admin requests go to a name server (9876) or a broker's API port (10911)".into(),
             },
         }
     }
 
-    /// The one of two errors that says more: an unanswered call over an unopened connection.
+    /// Returns the newer error, unless that would replace a missing response with a connect failure.
     fn most_informative(self, other: Self) -> Self {
         match (&self, &other) {
             (Self::NoResponse(_), Self::NotSent(_)) => self,
@@ -292,7 +303,7 @@ pub(crate) fn address_of(broker: &v2::Broker) -> Option<String> {
     let address = broker.endpoints.as_ref()?.addresses.first()?;
     let host = if address.host.contains(':') { format!("[{}]", address.host) } else { address.host.clone() };
     let text = format!("{host}:{}", address.port);
-    crate::address::check_address(&text).ok().map(|()| text)
+    crate::connection::check_address(&text).ok().map(|()| text)
 }
 
 fn endpoints(address: &str) -> v2::Endpoints {

@@ -1,126 +1,123 @@
-//! What can go wrong, by what a caller can do about it.
-//!
-//! The one distinction that matters for a send is whether the message may be stored: [`SendError::NotStored`] is a
-//! certainty, [`SendError::Unknown`] is the honest answer to everything else.
+//! Error types, classified by how the caller can react.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Settings of a client, a producer or a consumer that cannot work.
+/// An invalid client, producer or consumer setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Neither a name server nor a broker is named.
-    #[error("no address: name at least one name server or one broker")]
+    /// Neither a name server nor a broker was configured.
+    #[error("at least one name server or broker address is required")]
     NoAddress,
-    /// Not `host:port`.
-    #[error("address `{0}` is not host:port")]
+    /// An address is not of the form `host:port`.
+    #[error("invalid address `{0}`: expected host:port")]
     Address(String),
-    /// A name that no server accepts.
+    /// A name violates the naming rules.
     #[error(transparent)]
     Name(#[from] mq_protocol::names::Invalid),
-    /// A number outside of its range.
-    #[error("{what} is {value}, allowed is {min} to {max}")]
+    /// A numeric setting is out of range.
+    #[error("{what} must be between {min} and {max}, got {value}")]
     Range {
-        /// Which setting.
+        /// Name of the setting.
         what: &'static str,
-        /// The value as given.
+        /// The rejected value.
         value: u64,
-        /// Smallest allowed value.
+        /// Minimum allowed value.
         min: u64,
-        /// Greatest allowed value.
+        /// Maximum allowed value.
         max: u64,
     },
-    /// A consumer without a subscription.
-    #[error("no subscription: a consumer needs at least one topic")]
+    /// A consumer has no subscription.
+    #[error("a consumer must subscribe to at least one topic")]
     NoSubscription,
 }
 
-/// A message that this client refuses before it asks any server: the servers' own rules.
+/// Why a message failed client-side validation, which applies the same rules as the brokers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
-    /// A body has at least one byte.
-    #[error("the body is empty")]
+    /// The body is empty.
+    #[error("message body is empty")]
     BodyEmpty,
-    /// The body is longer than the limit.
-    #[error("the body has {size} bytes, allowed are {limit}")]
+    /// The body exceeds the size limit.
+    #[error("message body of {size} bytes exceeds the limit of {limit} bytes")]
     BodyTooLarge {
-        /// Its length in bytes.
+        /// Size of the body in bytes.
         size: usize,
         /// The limit in bytes.
         limit: usize,
     },
-    /// A name or another text that is not allowed, or too much of them.
+    /// A name, tag, key or property is invalid, or the properties exceed their limits.
     #[error(transparent)]
     Text(#[from] mq_protocol::names::Invalid),
-    /// A setting of the send itself, for example its time limit, out of its range.
+    /// An argument of the send, such as its timeout, is out of range.
     #[error(transparent)]
     Setting(#[from] ConfigError),
 }
 
-/// Why the last attempt of a call did not give the answer.
+/// Why the last attempt of a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cause {
-    /// No member of the broker group could be connected.
+    /// A connection could not be established.
     Connect {
         /// The last address tried.
         address: String,
-        /// The system's words.
+        /// The underlying error.
         reason: String,
     },
-    /// The broker group has no leader that is known to the members asked.
+    /// None of the reachable members knows the leader of the broker group.
     NoLeader {
         /// The broker group.
         broker_group: String,
     },
-    /// The server's own verdict.
+    /// The server responded with an error status.
     Status {
-        /// `apache.rocketmq.v2.Code`.
+        /// An `apache.rocketmq.v2.Code` value.
         code: i32,
-        /// The server's text.
+        /// The server's error message.
         message: String,
-        /// The server's `x-mq-reason`, for example `older-epoch`.
+        /// Machine-readable detail from the `x-mq-reason` header, such as `older-epoch`.
         reason: Option<String>,
     },
-    /// The connection or the stream broke after the request had left.
+    /// The connection or stream failed after the request was sent.
     Transport {
-        /// The address that was called.
+        /// The server's address.
         address: String,
-        /// What was seen.
+        /// The underlying error.
         reason: String,
     },
-    /// No answer within the deadline.
+    /// The request timed out.
     Deadline {
-        /// How long the call lasted.
+        /// How long the client waited.
         after: Duration,
     },
-    /// The queue in front of the network is full for longer than the deadline.
+    /// A client-side buffer stayed full until the deadline.
     Overloaded {
-        /// What is full.
+        /// Name of the buffer.
         what: &'static str,
-        /// Its limit.
+        /// Its capacity.
         limit: usize,
     },
-    /// The topic's route names no broker group that can be asked.
+    /// No usable route was found for the topic.
     NoRoute {
         /// The topic.
         topic: String,
-        /// What the last server asked said.
+        /// Why the last lookup failed.
         reason: String,
     },
-    /// The client's tasks are gone: the runtime is shutting down.
+    /// The client's background tasks have stopped because the runtime is shutting down.
     Closed,
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Connect { address, reason } => write!(f, "no connection to {address}: {reason}"),
+            Self::Connect { address, reason } => write!(f, "failed to connect to {address}: {reason}"),
             Self::NoLeader { broker_group } => write!(f, "broker group {broker_group} has no known leader"),
             Self::Status { code, message, reason: Some(reason) } => write!(f, "{code} {message} ({reason})"),
             Self::Status { code, message, reason: None } => write!(f, "{code} {message}"),
-            Self::Transport { address, reason } => write!(f, "call to {address} broke: {reason}"),
-            Self::Deadline { after } => write!(f, "no answer within {} ms", after.as_millis()),
-            Self::Overloaded { what, limit } => write!(f, "{what} is full ({limit})"),
+            Self::Transport { address, reason } => write!(f, "request to {address} failed: {reason}"),
+            Self::Deadline { after } => write!(f, "no response within {} ms", after.as_millis()),
+            Self::Overloaded { what, limit } => write!(f, "{what} is full (limit {limit})"),
             Self::NoRoute { topic, reason } => write!(f, "no route for topic {topic}: {reason}"),
             Self::Closed => f.write_str("the client's runtime is shutting down"),
         }
@@ -128,7 +125,7 @@ impl fmt::Display for Cause {
 }
 
 impl Cause {
-    /// The server's code, if it was a server that decided.
+    /// Returns the status code if this is a [`Cause::Status`].
     #[must_use]
     pub fn code(&self) -> Option<i32> {
         match self {
@@ -138,43 +135,43 @@ impl Cause {
     }
 }
 
-/// Why a message is certainly not stored.
+/// Why a message was definitely not stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotStored {
-    /// Refused by this client; no server was asked.
+    /// The message failed client-side validation and was not sent.
     #[error(transparent)]
     Invalid(#[from] InvalidMessage),
-    /// A server refused it for good: the same message will be refused again.
-    #[error("refused: {0}")]
+    /// A server rejected the message. Retrying will not help.
+    #[error("rejected: {0}")]
     Refused(Cause),
-    /// It could not be handed over before the deadline; trying again later may work.
-    #[error("not handed over: {0}")]
+    /// No broker accepted the message before the deadline. A later retry may succeed.
+    #[error("unavailable: {0}")]
     Unavailable(Cause),
 }
 
-/// Outcome of a send that was not confirmed.
+/// A send that was not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Certainly not stored: no consumer will ever see this message.
+    /// The message was definitely not stored and will never be delivered.
     #[error("not stored: {why}")]
     NotStored {
-        /// Why.
+        /// The reason.
         why: NotStored,
-        /// Id of the message; empty when it was refused before it got one.
+        /// The message id; empty if validation failed before one was assigned.
         message_id: String,
     },
-    /// It may be stored or not, now or a little later.
+    /// The message may have been stored, or may still be.
     #[error("outcome unknown for message {message_id}: {cause}")]
     Unknown {
-        /// Id of the message, by which it can be looked for.
+        /// The message id, which can be used to look the message up.
         message_id: String,
-        /// Why the last attempt gave no answer.
+        /// Why the last attempt failed.
         cause: Cause,
     },
 }
 
 impl SendError {
-    /// True when the message may be stored.
+    /// Returns `true` if the message may have been stored.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
@@ -187,34 +184,34 @@ impl From<InvalidMessage> for SendError {
     }
 }
 
-/// A receive that gave no answer. Messages that it may have taken come again after their invisible time.
+/// A failed receive. Any messages it had already claimed are redelivered after their invisible duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveError {
-    /// The call itself is wrong (a number out of range, a topic that is not subscribed).
+    /// An argument is invalid, for example out of range.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
-    /// A server refused it for good: unknown topic or group, no permission, bad filter.
-    #[error("refused: {0}")]
+    /// A server rejected the request: unknown topic or group, missing permission or invalid filter.
+    #[error("rejected: {0}")]
     Refused(Cause),
-    /// No answer in time; trying again later may work.
-    #[error("no answer: {0}")]
+    /// No broker served the request before the deadline. A later retry may succeed.
+    #[error("unavailable: {0}")]
     Unavailable(Cause),
 }
 
-/// An ack or a change of the invisible time that was not confirmed.
+/// A failed ack or change of invisible duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AckError {
-    /// The call itself is wrong (a number out of range); no server was asked.
+    /// An argument is out of range. No request was sent.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
-    /// The delivery is over: its invisible time has ended or its handle was replaced. The message comes again.
+    /// The invisible duration has elapsed or the handle was replaced. The message will be redelivered.
     #[error("the receipt handle is no longer valid: {0}")]
     Expired(Cause),
-    /// A server refused it for good.
-    #[error("refused: {0}")]
+    /// A server rejected the request. Retrying will not help.
+    #[error("rejected: {0}")]
     Refused(Cause),
-    /// It may have been done: no answer in time, or a refusal that may be the echo of an attempt before it. Repeating
-    /// the call is harmless.
+    /// The request may have taken effect: it timed out, or was rejected after an earlier attempt that may
+    /// have succeeded. It is safe to retry.
     #[error("outcome unknown: {0}")]
     Unknown(Cause),
 }

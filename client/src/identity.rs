@@ -1,4 +1,4 @@
-//! Who this client is: its id, the headers of every call, and the ids of its messages.
+//! The client id, the standard request headers and message id generation.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use mq_runtime::clock::{Clock, SystemClock};
 use mq_runtime::random;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// Fixed for the life of a client.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) client_id: String,
@@ -32,7 +31,7 @@ impl Identity {
         Self { client_id, host, headers: map, ids: MessageIds::new(), clock: SystemClock::new() }
     }
 
-    /// A request with the headers that every call carries, and the time that is left for it.
+    /// Builds a request with the standard headers and a gRPC timeout.
     pub(crate) fn request<T>(&self, body: T, timeout: Duration) -> tonic::Request<T> {
         let mut request = tonic::Request::new(body);
         *request.metadata_mut() = self.headers.clone();
@@ -50,7 +49,7 @@ impl Identity {
 }
 
 pub(crate) fn put(map: &mut MetadataMap, key: &'static str, value: &str) {
-    // A value that is no header text (a client id with a line feed) is left out: the server then says so.
+    // An invalid value, such as one with a line feed, is omitted; the server reports the missing header.
     if let Ok(value) = AsciiMetadataValue::try_from(value) {
         map.insert(key, value);
     }
@@ -58,12 +57,11 @@ pub(crate) fn put(map: &mut MetadataMap, key: &'static str, value: &str) {
 
 fn host_name() -> String {
     let name = std::env::var("HOSTNAME").unwrap_or_default();
-    let known = !name.is_empty() && name.chars().all(|c| c.is_ascii_graphic());
-    if known { name } else { "localhost".to_owned() }
+    let valid = !name.is_empty() && name.chars().all(|c| c.is_ascii_graphic());
+    if valid { name } else { "localhost".to_owned() }
 }
 
-/// Ids of the messages of one client. The part for the machine is random: containers share their MAC addresses
-/// and process numbers.
+/// Generates message ids. The machine part is random because containers often share MAC addresses and pids.
 #[derive(Debug)]
 struct MessageIds {
     machine: [u8; 6],
@@ -78,7 +76,7 @@ impl MessageIds {
 
     fn next(&self, now_ms: u64) -> String {
         let seconds = (now_ms / 1000).saturating_sub(CLIENT_ID_EPOCH_S);
-        // The id has 32 bits for the seconds and 16 for the process: the rest is cut off on purpose.
+        // The id format has 32 bits for the seconds and 16 for the process id, so truncation is intended.
         let (seconds, process) = (seconds & 0xFFFF_FFFF, std::process::id() & 0xFFFF);
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let (seconds, process) =
@@ -104,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn every_call_names_the_client() {
+    fn requests_carry_the_client_id_and_timeout() {
         let identity = Identity::new(Some("me".to_owned()));
         let request = identity.request((), Duration::from_secs(1));
         assert_eq!(request.metadata().get(headers::CLIENT_ID).expect("set"), "me");

@@ -1,17 +1,16 @@
-//! One call to whoever leads a broker group: follows redirects, passes over dead nodes, leaves frozen ones.
+//! Sends a request to the leader of a broker group, following redirects and abandoning dead or hung nodes.
 //!
 //! ```text
-//!  leader known? ── no ──> ask the members ── none ──> refresh the route, pause (10 -> 200 ms), again
-//!       │ yes                     │ found
-//!       v                         v
-//!  connect ── failed ──> nothing was sent; ask the members
+//!  leader known? ── no ──> probe members ── no leader ──> refresh route, back off (10-200 ms), retry
+//!       │ yes                   │ found
+//!       v                       v
+//!  connect ── failed ──> nothing was sent; probe members
 //!       │
-//!  call ── no answer for a while ──> ask the members meanwhile; another leader is known ──> leave (unknown)
+//!  request ── slow ──> probe members concurrently ── new leader ──> abandon (outcome unknown)
 //!       │
-//!  answer: 50002 ──> nothing was proposed; go where `x-mq-leader` says
+//!  response 50002 ──> nothing was proposed; follow `x-mq-leader`
 //! ```
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,42 +19,46 @@ use mq_runtime::random;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::connection::error_chain;
-use crate::core::Core;
-use crate::error::Cause;
 use crate::broker_group::{BrokerGroup, Leader};
+use crate::connection::error_chain;
+use crate::core::{Core, RpcFuture};
+use crate::error::Cause;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
-/// Redirects followed at once before a pause: two nodes that name each other must not spin.
+/// Retries allowed without a backoff, so that two nodes redirecting to each other cannot cause a busy loop.
 const IMMEDIATE_RETRIES_MAX: u32 = 4;
-/// Pause between two rounds of asking the members while an answer is missing.
+/// Interval between leader probes while a response is overdue.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Without a leader for this long, the route is asked for again.
+/// The route is refreshed after this long without a leader.
 const LEADERLESS_ROUTE_REFRESH: Duration = Duration::from_millis(500);
 
 pub(crate) type MessagingClient = MessagingServiceClient<Channel>;
 
-/// How one attempt went.
+/// The result of one attempt.
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
-    /// The node answered.
     Response(tonic::Response<T>),
-    /// Nothing left this client.
     NotSent(Cause),
-    /// The request left, and no answer came: it may have been done.
+    /// The request was sent and may have been applied.
     NoResponse(Cause),
 }
 
-/// How patient a kind of call is.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetryPolicy {
-    /// Longest time for one attempt.
+    /// Timeout of one attempt.
     pub(crate) attempt: Duration,
-    /// After this long without an answer the members are asked who leads.
+    /// How long to wait for a response before probing for a new leader.
     pub(crate) probe_after: Duration,
 }
 
+impl RetryPolicy {
+    /// The policy for sends, acks and changes of invisible duration.
+    pub(crate) const WRITE: Self =
+        Self { attempt: Duration::from_secs(3), probe_after: Duration::from_millis(300) };
+}
+
+/// Retry state of one request to the leader.
 pub(crate) struct LeaderRequest<'a> {
     core: &'a Arc<Core>,
     group: &'a Arc<BrokerGroup>,
@@ -63,7 +66,7 @@ pub(crate) struct LeaderRequest<'a> {
     backoff: Duration,
     immediate_retries: u32,
     without_leader_since: Option<Instant>,
-    /// Where the last attempt went.
+    /// Target of the last attempt.
     address: String,
 }
 
@@ -84,17 +87,13 @@ impl<'a> LeaderRequest<'a> {
         }
     }
 
-    /// Finds the leader and calls it once. `rpc` gets the time that the server has.
-    pub(crate) async fn attempt<T, F, R>(
+    /// Finds the leader and makes one attempt. `rpc` receives the timeout to pass to the server.
+    pub(crate) async fn attempt<T, R: RpcFuture<T>>(
         &mut self,
         deadline: Instant,
         policy: RetryPolicy,
-        rpc: F,
-    ) -> Attempt<T>
-    where
-        F: FnOnce(MessagingClient, Duration) -> R,
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
+        rpc: impl FnOnce(MessagingClient, Duration) -> R,
+    ) -> Attempt<T> {
         let leader = match tokio::time::timeout_at(deadline, self.leader()).await {
             Ok(Some(leader)) => leader,
             Ok(None) | Err(_) => {
@@ -109,7 +108,7 @@ impl<'a> LeaderRequest<'a> {
                 return Attempt::NotSent(cause);
             }
             Err(_) => {
-                let reason = "no connection before the deadline".to_owned();
+                let reason = "deadline exceeded".to_owned();
                 return Attempt::NotSent(Cause::Connect { address: leader.address, reason });
             }
         };
@@ -121,7 +120,7 @@ impl<'a> LeaderRequest<'a> {
                 Ok(Ok(response)) => Attempt::Response(response),
                 Ok(Err(status)) => {
                     lease.discard();
-                    // A server that says "too late" is there; everything else may be its end.
+                    // A server that reports a timeout is alive; any other error may mean that it is down.
                     if !matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                         self.group.suspect(&leader.address);
                     }
@@ -134,26 +133,22 @@ impl<'a> LeaderRequest<'a> {
             },
             () = self.wait_for_new_leader(&leader.address, policy.probe_after) => {
                 lease.discard();
-                let reason = "another node leads now".to_owned();
+                let reason = "the leader changed".to_owned();
                 Attempt::NoResponse(Cause::Transport { address: leader.address, reason })
             }
         }
     }
 
-    /// The node that was asked does not lead: next time ask the one it names.
-    /// True when that is worth doing at once.
+    /// Handles a not-leader response by following its hint. Returns whether to retry without a backoff.
     pub(crate) fn not_leader(&mut self, hint: Option<&Leader>) -> bool {
-        let Some(hint) = hint.filter(|hint| hint.address != self.address) else {
-            self.group.suspect(&self.address);
-            return false;
-        };
-        // Its own word that it does not lead counts more than what was known about it.
+        // The node's own denial overrides the cached leader.
         self.group.suspect(&self.address);
+        let Some(hint) = hint.filter(|hint| hint.address != self.address) else { return false };
         self.immediate_retries += 1;
         self.group.update_leader(hint, false) && self.immediate_retries <= IMMEDIATE_RETRIES_MAX
     }
 
-    /// The attempt failed on its way: try again at once, or after a pause when that has been done too often.
+    /// Backs off after a failed attempt if no leader is known or the immediate retries are used up.
     pub(crate) async fn before_retry(&mut self, deadline: Instant, cause: &Cause) {
         self.immediate_retries += 1;
         if matches!(cause, Cause::NoLeader { .. }) || self.immediate_retries > IMMEDIATE_RETRIES_MAX {
@@ -161,7 +156,7 @@ impl<'a> LeaderRequest<'a> {
         }
     }
 
-    /// Waits before the next attempt, longer each time, at most until the deadline.
+    /// Sleeps with exponential backoff and jitter, at most until the deadline.
     pub(crate) async fn backoff(&mut self, deadline: Instant) {
         let jitter = Duration::from_micros(random::u64() % 5_000);
         tokio::time::sleep_until(deadline.min(Instant::now() + self.backoff + jitter)).await;
@@ -189,11 +184,11 @@ impl<'a> LeaderRequest<'a> {
         self.group.leader()
     }
 
-    /// Resolves when, after `policy`, another node is found to lead.
-    async fn wait_for_new_leader(&self, address: &str, policy: Duration) {
+    /// Resolves once a node other than `address` is known to be the leader. Starts probing after `delay`.
+    async fn wait_for_new_leader(&self, address: &str, delay: Duration) {
         let changed = self.group.leader_changed_from(address);
         let probe = async {
-            tokio::time::sleep(policy).await;
+            tokio::time::sleep(delay).await;
             loop {
                 self.group.find_leader(self.core).await;
                 tokio::time::sleep(PROBE_INTERVAL).await;

@@ -1,7 +1,7 @@
-//! Client of a RaftMQ cluster: producers, consumers, administration.
+//! Rust client for RaftMQ: producers, consumers and cluster administration.
 //!
-//! Knows: the RocketMQ 5 protocol as a client speaks it, broker groups and their leaders, what an answer says about
-//! a call's outcome. Does not know: any server crate; files; how a group replicates.
+//! The client speaks the RocketMQ 5 gRPC protocol, tracks the leader of each broker group and retries across
+//! failovers. Sends are idempotent, and a [`SendError`] tells whether the message may have been stored.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -20,19 +20,19 @@
 //! # }
 //! ```
 
-mod address;
 pub mod admin;
+mod broker_group;
 mod client;
+mod compat;
 mod connection;
 mod consumer;
 mod core;
 mod error;
-mod broker_group;
 mod identity;
-mod message;
-mod response;
-mod producer;
 mod leader_request;
+mod message;
+mod producer;
+mod response;
 mod route;
 
 pub use client::{Client, ClientBuilder};
@@ -43,7 +43,7 @@ pub use message::{
 };
 pub use producer::{Producer, ProducerBuilder, SendReceipt};
 
-/// Runs a task of the client's own; its end is reported through what it owns, so nobody waits for the task.
+/// Spawns a detached task. Its owner observes completion through the channels and guards that the task holds.
 fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     mq_runtime::tasks::spawn(name, task);
 }

@@ -1,4 +1,4 @@
-//! A message to send, a message received, and what is checked before a server is asked.
+//! Outgoing and delivered messages, filters, and client-side validation.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,11 +9,11 @@ use mq_protocol::v2;
 
 use crate::error::InvalidMessage;
 
-/// Longest body in bytes.
+/// Maximum size of a message body in bytes.
 pub const BODY_BYTES_MAX: usize = mq_protocol::message::BODY_LIMIT;
-/// Greatest total length of properties, tag and keys in bytes.
+/// Maximum combined size of a message's properties, tag and keys in bytes.
 pub const PROPERTY_BYTES_MAX: usize = 16 * 1024;
-/// Greatest number of properties.
+/// Maximum number of properties of a message.
 pub const PROPERTIES_MAX: usize = 128;
 
 /// A message to send.
@@ -29,7 +29,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// A message with a body for a topic.
+    /// Creates a message for `topic`.
     pub fn new(topic: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Self {
             namespace: String::new(),
@@ -42,22 +42,22 @@ impl Message {
         }
     }
 
-    /// Puts the topic into a namespace.
+    /// Sets the namespace of the topic.
     #[must_use]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.namespace = namespace.into();
         self
     }
 
-    /// Sets the tag, by which consumers filter.
+    /// Sets the tag that consumers can filter on.
     #[must_use]
     pub fn tag(mut self, tag: impl Into<String>) -> Self {
         self.tag = Some(tag.into());
         self
     }
 
-    /// Sets the message group, which makes it a message for a FIFO topic: those of one group are stored in the order in which
-    /// their sends began, also over a failover.
+    /// Sets the message group, for a FIFO topic. Messages of one group are stored in the order in which their
+    /// sends started, even across a failover.
     #[must_use]
     pub fn message_group(mut self, message_group: impl Into<String>) -> Self {
         self.message_group = Some(message_group.into());
@@ -78,7 +78,7 @@ impl Message {
         self
     }
 
-    /// Everything that a server would refuse for the message's own sake.
+    /// Applies the brokers' validation rules.
     pub(crate) fn check(&self) -> Result<(), InvalidMessage> {
         names::namespace(&self.namespace)?;
         names::topic(&self.topic)?;
@@ -109,7 +109,7 @@ impl Message {
             + self.keys.iter().map(String::len).sum::<usize>()
     }
 
-    /// About how many bytes it takes in a request.
+    /// Estimates the encoded size in bytes.
     pub(crate) fn wire_bytes(&self) -> usize {
         self.body.len() + self.property_bytes() + self.topic.len() + 128
     }
@@ -150,7 +150,7 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
     }
 }
 
-/// What a consumer wants of a topic.
+/// Selects the messages of a topic that a consumer receives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FilterExpression {
     pub(crate) kind: v2::FilterType,
@@ -158,24 +158,24 @@ pub struct FilterExpression {
 }
 
 impl FilterExpression {
-    /// Every message.
+    /// Matches every message.
     #[must_use]
     pub fn all() -> Self {
         Self::tag("*")
     }
 
-    /// Messages with one of the tags, joined by `||`; `*` = all.
+    /// Matches any of the tags separated by `||`. `*` matches every message.
     pub fn tag(expression: impl Into<String>) -> Self {
         Self { kind: v2::FilterType::Tag, expression: expression.into() }
     }
 
-    /// Messages whose properties satisfy an SQL92 condition.
+    /// Matches messages whose properties satisfy an SQL92 condition.
     pub fn sql(expression: impl Into<String>) -> Self {
         Self { kind: v2::FilterType::Sql, expression: expression.into() }
     }
 }
 
-/// A delivered message, with the handle that settles this delivery.
+/// A delivered message and the receipt handle that acknowledges this delivery.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MessageView {
     message: v2::Message,
@@ -195,66 +195,66 @@ impl MessageView {
         self.message.topic.as_ref()
     }
 
-    /// The broker group that holds it.
+    /// Returns the broker group that stores the message.
     #[must_use]
     pub fn broker_group(&self) -> &str {
         &self.broker_group
     }
 
-    /// Its topic.
+    /// Returns the topic.
     #[must_use]
     pub fn topic(&self) -> &str {
         self.resource().map_or("", |topic| &topic.name)
     }
 
-    /// Its body.
+    /// Returns the body.
     #[must_use]
     pub fn body(&self) -> &Bytes {
         &self.message.body
     }
 
-    /// Its id, as its sender made it.
+    /// Returns the id assigned by the producer.
     #[must_use]
     pub fn message_id(&self) -> &str {
         self.system().map_or("", |system| &system.message_id)
     }
 
-    /// Its tag.
+    /// Returns the tag, if any.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.system().and_then(|system| system.tag.as_deref())
     }
 
-    /// Its message group, in a FIFO topic.
+    /// Returns the message group of a FIFO message.
     #[must_use]
     pub fn message_group(&self) -> Option<&str> {
         self.system().and_then(|system| system.message_group.as_deref())
     }
 
-    /// Its keys.
+    /// Returns the lookup keys.
     #[must_use]
     pub fn keys(&self) -> &[String] {
         self.system().map_or(&[], |system| &system.keys)
     }
 
-    /// Value of one of its properties.
+    /// Returns the value of a user property.
     #[must_use]
     pub fn property(&self, name: &str) -> Option<&str> {
         self.message.user_properties.get(name).map(String::as_str)
     }
 
-    /// Its properties, in no particular order.
+    /// Returns the user properties in arbitrary order.
     pub fn properties(&self) -> impl Iterator<Item = (&str, &str)> {
         self.message.user_properties.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Number of its queue.
+    /// Returns the queue id.
     #[must_use]
     pub fn queue(&self) -> u32 {
         self.system().map_or(0, |system| u32::try_from(system.queue_id).unwrap_or(0))
     }
 
-    /// Its offset in the queue.
+    /// Returns the queue offset.
     #[must_use]
     pub fn queue_offset(&self) -> u64 {
         self.system()
@@ -262,7 +262,7 @@ impl MessageView {
             .map_or(0, |offset| u64::try_from(offset).unwrap_or(0))
     }
 
-    /// Which delivery this is, counted from 1.
+    /// Returns the delivery attempt, starting at 1.
     #[must_use]
     pub fn delivery_attempt(&self) -> u32 {
         self.system()
@@ -270,14 +270,14 @@ impl MessageView {
             .map_or(0, |attempt| u32::try_from(attempt).unwrap_or(0))
     }
 
-    /// How long nobody else gets it, counted from the delivery.
+    /// Returns how long the message is hidden from other consumers, measured from its delivery.
     #[must_use]
     pub fn invisible_duration(&self) -> Option<Duration> {
         let duration = self.system()?.invisible_duration.as_ref()?;
         Some(Duration::new(u64::try_from(duration.seconds).ok()?, u32::try_from(duration.nanos).ok()?))
     }
 
-    /// When it was stored, by the clock of the node that led its broker group.
+    /// Returns the store time, according to the leader's clock.
     #[must_use]
     pub fn store_time(&self) -> Option<SystemTime> {
         let stamp = self.system()?.store_timestamp.as_ref()?;
@@ -285,7 +285,7 @@ impl MessageView {
         UNIX_EPOCH.checked_add(after)
     }
 
-    /// The opaque handle of this delivery.
+    /// Returns the opaque receipt handle of this delivery.
     #[must_use]
     pub fn receipt_handle(&self) -> &str {
         self.system().and_then(|system| system.receipt_handle.as_deref()).unwrap_or("")
@@ -309,12 +309,12 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_message_passes() {
+    fn valid_message_is_accepted() {
         assert_eq!(message().tag("a").key("k1").property("color", "blue").check(), Ok(()));
     }
 
     #[test]
-    fn bodies_are_checked_at_both_ends() {
+    fn body_size_limits_are_enforced() {
         assert_eq!(Message::new("demo", "").check(), Err(InvalidMessage::BodyEmpty));
         assert_eq!(Message::new("demo", vec![0; BODY_BYTES_MAX]).check(), Ok(()));
         assert_eq!(
@@ -323,7 +323,7 @@ mod tests {
         );
     }
 
-    fn rejected(message: &Message) -> Field {
+    fn invalid_field(message: &Message) -> Field {
         match message.check() {
             Err(InvalidMessage::Text(invalid)) => invalid.field,
             other => panic!("{other:?}"),
@@ -332,20 +332,23 @@ mod tests {
 
     #[test]
     fn names_and_values_are_checked() {
-        assert_eq!(rejected(&Message::new("de mo", "x")), Field::Topic);
-        assert_eq!(rejected(&message().namespace("a%b")), Field::Namespace);
-        assert_eq!(rejected(&message().tag("a|b")), Field::Tag);
-        assert_eq!(rejected(&message().tag("  ")), Field::Tag);
-        assert_eq!(rejected(&message().key("a\nb")), Field::Key);
-        assert_eq!(rejected(&message().property("TAGS", "x")), Field::PropertyKey);
-        assert_eq!(rejected(&message().property("p", "a\nb")), Field::PropertyValue);
-        assert_eq!(rejected(&message().property("p", "v".repeat(PROPERTY_BYTES_MAX))), Field::Properties);
+        assert_eq!(invalid_field(&Message::new("de mo", "x")), Field::Topic);
+        assert_eq!(invalid_field(&message().namespace("a%b")), Field::Namespace);
+        assert_eq!(invalid_field(&message().tag("a|b")), Field::Tag);
+        assert_eq!(invalid_field(&message().tag("  ")), Field::Tag);
+        assert_eq!(invalid_field(&message().key("a\nb")), Field::Key);
+        assert_eq!(invalid_field(&message().property("TAGS", "x")), Field::PropertyKey);
+        assert_eq!(invalid_field(&message().property("p", "a\nb")), Field::PropertyValue);
+        assert_eq!(
+            invalid_field(&message().property("p", "v".repeat(PROPERTY_BYTES_MAX))),
+            Field::Properties
+        );
         let many = (0..=PROPERTIES_MAX).fold(message(), |message, i| message.property(format!("p{i}"), "v"));
-        assert_eq!(rejected(&many), Field::Properties);
+        assert_eq!(invalid_field(&many), Field::Properties);
     }
 
     #[test]
-    fn the_wire_form_keeps_everything() {
+    fn wire_message_preserves_all_fields() {
         let wire = message().tag("a").key("k").property("p", "v").into_wire(3, "01AA".into(), "host", 1_500);
         let system = wire.system_properties.expect("always set");
         assert_eq!((system.tag.as_deref(), system.keys), (Some("a"), vec!["k".to_owned()]));

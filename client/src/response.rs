@@ -1,10 +1,10 @@
-//! What an answer says about a call: done, certainly not done, or unknown.
+//! Classifies responses: applied, definitely not applied, or unknown.
 
 use mq_protocol::headers;
 use tonic::metadata::MetadataMap;
 
-use crate::error::Cause;
 use crate::broker_group::Leader;
+use crate::error::Cause;
 
 /// Codes of `apache.rocketmq.v2.Code` that a client acts on.
 pub(crate) mod code {
@@ -18,24 +18,24 @@ pub(crate) mod code {
     pub(crate) const NOT_LEADER: i32 = 50_002;
 }
 
-/// What a code means for a call that would have changed something.
+/// The meaning of a status code for a mutating request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusClass {
-    /// Done.
+    /// Applied.
     Ok,
-    /// Nothing was proposed: this node does not lead. Ask the leader.
+    /// Not proposed, because the node is not the leader. Retry at the leader.
     NotLeader,
-    /// Nothing was proposed: too much to do. Ask again later.
+    /// Not proposed, because the node is overloaded. Retry after a backoff.
     Busy,
-    /// Nothing was proposed, and it will be refused again.
+    /// Not proposed, and a retry would be rejected too.
     Rejected,
-    /// It may have been done. Repeat it under the same identity only.
+    /// Possibly applied. Retry only with the same idempotency key.
     Unknown,
 }
 
 impl StatusClass {
-    /// The table of what is certain: 50002, 501xx, 505xx, 42900, and 4xxxx but 40800 were never proposed.
-    /// 40800 is not sent by a broker of this project; a server between may say it of a call that was done.
+    /// Classifies a code. 50002, 501xx, 505xx and all 4xxxx codes except 40800 mean that nothing was
+    /// proposed. RaftMQ brokers never return 40800, but a proxy may return it for a request that was applied.
     pub(crate) fn from_code(code: i32) -> Self {
         match code {
             code::OK => Self::Ok,
@@ -48,17 +48,17 @@ impl StatusClass {
     }
 }
 
-/// The refusal is about a message's own content, so that its neighbours in the request may pass without it.
+/// Returns whether a rejection concerns one message's content, so the rest of its batch may succeed.
 pub(crate) fn is_message_error(code: i32) -> bool {
     matches!(code, 40_000..=40_099 | 41_300..=41_399 | 43_100..=43_199)
 }
 
-/// What comes beside the body of an answer.
+/// RaftMQ's response headers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResponseMetadata {
-    /// Who leads, when the node that answered does not.
+    /// The leader hint of a node that is not the leader.
     pub(crate) leader: Option<Leader>,
-    /// Why, for machines.
+    /// Machine-readable detail of an error.
     pub(crate) reason: Option<String>,
 }
 
@@ -72,9 +72,9 @@ impl ResponseMetadata {
     }
 }
 
-/// Code and text of a status in an answer; a missing one is an answer that says nothing.
+/// Returns the code and message of a status. A missing status yields code 0, an unknown outcome.
 pub(crate) fn status_of(status: Option<&mq_protocol::v2::Status>) -> (i32, String) {
-    status.map_or((0, "answer without a status".to_owned()), |status| (status.code, status.message.clone()))
+    status.map_or((0, "response has no status".to_owned()), |status| (status.code, status.message.clone()))
 }
 
 pub(crate) fn cause(code: i32, message: &str, metadata: &ResponseMetadata) -> Cause {
@@ -86,10 +86,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_codes_of_the_list_are_certain() {
-        let certain =
+    fn only_listed_codes_have_a_definite_outcome() {
+        let rejections =
             [40_000, 40_014, 40_100, 40_300, 40_402, 41_301, 42_800, 43_101, 50_100, 50_500, 50_501];
-        for code in certain {
+        for code in rejections {
             assert_eq!(StatusClass::from_code(code), StatusClass::Rejected, "{code}");
         }
         assert_eq!(StatusClass::from_code(50_002), StatusClass::NotLeader);

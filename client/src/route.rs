@@ -1,7 +1,7 @@
-//! Which broker groups hold a topic: a cache in front of the name servers.
+//! Caches topic routes: the broker groups and queues of each topic.
 //!
-//! A route is used until it is [`ROUTE_TTL`] old and refreshed beside the calls after that; a leader's change needs
-//! no new route (see `group.rs`), a topic's move does.
+//! A route older than [`ROUTE_TTL`] is refreshed in the background. Leader changes do not invalidate routes,
+//! because [`BrokerGroup`] tracks the leader; moving a topic does.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,28 +12,28 @@ use mq_protocol::{placement, v2};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::core::{Core, address_of};
-use crate::error::Cause;
 use crate::broker_group::{BrokerGroup, Leader, Member};
+use crate::core::{Core, RpcError, address_of};
+use crate::error::Cause;
 use crate::response::code;
 
 /// A route older than this is refreshed when it is used.
 const ROUTE_TTL: Duration = Duration::from_secs(30);
-/// Time for one node's answer.
+/// Timeout of a query to one node.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before all addresses are asked again.
+/// Delay between rounds over all addresses.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Topics kept; beyond that the cache starts anew.
+/// Maximum number of cached routes. The cache is cleared when it is full.
 const TOPICS_MAX: usize = 10_000;
-/// Broker groups kept.
+/// Maximum number of cached broker groups.
 const GROUPS_MAX: usize = 1_024;
 
-/// Broker groups of one topic, in the order of the route.
+/// The broker groups of one topic, in the order returned by the server.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) groups: Vec<RouteGroup>,
     fetched: Instant,
-    /// Spreads calls over the groups.
+    /// Round-robin counter.
     cursor: AtomicUsize,
     refreshing: AtomicBool,
 }
@@ -41,13 +41,17 @@ pub(crate) struct Route {
 #[derive(Debug)]
 pub(crate) struct RouteGroup {
     pub(crate) group: Arc<BrokerGroup>,
-    /// Queues that take messages.
+    /// Ids of the writable queues.
     pub(crate) writable: Vec<i32>,
     pub(crate) readable: bool,
 }
 
 impl Route {
-    /// The next queue that takes messages, in turn over the groups and over each group's queues.
+    fn new(groups: Vec<RouteGroup>) -> Self {
+        Self { groups, fetched: Instant::now(), cursor: 0.into(), refreshing: false.into() }
+    }
+
+    /// Selects a writable queue, round-robin over the broker groups and then over their queues.
     pub(crate) fn next_writable(&self) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable: Vec<_> = self.groups.iter().filter(|group| !group.writable.is_empty()).collect();
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
@@ -56,7 +60,7 @@ impl Route {
         Some((&group.group, *queue))
     }
 
-    /// The queue of a message group, as brokers choose it.
+    /// Selects the queue for a message group, using the same hash as the brokers.
     pub(crate) fn queue_for_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable = self.groups.iter().filter(|group| !group.writable.is_empty());
         let group = writable.max_by_key(|group| placement::rank(&group.group.name, message_group))?;
@@ -75,7 +79,7 @@ type TopicKey = (String, String);
 pub(crate) struct Routes {
     topics: Mutex<HashMap<TopicKey, Arc<Route>>>,
     groups: Mutex<HashMap<String, Arc<BrokerGroup>>>,
-    /// Held while asking: one question serves everybody who waits.
+    /// Locked while fetching, so that all waiters share one query.
     fetch_lock: tokio::sync::Mutex<()>,
 }
 
@@ -112,7 +116,7 @@ fn key(topic: &v2::Resource) -> TopicKey {
 }
 
 impl Core {
-    /// The route of a topic, from the cache or from the servers until the deadline.
+    /// Returns a topic's route from the cache, or queries the servers until the deadline.
     pub(crate) async fn route(
         self: &Arc<Self>,
         topic: &v2::Resource,
@@ -144,10 +148,10 @@ impl Core {
         Err(Cause::NoRoute { topic: topic.name.clone(), reason: last_error.to_string() })
     }
 
-    /// Asks for a route again, unless somebody does already; what is known stays when nobody answers.
+    /// Refreshes a route unless a fetch is already running.
     pub(crate) async fn refresh_route(&self, topic: &v2::Resource) {
         if let Ok(_guard) = self.routes.fetch_lock.try_lock() {
-            // Nobody answers or the topic is refused: the next call finds out; the old route serves until then.
+            // On failure, the old route stays in use; the next request reports any error.
             let _ = self.fetch(topic).await;
         }
         if let Some(route) = self.routes.cached(topic) {
@@ -155,11 +159,12 @@ impl Core {
         }
     }
 
-    /// One round over the addresses. The outer error is worth another round, the inner one is a verdict.
+    /// Queries each address at most once. The outer error is retryable; the inner one is a rejection.
     async fn fetch(&self, topic: &v2::Resource) -> Result<Result<Arc<Route>, Cause>, Cause> {
         let addresses: Vec<String> = self.name_servers().iter().chain(&self.brokers).cloned().collect();
         let query = |address| self.query_route(address, topic, READ_TIMEOUT);
-        let (queues, cluster) = tokio::join!(self.first_success(&addresses, query), self.cluster(READ_TIMEOUT));
+        let (queues, cluster) =
+            tokio::join!(self.first_success(&addresses, query), self.cluster(READ_TIMEOUT));
         for (name, probe) in cluster {
             let group = self.routes.group(&name);
             group.set_members(probe.members);
@@ -169,7 +174,7 @@ impl Core {
         }
         let first = addresses.first().map_or("", String::as_str);
         let result = match queues.map_err(|error| error.cause(first))? {
-            // A topic made just now is known to its brokers before the name servers hear of it.
+            // Brokers know a new topic before the name servers do.
             Err(cause) if cause.code() == Some(code::TOPIC_NOT_FOUND) => {
                 let members = self.routes.members();
                 match self.first_success(&members, |address| self.require_route(address, topic)).await {
@@ -182,14 +187,14 @@ impl Core {
         Ok(result.map(|queues| self.cache_route(topic, &queues)))
     }
 
-    /// A route, or an error when this node has none.
+    /// Like [`Self::query_route`], but treats a rejection as a reason to try the next node.
     async fn require_route(
         &self,
         address: &str,
         topic: &v2::Resource,
-    ) -> Result<Vec<v2::MessageQueue>, crate::core::RpcError> {
+    ) -> Result<Vec<v2::MessageQueue>, RpcError> {
         let result = self.query_route(address, topic, READ_TIMEOUT).await?;
-        result.map_err(crate::core::RpcError::NoResponse)
+        result.map_err(RpcError::NoResponse)
     }
 
     fn cache_route(&self, topic: &v2::Resource, queues: &[v2::MessageQueue]) -> Arc<Route> {
@@ -213,12 +218,7 @@ impl Core {
                 }
             }
         }
-        let route = Arc::new(Route {
-            groups,
-            fetched: Instant::now(),
-            cursor: AtomicUsize::new(0),
-            refreshing: AtomicBool::new(false),
-        });
+        let route = Arc::new(Route::new(groups));
         let mut topics = self.routes.topics.lock();
         if topics.len() >= TOPICS_MAX {
             topics.clear();
@@ -238,7 +238,7 @@ impl Core {
                 |address: &&String| Member { client_address: (*address).clone(), api_address: String::new() };
             group.set_members(known.iter().map(member).collect());
         }
-        // A route has no term: it fills a gap, it does not overrule what a member said.
+        // A route carries no term, so it must not override a leader reported by a member.
         if group.leader().is_none() {
             group.update_leader(&Leader { address, term: 0 }, false);
         }
@@ -255,16 +255,11 @@ mod tests {
             writable: writable.to_vec(),
             readable: true,
         };
-        Route {
-            groups: groups.iter().map(group).collect(),
-            fetched: Instant::now(),
-            cursor: AtomicUsize::new(0),
-            refreshing: AtomicBool::new(false),
-        }
+        Route::new(groups.iter().map(group).collect())
     }
 
     #[test]
-    fn every_writable_queue_of_every_group_gets_its_turn() {
+    fn writable_queues_are_selected_round_robin() {
         let route = route(&[("a", &[0, 1]), ("read-only", &[]), ("b", &[0, 1, 2])]);
         let next =
             || route.next_writable().map(|(group, queue)| (group.name.clone(), queue)).expect("writable");

@@ -1,4 +1,4 @@
-//! Who is connected, at whichever broker.
+//! Lists the clients connected to the brokers of a cluster.
 
 use std::collections::BTreeMap;
 
@@ -6,36 +6,38 @@ use mq_protocol::cluster;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::list_clients_request::Of;
 
-use super::{READ_TIMEOUT, Admin, AdminError, check, rpc_error};
+use super::request::AdminResponse;
+use super::{Admin, AdminError, READ_TIMEOUT};
+use crate::core::method;
 
-/// Clients in one answer.
-const PAGE: u32 = 500;
+/// Clients requested per page.
+const PAGE_SIZE: u32 = 500;
 
 /// A client with its connections.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConnectedClient {
-    /// As the broker that heard of it last shows it.
+    /// The report of the broker that heard from the client most recently.
     pub client: cluster::ConnectedClient,
-    /// Broker and address, for each broker that it is connected to.
+    /// The broker name and client address of each connection.
     pub connections: Vec<(String, String)>,
 }
 
 /// The clients of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct ConnectedClients {
-    /// Each once, ordered by id.
+    /// The clients, deduplicated and ordered by id.
     pub clients: Vec<ConnectedClient>,
-    /// Brokers that did not answer: clients that are connected to them alone may be missing.
+    /// Brokers that did not respond. Clients connected only to these may be missing.
     pub silent: Vec<(String, AdminError)>,
 }
 
 impl Admin {
-    /// Consumers of a subscription group that are connected to any broker.
+    /// Lists the connected consumers of a consumer group.
     pub async fn consumers(&self, namespace: &str, group: &str) -> Result<ConnectedClients, AdminError> {
         self.clients(namespace, Of::SubscriptionGroup(group.to_owned())).await
     }
 
-    /// Producers that are connected to any broker and announced the topic.
+    /// Lists the connected producers that have announced a topic.
     pub async fn producers(&self, namespace: &str, topic: &str) -> Result<ConnectedClients, AdminError> {
         self.clients(namespace, Of::Topic(topic.to_owned())).await
     }
@@ -74,15 +76,13 @@ impl Admin {
             let request = cluster::ListClientsRequest {
                 namespace: namespace.to_owned(),
                 start_after: all.last().map_or_else(String::new, |last| last.client_id.clone()),
-                limit: PAGE,
+                limit: PAGE_SIZE,
                 of: Some(filter.clone()),
             };
             let time = READ_TIMEOUT.min(deadline.saturating_duration_since(tokio::time::Instant::now()));
-            let request = self.core.identity.request(request, time);
-            let rpc = |channel| async move { BrokerAdminClient::new(channel).list_clients(request).await };
-            let response = self.core.rpc(address, time, rpc).await;
-            let response = response.map_err(|error| rpc_error(error, address))?;
-            check(response.result.as_ref())?;
+            let response =
+                self.request_node(address, time, request, method!(BrokerAdminClient::list_clients));
+            let response = response.await?.checked()?;
             let more = response.more && !response.clients.is_empty();
             all.extend(response.clients);
             if !more {
@@ -92,8 +92,12 @@ impl Admin {
     }
 }
 
-/// A broker's own word of its connections counts; what another one was told, only where that broker does not answer.
-fn merge_by_client_id(reported: Vec<cluster::ConnectedClient>, silent: &[(String, AdminError)]) -> Vec<ConnectedClient> {
+/// Merges the brokers' reports. A second-hand report, which has no address, is used only if the client's own
+/// broker did not respond.
+fn merge_by_client_id(
+    reported: Vec<cluster::ConnectedClient>,
+    silent: &[(String, AdminError)],
+) -> Vec<ConnectedClient> {
     let mut found: BTreeMap<String, ConnectedClient> = BTreeMap::new();
     for client in reported {
         if client.address.is_empty() && !silent.iter().any(|(node, _)| *node == client.node) {
@@ -134,9 +138,8 @@ mod tests {
         }
     }
 
-    /// RB-52
     #[test]
-    fn a_client_is_shown_once_with_all_its_connections() {
+    fn connections_are_merged_by_client_id() {
         let all = || {
             vec![
                 reported("c", "b1", "10.0.0.9:1", 900),
@@ -150,9 +153,9 @@ mod tests {
         let connection = |node: &str, address: &str| (node.to_owned(), address.to_owned());
         assert_eq!(client.connections, [connection("b1", "10.0.0.9:1"), connection("b2", "10.0.0.9:2")]);
         assert_eq!(client.client.heard_ms_ago, 5);
-        let silent = [("b3".to_owned(), AdminError::Invalid("cut off".into()))];
+        let silent = [("b3".to_owned(), AdminError::Invalid("partitioned".into()))];
         let merged = merge_by_client_id(all(), &silent);
-        assert_eq!(merged.len(), 2, "b3 does not answer: what it told others of its clients is shown");
+        assert_eq!(merged.len(), 2, "b3 did not respond, so second-hand reports of its clients are used");
         assert_eq!(merged[1].connections, [connection("b3", "")]);
     }
 }

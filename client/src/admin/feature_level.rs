@@ -4,13 +4,14 @@ use mq_protocol::cluster::RaiseFeatureLevelRequest;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::feature_level::{LATEST, from_wire};
 use mq_protocol::v2::Code;
-use tonic::transport::Channel;
 
-use super::{MemberGroup, group_name};
-use crate::admin::{Admin, AdminError, BrokerGroupEntry, GroupView, MemberView, status_cause};
+use super::members::group_name;
+use super::request::status_cause;
+use super::{Admin, AdminError, BrokerGroupEntry, GroupView, MemberGroup, MemberView};
+use crate::core::method;
 
 impl MemberView {
-    /// The highest feature level this member supports; `None` if it did not respond.
+    /// Returns the highest feature level this member supports, or `None` if it did not respond.
     #[must_use]
     pub fn max_feature_level(&self) -> Option<u32> {
         self.status.as_ref().ok().map(|status| from_wire(status.max_feature_level))
@@ -18,7 +19,7 @@ impl MemberView {
 }
 
 impl GroupView {
-    /// The group's feature level; `None` if no member responded.
+    /// Returns the group's feature level, or `None` if no member responded.
     #[must_use]
     pub fn feature_level(&self) -> Option<u32> {
         self.members.iter().flat_map(|view| &view.status).map(|status| from_wire(status.feature_level)).max()
@@ -36,9 +37,9 @@ impl Admin {
         self.raise_groups(self.broker_groups().await?, level).await
     }
 
-    /// As [`Self::raise_feature_level`], for the name servers alone.
+    /// Like [`Self::raise_feature_level`], but raises only the name servers.
     pub async fn raise_name_server_feature_level(&self, level: Option<u32>) -> Result<u32, AdminError> {
-        self.member_addresses(&MemberGroup::Name).await?;
+        self.name_servers()?;
         self.raise_groups(Vec::new(), level).await
     }
 
@@ -73,16 +74,14 @@ impl Admin {
             return Err(AdminError::Refused(status_cause(Code::PreconditionFailed as i32, &text)));
         }
         for (group, _) in groups.iter().filter(|(_, view)| view.feature_level() < Some(level)) {
-            let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-                client.raise_feature_level(request).await
-            };
-            self.change_membership(group, RaiseFeatureLevelRequest { group: group_name(group), level }, rpc).await?;
+            let request = RaiseFeatureLevelRequest { group: group_name(group), level };
+            self.change_membership(group, request, method!(MemberAdminClient::raise_feature_level)).await?;
         }
         Ok(level)
     }
 }
 
-/// Why a group cannot be brought to `level`.
+/// Returns the reasons why a group cannot be raised to `level`.
 fn blockers(group: &GroupView, level: u32) -> Vec<String> {
     let name = &group.name;
     if let Some(current) = group.feature_level().filter(|current| *current > level) {

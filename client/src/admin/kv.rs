@@ -1,52 +1,58 @@
-//! Settings that the name servers keep: by namespace and key, each with the revision of its last change.
+//! The name servers' key-value store. Each entry carries the revision of its last change.
 //!
-//! A change whose outcome is unknown is never repeated here: meanwhile somebody else may have changed the key. Read it, and
-//! go on from its revision.
+//! A write with an unknown outcome is never retried, because another client may have changed the key since.
+//! The caller must read the key and continue from its revision.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
-use mq_protocol::cluster;
 use mq_protocol::cluster::kv_client::KvClient;
+use mq_protocol::cluster::{
+    ChangeKvResponse, DeleteKvRequest, GetKvRequest, KvEntry, ListKvRequest, PutKvRequest, WatchKvRequest,
+    WatchKvResponse,
+};
+use tonic::Request;
 use tonic::transport::Channel;
 
-use super::request::Judged;
-use super::{READ_TIMEOUT, Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
-use crate::core::RpcError;
+use super::request::{
+    AdminResponse, RetryDecision, check, missing_field, no_name_server, retry_if_unavailable, rpc_error,
+    status_cause,
+};
+use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
+use crate::core::{RpcError, RpcFuture, method};
 use crate::response::StatusClass;
 
-/// How a conditional change ended.
+/// The result of a conditional write.
 #[derive(Debug, Clone, PartialEq)]
 pub enum KvChange {
-    /// Done; the revision it made. A deletion of what was not there made none.
+    /// The write succeeded.
     Done {
-        /// False: nothing was there to delete.
+        /// `false` if the key to delete did not exist, in which case no revision was created.
         changed: bool,
-        /// Newest revision of all keys.
+        /// The latest revision of the store.
         revision: u64,
     },
-    /// The key has another revision than the expected one; nothing was done.
+    /// The key's revision differs from the expected one. Nothing was changed.
     Conflict {
-        /// What it holds; `None`: there is no such key.
-        current: Option<cluster::KvEntry>,
+        /// The current entry, or `None` if the key does not exist.
+        current: Option<KvEntry>,
     },
 }
 
-/// A listing, all of it at one revision.
+/// A consistent snapshot of entries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct KvListing {
-    /// The revision.
+    /// The revision of the snapshot.
     pub revision: u64,
-    /// In the order of namespace and key.
-    pub entries: Vec<cluster::KvEntry>,
+    /// The entries, ordered by namespace and key.
+    pub entries: Vec<KvEntry>,
 }
 
 impl Admin {
-    /// Puts a value; with `expected` only if that is the key's revision (0: only if there is no such key).
+    /// Sets a key. If `expected` is given, the key must have that revision; 0 means that it must not exist.
     ///
     /// # Errors
-    /// `Failed` with the words "outcome is unknown" if it may have been done.
+    /// [`AdminError::Failed`] with "outcome is unknown" in its message if the write may have been applied.
     pub async fn put_kv(
         &self,
         namespace: &str,
@@ -55,13 +61,11 @@ impl Admin {
         expected: Option<u64>,
     ) -> Result<KvChange, AdminError> {
         let (namespace, key) = (namespace.to_owned(), key.to_owned());
-        let request = cluster::PutKvRequest { namespace, key, value: value.into(), expected };
-        let put = |mut client: KvClient<Channel>, request| async move { client.put_kv(request).await };
-        self.change_kv(|client| put(client, self.core.identity.request(request.clone(), WRITE_TIMEOUT)))
-            .await
+        let request = PutKvRequest { namespace, key, value: value.into(), expected };
+        self.write_kv(request, method!(KvClient::put_kv)).await
     }
 
-    /// Deletes a key; with `expected` only if that is its revision.
+    /// Deletes a key. If `expected` is given, the key must have that revision.
     ///
     /// # Errors
     /// As for [`Admin::put_kv`].
@@ -71,23 +75,21 @@ impl Admin {
         key: &str,
         expected: Option<u64>,
     ) -> Result<KvChange, AdminError> {
-        let request =
-            cluster::DeleteKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), expected };
-        let delete = |mut client: KvClient<Channel>, request| async move { client.delete_kv(request).await };
-        self.change_kv(|client| delete(client, self.core.identity.request(request.clone(), WRITE_TIMEOUT)))
-            .await
+        let request = DeleteKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), expected };
+        self.write_kv(request, method!(KvClient::delete_kv)).await
     }
 
-    /// Asks one name server after the other, as long as it is certain that nothing was done.
-    async fn change_kv<R>(&self, rpc: impl Fn(KvClient<Channel>) -> R) -> Result<KvChange, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<cluster::ChangeKvResponse>, tonic::Status>>,
-    {
-        self.each_server(WRITE_TIMEOUT, rpc, |response: Result<cluster::ChangeKvResponse, _>, address| {
+    /// Tries each name server in turn, but only while the write is known not to have been applied.
+    async fn write_kv<Q: Clone, R: RpcFuture<ChangeKvResponse>>(
+        &self,
+        body: Q,
+        method: impl Fn(Channel, Request<Q>) -> R,
+    ) -> Result<KvChange, AdminError> {
+        self.retry_kv(WRITE_TIMEOUT, body, method, |response, address| {
             let response = match response {
                 Ok(response) => response,
                 Err(error @ RpcError::NoResponse(_)) => {
-                    return ControlFlow::Break(Err(unknown(&rpc_error(error, address))));
+                    return ControlFlow::Break(Err(unknown_outcome(&rpc_error(error, address))));
                 }
                 Err(error) => return ControlFlow::Continue(rpc_error(error, address)),
             };
@@ -101,46 +103,32 @@ impl Admin {
                     ControlFlow::Break(Ok(KvChange::Done { changed, revision: response.revision }))
                 }
                 (StatusClass::NotLeader | StatusClass::Busy, Err(error)) => ControlFlow::Continue(error),
-                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
+                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown_outcome(&error))),
                 (_, Err(error)) => ControlFlow::Break(Err(error)),
             }
         })
         .await
     }
 
-    fn kv_servers(&self) -> Result<Arc<Vec<String>>, AdminError> {
-        let servers = self.core.name_servers();
-        if servers.is_empty() {
-            return Err(AdminError::Invalid("this needs a name server's address".to_owned()));
-        }
-        Ok(servers)
-    }
-
-    /// What a key holds now, read behind everything that was confirmed before.
+    /// Returns the current entry of a key. The read is linearizable.
     ///
     /// # Errors
-    /// `NotFound` if there is no such key.
-    pub async fn get_kv(&self, namespace: &str, key: &str) -> Result<cluster::KvEntry, AdminError> {
-        let request =
-            cluster::GetKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), local: false };
-        let response = self
-            .ask_kv(|mut client| {
-                let request = self.core.identity.request(request.clone(), READ_TIMEOUT);
-                async move { Ok(client.get_kv(request).await?.map(|response| (response.result.clone(), response))) }
-            })
-            .await?;
-        response.entry.ok_or_else(|| AdminError::Failed(status_cause(0, "answer without an entry")))
+    /// [`AdminError::NotFound`] if the key does not exist.
+    pub async fn get_kv(&self, namespace: &str, key: &str) -> Result<KvEntry, AdminError> {
+        let request = GetKvRequest { namespace: namespace.to_owned(), key: key.to_owned(), local: false };
+        let response = self.read_kv(request, method!(KvClient::get_kv)).await?;
+        response.entry.ok_or_else(|| missing_field("entry"))
     }
 
-    /// All keys of a namespace (of all for an empty one), at one revision.
+    /// Lists the entries of a namespace, or of all namespaces if it is empty, at a single revision.
     ///
     /// # Errors
-    /// `NotFound` if so much was changed meanwhile that the revision of the first page is not kept any more.
+    /// [`AdminError::NotFound`] if the first page's revision is compacted before the last page is read.
     pub async fn list_kv(&self, namespace: &str) -> Result<KvListing, AdminError> {
         let mut listing = KvListing::default();
         loop {
             let last = listing.entries.last();
-            let request = cluster::ListKvRequest {
+            let request = ListKvRequest {
                 namespace: namespace.to_owned(),
                 after_namespace: last.map(|last| last.namespace.clone()).unwrap_or_default(),
                 after_key: last.map(|last| last.key.clone()).unwrap_or_default(),
@@ -148,12 +136,7 @@ impl Admin {
                 revision: listing.revision,
                 local: false,
             };
-            let page = self
-                .ask_kv(|mut client| {
-                    let request = self.core.identity.request(request.clone(), READ_TIMEOUT);
-                    async move { Ok(client.list_kv(request).await?.map(|page| (page.result.clone(), page))) }
-                })
-                .await?;
+            let page = self.read_kv(request, method!(KvClient::list_kv)).await?;
             listing.revision = page.revision;
             let more = page.more && !page.entries.is_empty();
             listing.entries.extend(page.entries);
@@ -163,67 +146,59 @@ impl Admin {
         }
     }
 
-    /// Follows the changes of a namespace (of all for an empty one) behind a revision, or from now on. When a name server
-    /// goes away, ask again with the last revision: no change is left out.
+    /// Streams the changes to a namespace, or to all namespaces if it is empty, starting after revision
+    /// `after` or from now. If the stream ends, resume from the last revision received; no change is missed.
     ///
     /// # Errors
-    /// No name server answers.
+    /// Fails if no name server responds.
     pub async fn watch_kv(
         &self,
         namespace: &str,
         prefix: &str,
         after: Option<u64>,
-    ) -> Result<tonic::Streaming<cluster::WatchKvResponse>, AdminError> {
-        let request =
-            cluster::WatchKvRequest { namespace: namespace.to_owned(), prefix: prefix.to_owned(), after };
-        let mut last = AdminError::Unavailable(status_cause(0, "no name server answers"));
-        for address in self.kv_servers()?.iter() {
+    ) -> Result<tonic::Streaming<WatchKvResponse>, AdminError> {
+        let request = WatchKvRequest { namespace: namespace.to_owned(), prefix: prefix.to_owned(), after };
+        let mut last_error = no_name_server();
+        for address in self.name_servers()?.iter() {
             let request = request.clone();
-            let made = |channel| async move { KvClient::new(channel).watch_kv(request).await };
-            match self.core.rpc(address, READ_TIMEOUT, made).await {
+            let watch = |channel| async move { KvClient::new(channel).watch_kv(request).await };
+            match self.core.rpc(address, READ_TIMEOUT, watch).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => last = rpc_error(error, address),
+                Err(error) => last_error = rpc_error(error, address),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    /// A question that any name server with contact to its leader answers, asked until the deadline.
-    async fn ask_kv<T, R>(&self, rpc: impl Fn(KvClient<Channel>) -> R) -> Result<T, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<(Option<cluster::AdminResult>, T)>, tonic::Status>>,
-    {
-        self.each_server(
-            READ_TIMEOUT,
-            rpc,
-            |response: Result<(Option<cluster::AdminResult>, T), _>, address| match response {
-                Ok((result, response)) => match check(result.as_ref()) {
-                    Ok(()) => ControlFlow::Break(Ok(response)),
-                    Err(error @ AdminError::Unavailable(_)) => ControlFlow::Continue(error),
-                    Err(error) => ControlFlow::Break(Err(error)),
-                },
-                Err(error) => ControlFlow::Continue(rpc_error(error, address)),
-            },
-        )
+    /// Retries a read until a name server that can reach its leader responds.
+    async fn read_kv<Q: Clone, T: AdminResponse, R: RpcFuture<T>>(
+        &self,
+        body: Q,
+        method: impl Fn(Channel, Request<Q>) -> R,
+    ) -> Result<T, AdminError> {
+        self.retry_kv(READ_TIMEOUT, body, method, |response, address| match response {
+            Err(error) => ControlFlow::Continue(rpc_error(error, address)),
+            response => retry_if_unavailable(response, address),
+        })
         .await
     }
 
-    /// Asks one name server after the other, again and again, until `judge` has a last word or the time is over.
-    async fn each_server<T, O, R>(
+    async fn retry_kv<Q: Clone, T, O, R: RpcFuture<T>>(
         &self,
         timeout: Duration,
-        rpc: impl Fn(KvClient<Channel>) -> R,
-        judge: impl Fn(Result<T, RpcError>, &str) -> Judged<O>,
-    ) -> Result<O, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let nobody = AdminError::Unavailable(status_cause(0, "no name server answers"));
-        let servers = async || Ok(self.kv_servers()?.to_vec());
-        self.each(nobody, servers, timeout, |channel, _| rpc(KvClient::new(channel)), judge).await
+        body: Q,
+        method: impl Fn(Channel, Request<Q>) -> R,
+        classify: impl Fn(Result<T, RpcError>, &str) -> RetryDecision<O>,
+    ) -> Result<O, AdminError> {
+        let servers = async || Ok(self.name_servers()?.to_vec());
+        let send = |channel, _| method(channel, self.core.identity.request(body.clone(), timeout));
+        self.retry(no_name_server(), servers, timeout, send, classify).await
     }
 }
 
-fn unknown(error: &AdminError) -> AdminError {
-    AdminError::Failed(status_cause(0, &format!("the outcome is unknown, read the key: {error}")))
+fn unknown_outcome(error: &AdminError) -> AdminError {
+    AdminError::Failed(status_cause(
+        0,
+        &format!("the outcome is unknown; read the key before retrying: {error}"),
+    ))
 }

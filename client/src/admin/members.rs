@@ -1,50 +1,51 @@
-//! Members of a broker group or of the name group: listed, added, promoted, removed, replaced, moved.
+//! Membership changes of broker groups and the name server group.
 //!
-//! Changes are decided by the group's leader and never repeated here after an unknown outcome: look at the list first.
-//! Replacing is a row of such steps, each on what the list says then, so that it can be broken off and called again.
-
-mod feature_level;
-mod forget;
-
+//! The leader applies each change. A change with an unknown outcome is not retried; the caller must list the
+//! members first. A replacement derives each step from the current member list, so it can be resumed.
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use mq_protocol::cluster;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
+use mq_protocol::cluster::registry_admin_client::RegistryAdminClient;
+use mq_protocol::cluster::{
+    AddMemberRequest, ForgetBrokerGroupRequest, GroupStatus, ListMembersRequest, MemberRequest,
+    MemberResponse, MemberStatus, UpdateMemberAddressRequest,
+};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
-use crate::core::RpcError;
+use super::request::{check, missing_field, no_name_server, retry_if_unavailable, rpc_error, status_cause};
+use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
+use crate::core::{RpcError, RpcFuture, method};
 use crate::response::{StatusClass, code};
 
-/// Pause between two looks while a member catches up.
+/// Polling interval while a member catches up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Which group is meant.
+/// Selects a Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberGroup {
-    /// A broker group; an empty name means the only one.
+    /// A broker group. An empty name selects the only one.
     Broker(String),
-    /// The group of the name servers.
+    /// The name server group.
     Name,
 }
 
-/// The replacement of a member.
+/// Parameters of [`Admin::replace_member`].
 #[derive(Debug, Clone)]
 pub struct Replacement {
-    /// Id of the member that goes.
+    /// Id of the member to remove.
     pub old: u64,
-    /// Name of the node that comes; it waits to be added.
+    /// Name of the new node, which must be running and waiting to join.
     pub node: String,
-    /// `host:port` of its Raft listener.
+    /// `host:port` of the new node's Raft listener.
     pub raft_address: String,
-    /// All of it may take this long.
+    /// Timeout of the whole replacement.
     pub within: Duration,
 }
 
-/// What the next step of a replacement is.
+/// The next step of a replacement.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Add,
@@ -56,9 +57,9 @@ enum Step {
 }
 
 impl Replacement {
-    /// The rule, without I/O. `voter`: the new one is to have a vote.
-    fn next_step(&self, group: &cluster::GroupStatus, voter: bool) -> Step {
-        let is_new = |member: &&cluster::MemberStatus| {
+    /// Derives the next step from the member list. `voter` is whether the new member must become a voter.
+    fn next_step(&self, group: &GroupStatus, voter: bool) -> Step {
+        let is_new = |member: &&MemberStatus| {
             member.node_id != self.old && member.node == self.node && member.raft_address == self.raft_address
         };
         let Some(new) = group.members.iter().find(is_new) else { return Step::Add };
@@ -76,39 +77,38 @@ impl Replacement {
     }
 }
 
-/// Entries that a learner may lack when it is proposed for a vote; the leader judges by its own limit.
+/// Maximum lag, in entries, at which a promotion is attempted. The leader enforces its own limit.
 const LAG_MAX: u64 = 64;
 
 impl Admin {
-    /// The group by its leader's word, else by that of whichever member answers; `leader_id` is then 0.
-    pub async fn members(&self, group: &MemberGroup) -> Result<cluster::GroupStatus, AdminError> {
-        let mut last = AdminError::Unavailable(status_cause(0, "no member answers"));
+    /// Returns the group's status from its leader, or else from another member with `leader_id` set to 0.
+    pub async fn members(&self, group: &MemberGroup) -> Result<GroupStatus, AdminError> {
+        let mut last_error = AdminError::Unavailable(status_cause(0, "no member responded"));
         let (mut addresses, deadline) = (self.member_addresses(group).await?, self.deadline()?);
-        let mut best: Option<cluster::GroupStatus> = None;
+        let mut best: Option<GroupStatus> = None;
         let mut next = 0;
         while next < addresses.len() && Instant::now() < deadline {
             let address = addresses[next].clone();
             next += 1;
-            let request = cluster::ListMembersRequest { group: group_name(group) };
-            let request = self.core.identity.request(request, super::READ_TIMEOUT);
-            let rpc = |channel| async move { MemberAdminClient::new(channel).list_members(request).await };
-            let response = self.core.rpc(&address, super::READ_TIMEOUT, rpc).await;
-            let response = match response.map_err(|error| rpc_error(error, &address)) {
+            let request = ListMembersRequest { group: group_name(group) };
+            let response =
+                self.request_node(&address, READ_TIMEOUT, request, method!(MemberAdminClient::list_members));
+            let response = match response.await {
                 Ok(response) => response,
                 Err(error) => {
-                    last = error;
+                    last_error = error;
                     continue;
                 }
             };
             let status = match (check(response.result.as_ref()), response.group) {
                 (Ok(()), Some(status)) => status,
-                (Ok(()), None) => return Err(AdminError::Failed(status_cause(0, "answer without a group"))),
+                (Ok(()), None) => return Err(missing_field("group")),
                 (Err(error), _) => {
-                    last = error;
+                    last_error = error;
                     continue;
                 }
             };
-            if super::status::leads(&status) {
+            if super::status::is_leader(&status) {
                 return Ok(status);
             }
             if !response.leader_address.is_empty() && !addresses.contains(&response.leader_address) {
@@ -118,11 +118,11 @@ impl Admin {
                 best = Some(status);
             }
         }
-        // The leader that a member remembers has not confirmed it.
-        best.map(|status| cluster::GroupStatus { leader_id: 0, ..status }).ok_or(last)
+        // The leader known to this member has not confirmed its leadership.
+        best.map(|status| GroupStatus { leader_id: 0, ..status }).ok_or(last_error)
     }
 
-    /// Adds a node that waits for it, as a learner; its id.
+    /// Adds a node that is waiting to join as a learner. Returns its id.
     pub async fn add_member(
         &self,
         group: &MemberGroup,
@@ -130,37 +130,29 @@ impl Admin {
         raft_address: &str,
     ) -> Result<u64, AdminError> {
         let (node, raft_address) = (node.to_owned(), raft_address.to_owned());
-        let request = cluster::AddMemberRequest { group: group_name(group), node, raft_address };
-        let rpc =
-            |mut client: MemberAdminClient<Channel>, request| async move { client.add_member(request).await };
-        self.change_membership(group, request, rpc).await
+        let request = AddMemberRequest { group: group_name(group), node, raft_address };
+        self.change_membership(group, request, method!(MemberAdminClient::add_member)).await
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to voter.
     pub async fn promote_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-            client.promote_member(request).await
-        };
-        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
+        self.change_membership(group, member_request(group, id), method!(MemberAdminClient::promote_member))
+            .await
     }
 
-    /// Takes a vote away.
+    /// Demotes a voter to learner.
     pub async fn demote_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-            client.demote_member(request).await
-        };
-        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
+        self.change_membership(group, member_request(group, id), method!(MemberAdminClient::demote_member))
+            .await
     }
 
-    /// Takes a member out.
+    /// Removes a member from its group.
     pub async fn remove_member(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-            client.remove_member(request).await
-        };
-        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
+        self.change_membership(group, member_request(group, id), method!(MemberAdminClient::remove_member))
+            .await
     }
 
-    /// A member is reached at another address from now on, where it must answer as itself.
+    /// Changes a member's Raft address. The same member must already be reachable at the new address.
     pub async fn update_member_address(
         &self,
         group: &MemberGroup,
@@ -168,19 +160,14 @@ impl Admin {
         raft_address: &str,
     ) -> Result<u64, AdminError> {
         let raft_address = raft_address.to_owned();
-        let request = cluster::UpdateMemberAddressRequest { group: group_name(group), id, raft_address };
-        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-            client.update_member_address(request).await
-        };
-        self.change_membership(group, request, rpc).await
+        let request = UpdateMemberAddressRequest { group: group_name(group), id, raft_address };
+        self.change_membership(group, request, method!(MemberAdminClient::update_member_address)).await
     }
 
-    /// Hands leadership to a member (0 = any that is current); who leads then.
+    /// Transfers leadership to member `id` (0 for any caught-up member). Returns the new leader's id.
     pub async fn transfer_leader(&self, group: &MemberGroup, id: u64) -> Result<u64, AdminError> {
-        let rpc = |mut client: MemberAdminClient<Channel>, request| async move {
-            client.transfer_leader(request).await
-        };
-        self.change_membership(group, cluster::MemberRequest { group: group_name(group), id }, rpc).await
+        self.change_membership(group, member_request(group, id), method!(MemberAdminClient::transfer_leader))
+            .await
     }
 
     /// Lets a member vote although it truncated log entries that it may have acknowledged. If no reachable member has those
@@ -190,21 +177,20 @@ impl Admin {
         let Some(member) = members.iter().find(|member| member.node_id == id) else {
             return Err(AdminError::NotFound(status_cause(0, &format!("node {id} is not a member"))));
         };
-        let request = cluster::MemberRequest { group: group_name(group), id };
-        let request = self.core.identity.request(request, WRITE_TIMEOUT);
-        let rpc = |channel| async move { MemberAdminClient::new(channel).accept_data_loss(request).await };
-        let response = self.core.rpc(&member.api_address, WRITE_TIMEOUT, rpc).await;
-        match check(response.map_err(|error| rpc_error(error, &member.api_address))?.result.as_ref()) {
+        let accept = method!(MemberAdminClient::accept_data_loss);
+        let response =
+            self.request_node(&member.api_address, WRITE_TIMEOUT, member_request(group, id), accept).await?;
+        match check(response.result.as_ref()) {
             Err(AdminError::Failed(cause)) => Err(AdminError::Refused(cause)),
             result => result,
         }
     }
 
-    /// Replaces a member: adds the new node, waits until it has the log, gives it the vote that the old one had, takes the
-    /// old one out. Goes on where an earlier call stopped. The new member's id.
+    /// Replaces a member: adds the new node, waits for it to catch up, promotes it if the old member is a
+    /// voter, and removes the old member. Resumes an interrupted replacement. Returns the new member's id.
     ///
     /// # Errors
-    /// The first step that is refused for good, or whatever held it up when the time was over.
+    /// Returns the first non-retryable error, or the last error at the timeout.
     pub async fn replace_member(
         &self,
         group: &MemberGroup,
@@ -223,33 +209,35 @@ impl Admin {
             let step = async {
                 let status = self.members(group).await?;
                 let known = status.members.iter().find(|member| member.node_id == old);
-                // Called again after the old one had gone: the vote is all that can be missing.
+                // If an earlier run already removed the old member, only the promotion can be missing.
                 let voter = *voter.get_or_insert(known.is_none_or(|old| old.voter));
                 let next = replacement.next_step(&status, voter);
                 match &next {
                     Step::Add if known.is_none() => {
-                        return Err(AdminError::NotFound(status_cause(0, &format!("node {old} is no member"))));
+                        return Err(AdminError::NotFound(status_cause(
+                            0,
+                            &format!("node {old} is not a member"),
+                        )));
                     }
                     Step::Add => {
                         let id = self.add_member(group, &replacement.node, &replacement.raft_address).await?;
-                        report(format!("{} is added as node {id}", replacement.node));
+                        report(format!("added {} as node {id}", replacement.node));
                     }
-                    Step::Wait { id, lag } => {
-                        let lag =
-                            lag.map_or_else(|| "everything".to_owned(), |n| format!("{n} entries"));
-                        report(format!("node {id} lacks {lag}"));
+                    Step::Wait { id, lag: None } => {
+                        report(format!("waiting for node {id} to start replicating"))
                     }
+                    Step::Wait { id, lag: Some(lag) } => report(format!("node {id} lags by {lag} entries")),
                     Step::Promote(id) => {
                         self.promote_member(group, *id).await?;
-                        report(format!("node {id} has a vote"));
+                        report(format!("promoted node {id} to voter"));
                     }
                     Step::TransferLeadership => {
                         let leader = self.transfer_leader(group, 0).await?;
-                        report(format!("node {leader} leads instead of node {old}"));
+                        report(format!("transferred leadership from node {old} to node {leader}"));
                     }
                     Step::Remove => {
                         self.remove_member(group, old).await?;
-                        report(format!("node {old} is removed"));
+                        report(format!("removed node {old}"));
                     }
                     Step::Done(_) => {}
                 }
@@ -259,7 +247,7 @@ impl Admin {
                 Ok(Step::Done(id)) => return Ok(id),
                 Ok(Step::Wait { .. }) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
                 Ok(Step::Wait { id, lag }) => {
-                    let text = format!("node {id} still lacks {} entries", lag.unwrap_or_default());
+                    let text = format!("node {id} still lags by {} entries", lag.unwrap_or_default());
                     return Err(AdminError::Unavailable(status_cause(0, &text)));
                 }
                 Ok(_) => {}
@@ -271,32 +259,35 @@ impl Admin {
         }
     }
 
-    /// Where the members answer administrators.
+    /// Deletes a broker group's registration and routes from the name servers. No messages are deleted, and a
+    /// running group registers again. Requires feature level 2 on the name servers.
+    pub async fn forget_broker_group(&self, broker_group: &str) -> Result<(), AdminError> {
+        let send = |channel, time| {
+            let request = ForgetBrokerGroupRequest { broker_group: broker_group.to_owned() };
+            let request = self.core.identity.request(request, time);
+            async move { RegistryAdminClient::new(channel).forget_broker_group(request).await }
+        };
+        let servers = async || Ok(self.name_servers()?.to_vec());
+        self.retry(no_name_server(), servers, WRITE_TIMEOUT, send, retry_if_unavailable).await.map(drop)
+    }
+
+    /// Returns the API addresses of a group's members.
     async fn member_addresses(&self, group: &MemberGroup) -> Result<Vec<String>, AdminError> {
         match group {
             MemberGroup::Broker(name) => self.api_addresses(name).await,
-            MemberGroup::Name => match self.core.name_servers() {
-                none if none.is_empty() => {
-                    Err(AdminError::Invalid("this needs a name server's address".to_owned()))
-                }
-                servers => Ok(servers.to_vec()),
-            },
+            MemberGroup::Name => Ok(self.name_servers()?.to_vec()),
         }
     }
 
-    /// A change by the leader: searched for until the deadline, as long as it is certain that nothing was done.
-    async fn change_membership<T, R>(
+    /// Sends a change to the leader, retrying only while it is known not to have been applied.
+    pub(super) async fn change_membership<Q: Clone, R: RpcFuture<MemberResponse>>(
         &self,
         group: &MemberGroup,
-        request: T,
-        rpc: impl Fn(MemberAdminClient<Channel>, tonic::Request<T>) -> R,
-    ) -> Result<u64, AdminError>
-    where
-        T: Clone,
-        R: Future<Output = Result<tonic::Response<cluster::MemberResponse>, tonic::Status>>,
-    {
-        let nobody = AdminError::Unavailable(status_cause(code::NOT_LEADER, "no member leads"));
-        // Whom a member has named as its leader is asked before all others.
+        request: Q,
+        method: impl Fn(Channel, tonic::Request<Q>) -> R,
+    ) -> Result<u64, AdminError> {
+        let no_leader = AdminError::Unavailable(status_cause(code::NOT_LEADER, "the group has no leader"));
+        // The most recent leader hint is tried first.
         let hint = Mutex::new(None::<String>);
         let addresses = async || {
             let mut addresses = self.member_addresses(group).await?;
@@ -306,20 +297,17 @@ impl Admin {
             }
             Ok(addresses)
         };
-        let made = |channel, time| {
-            let request = self.core.identity.request(request.clone(), time);
-            rpc(MemberAdminClient::new(channel), request)
-        };
-        let judge = |response: Result<cluster::MemberResponse, RpcError>, address: &str| {
+        let send = |channel, time| method(channel, self.core.identity.request(request.clone(), time));
+        let classify = |response: Result<MemberResponse, RpcError>, address: &str| {
             let response = match response {
                 Ok(response) => response,
                 Err(error @ RpcError::NoResponse(_)) => {
-                    return ControlFlow::Break(Err(unknown(&rpc_error(error, address))));
+                    return ControlFlow::Break(Err(unknown_outcome(&rpc_error(error, address))));
                 }
                 Err(error) => return ControlFlow::Continue(rpc_error(error, address)),
             };
-            let status_cause = response.result.as_ref().map_or(0, |result| result.code);
-            match (StatusClass::from_code(status_cause), check(response.result.as_ref())) {
+            let code = response.result.as_ref().map_or(0, |result| result.code);
+            match (StatusClass::from_code(code), check(response.result.as_ref())) {
                 (_, Ok(())) => ControlFlow::Break(Ok(response.id)),
                 (StatusClass::NotLeader, Err(error)) => {
                     let leader = Some(response.leader_address).filter(|leader| !leader.is_empty());
@@ -328,35 +316,42 @@ impl Admin {
                     }
                     ControlFlow::Continue(error)
                 }
-                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown(&error))),
-                // As the group is now, this is not done.
+                (StatusClass::Unknown, Err(error)) => ControlFlow::Break(Err(unknown_outcome(&error))),
+                // The change is not allowed in the group's current state.
                 (StatusClass::Rejected, Err(AdminError::Failed(cause))) => {
                     ControlFlow::Break(Err(AdminError::Refused(cause)))
                 }
                 (_, Err(error)) => ControlFlow::Break(Err(error)),
             }
         };
-        self.each(nobody, addresses, WRITE_TIMEOUT, made, judge).await
+        self.retry(no_leader, addresses, WRITE_TIMEOUT, send, classify).await
     }
 }
 
-fn group_name(group: &MemberGroup) -> String {
+fn member_request(group: &MemberGroup, id: u64) -> MemberRequest {
+    MemberRequest { group: group_name(group), id }
+}
+
+pub(super) fn group_name(group: &MemberGroup) -> String {
     match group {
         MemberGroup::Broker(name) => name.clone(),
         MemberGroup::Name => String::new(),
     }
 }
 
-fn unknown(error: &AdminError) -> AdminError {
-    AdminError::Unavailable(status_cause(50_400, &format!("the outcome is unknown, list the members: {error}")))
+fn unknown_outcome(error: &AdminError) -> AdminError {
+    AdminError::Unavailable(status_cause(
+        50_400,
+        &format!("the outcome is unknown; list the members before retrying: {error}"),
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn member(id: u64, node: &str, voter: bool, matched: Option<u64>) -> cluster::MemberStatus {
-        cluster::MemberStatus {
+    fn member(id: u64, node: &str, voter: bool, matched: Option<u64>) -> MemberStatus {
+        MemberStatus {
             node_id: id,
             node: node.into(),
             raft_address: format!("{node}:1"),
@@ -367,14 +362,14 @@ mod tests {
     }
 
     #[test]
-    fn each_step_of_a_replacement_follows_from_the_list() {
+    fn replacement_steps_follow_the_member_list() {
         let replacement = Replacement {
             old: 3,
             node: "b4".into(),
             raft_address: "b4:1".into(),
             within: Duration::from_secs(1),
         };
-        let mut group = cluster::GroupStatus {
+        let mut group = GroupStatus {
             leader_id: 1,
             last_index: 1000,
             members: vec![member(1, "b1", true, None), member(3, "b3", true, Some(9))],
@@ -383,7 +378,11 @@ mod tests {
         assert_eq!(replacement.next_step(&group, true), Step::Add);
         group.members.push(member(1007, "b4", false, None));
         assert_eq!(replacement.next_step(&group, true), Step::Wait { id: 1007, lag: None });
-        assert_eq!(replacement.next_step(&group, false), Step::Remove, "a learner for a learner");
+        assert_eq!(
+            replacement.next_step(&group, false),
+            Step::Remove,
+            "a learner is replaced without promotion"
+        );
         group.members[2].matched_index = Some(900);
         assert_eq!(replacement.next_step(&group, true), Step::Wait { id: 1007, lag: Some(100) });
         group.members[2].matched_index = Some(990);
@@ -394,8 +393,8 @@ mod tests {
         assert_eq!(replacement.next_step(&group, true), Step::TransferLeadership);
         group.members.remove(1);
         assert_eq!(replacement.next_step(&group, true), Step::Done(1007));
-        // The same node on a new disk: its old number has the same name and address.
-        let before_retry = Replacement { old: 1007, ..replacement };
-        assert_eq!(before_retry.next_step(&group, true), Step::Add);
+        // The same node with a new disk: its old id has the same name and address.
+        let reinstalled = Replacement { old: 1007, ..replacement };
+        assert_eq!(reinstalled.next_step(&group, true), Step::Add);
     }
 }

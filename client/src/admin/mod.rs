@@ -1,18 +1,15 @@
-//! Typed administration: topics, subscription groups, state of the groups, digests, leadership.
+//! Cluster administration: topics, consumer groups, status, verification, membership and key-value settings.
 //!
-//! Every node serves every call, so a call goes to whichever node answers. All changes here may be repeated without
-//! harm, and are, until the deadline.
+//! Unless documented otherwise, a request is idempotent and is retried on any member until the timeout.
 
-mod request;
 mod clients;
 mod digest;
+mod feature_level;
 mod kv;
 mod members;
+mod request;
 mod resources;
-mod queues;
 mod status;
-
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,12 +18,11 @@ use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::names;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use crate::client::{Client, timeout_in_range};
-use crate::core::{RpcError, Core};
+use crate::core::{Core, method};
 use crate::error::{Cause, ConfigError};
-use crate::response::StatusClass;
+use request::status_cause;
 
 pub use clients::{ConnectedClient, ConnectedClients};
 pub use digest::{Difference, DigestReport, MemberDigest, comparable};
@@ -34,28 +30,27 @@ pub use kv::{KvChange, KvListing};
 pub use members::{MemberGroup, Replacement};
 pub use status::{ClusterStatus, GroupView, MemberView};
 
-/// Time for one node's answer to a change.
+/// Timeout of a write, or of a read that may touch the disk, at one node.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for one node's answer to a question.
+/// Timeout of a metadata read at one node.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a call of [`Admin`] failed.
+/// A failed [`Admin`] request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AdminError {
-    /// The call is wrong as it was made; no change.
+    /// The request is invalid. Nothing was changed.
     #[error("{0}")]
     Invalid(String),
-    /// What is named does not exist.
+    /// The resource does not exist.
     #[error("not found: {0}")]
     NotFound(Cause),
-    /// Not allowed, or fenced by something newer.
-    #[error("refused: {0}")]
+    /// The request is not permitted, is unsafe in the current state, or was fenced by a newer change.
+    #[error("rejected: {0}")]
     Refused(Cause),
-    /// No node could answer in time: no connection, no leader, no majority. May be repeated.
+    /// No node could serve the request in time: no connection, leader or quorum. A retry may succeed.
     #[error("unavailable: {0}")]
     Unavailable(Cause),
-    /// Everything else.
+    /// Any other failure.
     #[error("failed: {0}")]
     Failed(Cause),
 }
@@ -72,22 +67,22 @@ impl From<ConfigError> for AdminError {
     }
 }
 
-/// A broker group as it was found: its members and who leads.
+/// The members and leader of a broker group.
 #[derive(Debug, Clone)]
 pub struct BrokerGroupEntry {
-    /// Its name.
+    /// Name of the group.
     pub name: String,
-    /// Id of its leader; 0 = not known.
+    /// Node id of the leader, or 0 if unknown.
     pub leader_id: u64,
-    /// Its term.
+    /// The Raft term.
     pub term: u64,
-    /// Its members in id order.
+    /// The members, ordered by id.
     pub members: Vec<cluster::MemberStatus>,
-    /// The name servers have not heard of it for too long.
+    /// Whether the group's registration with the name servers has timed out.
     pub lost: bool,
 }
 
-/// Administration of one cluster.
+/// A handle for administering a cluster, returned by [`Client::admin`].
 #[derive(Debug, Clone)]
 pub struct Admin {
     core: Arc<Core>,
@@ -99,7 +94,8 @@ impl Admin {
         Self { core: client.core, timeout: Duration::from_secs(5) }
     }
 
-    /// Sets how long a call may last, retries included: 1 ms to 24 h, 5 s by default. Checked by the calls.
+    /// Sets the timeout of an operation, including retries. Defaults to 5 s. Operations fail if it is outside
+    /// 1 ms to 24 h.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -111,7 +107,15 @@ impl Admin {
         Ok(Instant::now() + self.timeout)
     }
 
-    /// The broker groups of the cluster, ordered by name.
+    /// Returns the name server addresses, of which there is at least one.
+    fn name_servers(&self) -> Result<Arc<Vec<String>>, AdminError> {
+        let servers = self.core.name_servers();
+        if servers.is_empty() {
+            return Err(AdminError::Invalid("this operation requires a name server address".to_owned()));
+        }
+        Ok(servers)
+    }
+    /// Lists the broker groups, ordered by name.
     pub async fn broker_groups(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
         let mut groups = if self.core.name_servers().is_empty() {
             self.groups_by_brokers().await?
@@ -122,16 +126,16 @@ impl Admin {
         Ok(groups)
     }
 
-    /// The cluster name reported by each configured name server and broker that responds, as (address, name).
+    /// Returns the address and cluster name of each configured name server and broker that responds.
     /// Fails only if none responds.
     pub async fn cluster_names(&self) -> Result<Vec<(String, String)>, AdminError> {
         let name_servers = self.core.name_servers();
         let from_name_servers = futures::future::join_all(name_servers.iter().map(|address| async move {
-            let request = self.core.identity.request(cluster::GetClusterRequest {}, READ_TIMEOUT);
-            let rpc = |channel| async move { RegistryClient::new(channel).get_cluster(request).await };
+            let request = cluster::GetClusterRequest {};
             // The result code is not checked: a name server without a quorum still reports its cluster.
-            let response = self.core.rpc(address, READ_TIMEOUT, rpc).await;
-            Ok((address.clone(), response.map_err(|error| rpc_error(error, address))?.cluster))
+            let response =
+                self.request_node(address, READ_TIMEOUT, request, method!(RegistryClient::get_cluster));
+            Ok((address.clone(), response.await?.cluster))
         }));
         let from_brokers = futures::future::join_all(self.core.brokers.iter().map(|address| async move {
             Ok((address.clone(), self.broker_status(address, "").await?.cluster))
@@ -145,12 +149,8 @@ impl Admin {
     }
 
     async fn groups_by_name_servers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
-        let response = self.ask_name_server(|mut registry, core| async move {
-            let request = core.identity.request(cluster::GetClusterRequest {}, READ_TIMEOUT);
-            registry.get_cluster(request).await
-        });
-        let response = response.await?;
-        check(response.result.as_ref())?;
+        let request = cluster::GetClusterRequest {};
+        let response = self.request_name_server(request, method!(RegistryClient::get_cluster)).await?;
         self.core.update_name_servers(&response.name_servers);
         let entry = |group: cluster::BrokerGroupInfo| BrokerGroupEntry {
             name: group.broker_group,
@@ -165,100 +165,30 @@ impl Admin {
     async fn groups_by_brokers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
         let requests = self.core.brokers.iter().map(|address| self.broker_status(address, ""));
         let mut groups: Vec<BrokerGroupEntry> = Vec::new();
-        let mut last = None;
+        let mut last_error = None;
         for response in futures::future::join_all(requests).await {
             match response {
                 Ok(response) => response.groups.into_iter().for_each(|status| merge(&mut groups, status)),
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        match last {
+        match last_error {
             Some(error) if groups.is_empty() => Err(error),
             _ => Ok(groups),
         }
     }
 
-    /// State of the broker groups that one node hosts (`group` empty = all of them).
+    /// Returns one broker's status for `group`, or for all groups it hosts if `group` is empty.
     pub async fn broker_status(
         &self,
         api_address: &str,
         group: &str,
     ) -> Result<cluster::GetStatusResponse, AdminError> {
         let request = cluster::GetStatusRequest { group: group.to_owned() };
-        let request = self.core.identity.request(request, READ_TIMEOUT);
-        let rpc = |channel| async move { BrokerAdminClient::new(channel).get_status(request).await };
-        self.core
-            .rpc(api_address, READ_TIMEOUT, rpc)
-            .await
-            .map_err(|error| rpc_error(error, api_address))
+        self.request_node(api_address, READ_TIMEOUT, request, method!(BrokerAdminClient::get_status)).await
     }
 
-    /// A question that any name server answers.
-    async fn ask_name_server<T, R>(
-        &self,
-        ask: impl Fn(RegistryClient<Channel>, Arc<Core>) -> R,
-    ) -> Result<T, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let servers = self.core.name_servers();
-        let Some(first) = servers.first() else {
-            return Err(AdminError::Invalid("this needs a name server's address".to_owned()));
-        };
-        let ask = |address| {
-            self.core
-                .rpc(address, READ_TIMEOUT, |channel| ask(RegistryClient::new(channel), self.core.clone()))
-        };
-        self.core.first_success(&servers, ask).await.map_err(|error| rpc_error(error, first))
-    }
-
-    async fn change<R>(
-        &self,
-        group: &str,
-        rpc: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
-    ) -> Result<bool, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<cluster::AdminResult>, tonic::Status>>,
-    {
-        let result = self
-            .ask_group(group, |broker, core| {
-                let rpc = rpc(broker, core);
-                async move { Ok(rpc.await?.map(|result| (Some(result.clone()), result))) }
-            })
-            .await?;
-        Ok(result.changed)
-    }
-
-    /// A call to a broker group: its leader first, then the others, again and again until one answers for good.
-    async fn ask_group<T, R>(
-        &self,
-        group: &str,
-        rpc: impl Fn(BrokerAdminClient<Channel>, Arc<Core>) -> R,
-    ) -> Result<T, AdminError>
-    where
-        R: Future<Output = Result<tonic::Response<(Option<cluster::AdminResult>, T)>, tonic::Status>>,
-    {
-        let nobody = AdminError::Unavailable(Cause::NoLeader { broker_group: group.to_owned() });
-        self.each(
-            nobody,
-            async || self.api_addresses(group).await,
-            WRITE_TIMEOUT,
-            |channel, _| rpc(BrokerAdminClient::new(channel), self.core.clone()),
-            |response: Result<(Option<cluster::AdminResult>, T), RpcError>, address| {
-                let outcome = match response {
-                    Ok((result, response)) => check(result.as_ref()).map(|()| response),
-                    Err(error) => Err(rpc_error(error, address)),
-                };
-                match outcome {
-                    Err(error @ AdminError::Unavailable(_)) => ControlFlow::Continue(error),
-                    outcome => ControlFlow::Break(outcome),
-                }
-            },
-        )
-        .await
-    }
-
-    /// Where the members of a group answer administrators, the leader first. An empty name means the only group.
+    /// Returns a broker group's API addresses, leader first. An empty name selects the only group.
     async fn api_addresses(&self, group: &str) -> Result<Vec<String>, AdminError> {
         let groups = self.broker_groups().await?;
         let found: Vec<_> = groups.iter().filter(|entry| group.is_empty() || entry.name == group).collect();
@@ -271,7 +201,7 @@ impl Admin {
             several => {
                 let names: Vec<_> = several.iter().map(|entry| entry.name.as_str()).collect();
                 let text = format!(
-                    "several broker groups: name one of {} (mqadmin: --brokerName)",
+                    "the cluster has several broker groups; specify one of {} (mqadmin: --brokerName)",
                     names.join(", ")
                 );
                 return Err(AdminError::Invalid(text));
@@ -284,7 +214,7 @@ impl Admin {
     }
 }
 
-/// Takes over what one node says of a group, if it is newer.
+/// Adds one node's view of a group, or replaces an older view.
 fn merge(groups: &mut Vec<BrokerGroupEntry>, status: cluster::GroupStatus) {
     let entry = BrokerGroupEntry {
         name: status.group,
@@ -299,56 +229,5 @@ fn merge(groups: &mut Vec<BrokerGroupEntry>, status: cluster::GroupStatus) {
         }
         Some(_) => {}
         None => groups.push(entry),
-    }
-}
-
-fn status_cause(code: i32, message: &str) -> Cause {
-    Cause::Status { code, message: message.to_owned(), reason: None }
-}
-
-fn is_said(error: &AdminError) -> bool {
-    matches!(error, AdminError::Unavailable(Cause::Status { .. }))
-}
-
-fn rpc_error(error: RpcError, address: &str) -> AdminError {
-    match error {
-        RpcError::Unimplemented => AdminError::Failed(RpcError::Unimplemented.cause(address)),
-        error => AdminError::Unavailable(error.cause(address)),
-    }
-}
-
-/// Sorts an answer's code by what the caller can do.
-fn check(result: Option<&cluster::AdminResult>) -> Result<(), AdminError> {
-    let Some(result) = result else { return Err(AdminError::Failed(status_cause(0, "answer without a result"))) };
-    let cause = status_cause(result.code, &result.message);
-    match (StatusClass::from_code(result.code), result.code) {
-        (StatusClass::Ok, _) => Ok(()),
-        (StatusClass::NotLeader | StatusClass::Busy | StatusClass::Unknown, _) => Err(AdminError::Unavailable(cause)),
-        (StatusClass::Rejected, 40_400..=40_499) => Err(AdminError::NotFound(cause)),
-        (StatusClass::Rejected, 40_100..=40_399) => Err(AdminError::Refused(cause)),
-        (StatusClass::Rejected, 40_000..=40_099) => Err(AdminError::Invalid(cause.to_string())),
-        (StatusClass::Rejected, _) => Err(AdminError::Failed(cause)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn result(code: i32) -> Result<(), AdminError> {
-        check(Some(&cluster::AdminResult { code, message: String::new(), changed: false }))
-    }
-
-    #[test]
-    fn codes_are_sorted_by_what_can_be_done() {
-        assert!(result(20_000).is_ok());
-        assert!(matches!(result(40_402), Err(AdminError::NotFound(_))));
-        assert!(matches!(result(40_300), Err(AdminError::Refused(_))));
-        assert!(matches!(result(40_002), Err(AdminError::Invalid(_))));
-        assert!(matches!(result(42_800), Err(AdminError::Failed(_))));
-        for code in [50_002, 42_900, 50_400, 50_001] {
-            assert!(matches!(result(code), Err(AdminError::Unavailable(_))), "{code}");
-        }
-        assert!(matches!(check(None), Err(AdminError::Failed(_))));
     }
 }

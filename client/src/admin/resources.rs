@@ -1,216 +1,211 @@
-//! Topics, subscription groups, routes, leadership.
+//! Topics, consumer groups, routes, messages and leadership of broker groups.
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
-use mq_protocol::{cluster, names};
+use mq_protocol::cluster::registry_client::RegistryClient;
+use mq_protocol::cluster::{
+    DeleteExpiredCommitLogRequest, DeleteExpiredCommitLogResponse, DeleteSubscriptionGroupRequest,
+    DeleteTopicRequest, FindMessagesRequest, FindMessagesResponse, GetConfigRequest, GetTopicRouteRequest,
+    ListGivenUpRequest, ListGivenUpResponse, ListSubscriptionGroupsRequest, ListTopicRoutesRequest,
+    ListTopicsRequest, PutSubscriptionGroupRequest, PutTopicRequest, QueueOffsetsRequest,
+    QueueOffsetsResponse, QueueReset, ReadQueueRequest, ReadQueueResponse, ResetOffsetRequest,
+    SubscriptionGroupInfo, TopicInfo, TopicRoute, TransferLeadershipRequest,
+};
+use mq_protocol::names;
 
-use super::{READ_TIMEOUT, Admin, AdminError, WRITE_TIMEOUT, check, status_cause, rpc_error};
+use super::request::{AdminResponse, missing_field};
+use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
+use crate::core::method;
 
-/// Routes per answer of a name server.
-const PAGE: u32 = 1_000;
+/// Routes requested per page.
+const PAGE_SIZE: u32 = 1_000;
 
 impl Admin {
-    /// Creates a topic or changes what is named of it. True when something changed.
-    pub async fn put_topic(&self, request: cluster::PutTopicRequest) -> Result<bool, AdminError> {
+    /// Creates a topic, or updates the fields set in `request`. Returns whether anything changed.
+    pub async fn put_topic(&self, request: PutTopicRequest) -> Result<bool, AdminError> {
         names::topic(&request.name)?;
-        let group = request.group.clone();
-        self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move { broker.put_topic(request).await }
-        })
-        .await
+        Ok(self.request_group(&request.group, &request, method!(BrokerAdminClient::put_topic)).await?.changed)
     }
 
-    /// Deletes a topic of one broker group.
-    pub async fn delete_topic(&self, request: cluster::DeleteTopicRequest) -> Result<bool, AdminError> {
-        let group = request.group.clone();
-        self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move { broker.delete_topic(request).await }
-        })
-        .await
+    /// Deletes a topic from one broker group. Returns whether anything changed.
+    pub async fn delete_topic(&self, request: DeleteTopicRequest) -> Result<bool, AdminError> {
+        Ok(self
+            .request_group(&request.group, &request, method!(BrokerAdminClient::delete_topic))
+            .await?
+            .changed)
     }
 
-    /// Topics of one broker group.
-    pub async fn topics(
-        &self,
-        group: &str,
-        with_queues: bool,
-    ) -> Result<Vec<cluster::TopicInfo>, AdminError> {
-        let request = cluster::ListTopicsRequest { group: group.to_owned(), with_queues };
-        let response = self
-            .ask_group(group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-                async move {
-                    let response = broker.list_topics(request).await?;
-                    Ok(response.map(|response| (response.result.clone(), response)))
-                }
-            })
-            .await?;
-        Ok(response.topics)
+    /// Lists the topics of one broker group, optionally with the offsets of their queues.
+    pub async fn topics(&self, group: &str, with_queues: bool) -> Result<Vec<TopicInfo>, AdminError> {
+        let request = ListTopicsRequest { group: group.to_owned(), with_queues };
+        Ok(self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await?.topics)
     }
 
-    /// Creates a subscription group or changes what is named of it. True when something changed.
+    /// Creates a consumer group, or updates the fields set in `request`. Returns whether anything changed.
     pub async fn put_subscription_group(
         &self,
-        request: cluster::PutSubscriptionGroupRequest,
+        request: PutSubscriptionGroupRequest,
     ) -> Result<bool, AdminError> {
         names::group(&request.name)?;
-        let group = request.group.clone();
-        self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move { broker.put_subscription_group(request).await }
-        })
-        .await
+        Ok(self
+            .request_group(&request.group, &request, method!(BrokerAdminClient::put_subscription_group))
+            .await?
+            .changed)
     }
 
-    /// Deletes a subscription group of one broker group.
+    /// Deletes a consumer group from one broker group. Returns whether anything changed.
     pub async fn delete_subscription_group(
         &self,
-        request: cluster::DeleteSubscriptionGroupRequest,
+        request: DeleteSubscriptionGroupRequest,
     ) -> Result<bool, AdminError> {
-        let group = request.group.clone();
-        self.change(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move { broker.delete_subscription_group(request).await }
-        })
-        .await
+        Ok(self
+            .request_group(&request.group, &request, method!(BrokerAdminClient::delete_subscription_group))
+            .await?
+            .changed)
     }
 
-    /// Subscription groups of one broker group.
-    pub async fn subscription_groups(
-        &self,
-        group: &str,
-    ) -> Result<Vec<cluster::SubscriptionGroupInfo>, AdminError> {
-        let request =
-            cluster::ListSubscriptionGroupsRequest { group: group.to_owned(), ..Default::default() };
-        let response = self
-            .ask_group(group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-                async move {
-                    let response = broker.list_subscription_groups(request).await?;
-                    Ok(response.map(|response| (response.result.clone(), response)))
-                }
-            })
-            .await?;
-        Ok(response.groups)
+    /// Lists the consumer groups of one broker group.
+    pub async fn subscription_groups(&self, group: &str) -> Result<Vec<SubscriptionGroupInfo>, AdminError> {
+        let request = ListSubscriptionGroupsRequest { group: group.to_owned(), ..Default::default() };
+        Ok(self
+            .request_group(group, &request, method!(BrokerAdminClient::list_subscription_groups))
+            .await?
+            .groups)
     }
 
-    /// Gives up the files of a broker group's log that are old enough, whatever the hour.
+    /// Purges a broker group's expired CommitLog segments now, instead of at the scheduled hour.
     pub async fn delete_expired_commit_log(
         &self,
-        request: cluster::DeleteExpiredCommitLogRequest,
-    ) -> Result<cluster::DeleteExpiredCommitLogResponse, AdminError> {
-        let group = request.group.clone();
-        self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move {
-                let response = broker.delete_expired_commit_log(request).await?;
-                Ok(response.map(|response| (response.result.clone(), response)))
-            }
-        })
-        .await
+        request: DeleteExpiredCommitLogRequest,
+    ) -> Result<DeleteExpiredCommitLogResponse, AdminError> {
+        self.request_group(&request.group, &request, method!(BrokerAdminClient::delete_expired_commit_log))
+            .await
     }
 
-    /// Moves the positions of a subscription group in the queues of a topic.
-    pub async fn reset_offset(
+    /// Resets a consumer group's offsets in the queues of a topic.
+    pub async fn reset_offset(&self, request: ResetOffsetRequest) -> Result<Vec<QueueReset>, AdminError> {
+        Ok(self
+            .request_group(&request.group, &request, method!(BrokerAdminClient::reset_offset))
+            .await?
+            .queues)
+    }
+
+    /// Reads one queue, starting at an offset. The read is linearizable unless `request.local` is set, in which case
+    /// it returns the local state of whichever member responds.
+    pub async fn read_queue(&self, request: ReadQueueRequest) -> Result<ReadQueueResponse, AdminError> {
+        self.request_group(&request.group, &request, method!(BrokerAdminClient::read_queue)).await
+    }
+
+    /// Like [`Self::read_queue`], but reads one member's local state, without retrying. Sets `request.local`.
+    pub async fn read_queue_at(
         &self,
-        request: cluster::ResetOffsetRequest,
-    ) -> Result<Vec<cluster::QueueReset>, AdminError> {
-        let group = request.group.clone();
-        let response = self
-            .ask_group(&group, |mut broker, core| {
-                let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-                async move {
-                    let response = broker.reset_offset(request).await?;
-                    Ok(response.map(|response| (response.result.clone(), response)))
-                }
-            })
-            .await?;
-        Ok(response.queues)
+        api_address: &str,
+        request: ReadQueueRequest,
+    ) -> Result<ReadQueueResponse, AdminError> {
+        let request = ReadQueueRequest { local: true, ..request };
+        self.request_node(api_address, WRITE_TIMEOUT, request, method!(BrokerAdminClient::read_queue))
+            .await?
+            .checked()
     }
 
-    /// Transactions of a broker group that were given up, oldest first.
+    /// Returns the first and next offset of each queue of a topic in one broker group.
+    pub async fn queue_offsets(
+        &self,
+        request: QueueOffsetsRequest,
+    ) -> Result<QueueOffsetsResponse, AdminError> {
+        self.request_group(&request.group, &request, method!(BrokerAdminClient::queue_offsets)).await
+    }
+
+    /// Like [`Self::queue_offsets`], but reads one member's local state, without retrying. Sets `request.local`.
+    pub async fn queue_offsets_at(
+        &self,
+        api_address: &str,
+        request: QueueOffsetsRequest,
+    ) -> Result<QueueOffsetsResponse, AdminError> {
+        let request = QueueOffsetsRequest { local: true, ..request };
+        self.request_node(api_address, WRITE_TIMEOUT, request, method!(BrokerAdminClient::queue_offsets))
+            .await?
+            .checked()
+    }
+
+    /// Finds messages in a broker group by key, id or physical offset, newest first.
+    pub async fn find_messages(
+        &self,
+        request: FindMessagesRequest,
+    ) -> Result<FindMessagesResponse, AdminError> {
+        self.request_group(&request.group, &request, method!(BrokerAdminClient::find_messages)).await
+    }
+
+    /// Like [`Self::find_messages`], but reads one member's local state, without retrying. Sets `request.local`.
+    pub async fn find_messages_at(
+        &self,
+        api_address: &str,
+        request: FindMessagesRequest,
+    ) -> Result<FindMessagesResponse, AdminError> {
+        let request = FindMessagesRequest { local: true, ..request };
+        self.request_node(api_address, WRITE_TIMEOUT, request, method!(BrokerAdminClient::find_messages))
+            .await?
+            .checked()
+    }
+
+    /// Lists a broker group's transactions that expired without a commit or rollback, oldest first.
     pub async fn list_given_up(
         &self,
-        request: cluster::ListGivenUpRequest,
-    ) -> Result<cluster::ListGivenUpResponse, AdminError> {
-        let group = request.group.clone();
-        self.ask_group(&group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), READ_TIMEOUT);
-            async move {
-                let response = broker.list_given_up(request).await?;
-                Ok(response.map(|response| (response.result.clone(), response)))
-            }
-        })
-        .await
+        request: ListGivenUpRequest,
+    ) -> Result<ListGivenUpResponse, AdminError> {
+        let list = |channel, mut request: tonic::Request<_>| async move {
+            request.set_timeout(READ_TIMEOUT);
+            BrokerAdminClient::new(channel).list_given_up(request).await
+        };
+        self.request_group(&request.group, &request, list).await
     }
 
-    /// The settings of each broker that the cluster knows, as it uses them: (its name or address, TOML or why there is none).
+    /// Returns each broker's name and effective configuration as TOML, or its address and the error.
     pub async fn broker_configs(&self) -> Result<Vec<(String, Result<String, AdminError>)>, AdminError> {
-        let groups = self.broker_groups().await?;
-        let mut addresses: Vec<String> =
-            groups.into_iter().flat_map(|group| group.members).map(|member| member.api_address).collect();
-        addresses.sort_unstable();
-        addresses.dedup();
-        let mut all = Vec::with_capacity(addresses.len());
+        let members = self.broker_groups().await?.into_iter().flat_map(|group| group.members);
+        let addresses: std::collections::BTreeSet<_> = members.map(|member| member.api_address).collect();
+        let mut configs = Vec::with_capacity(addresses.len());
         for address in addresses {
-            let request = self.core.identity.request(cluster::GetConfigRequest {}, READ_TIMEOUT);
-            let requests = |channel| async move { BrokerAdminClient::new(channel).get_config(request).await };
-            match self.core.rpc(&address, READ_TIMEOUT, requests).await {
-                Ok(response) => all.push((response.node, Ok(response.toml))),
-                Err(error) => {
-                    let why = rpc_error(error, &address);
-                    all.push((address, Err(why)));
-                }
+            let request = GetConfigRequest {};
+            match self
+                .request_node(&address, READ_TIMEOUT, request, method!(BrokerAdminClient::get_config))
+                .await
+            {
+                Ok(response) => configs.push((response.node, Ok(response.toml))),
+                Err(error) => configs.push((address, Err(error))),
             }
         }
-        Ok(all)
+        Ok(configs)
     }
 
-    /// Hands leadership of a broker group to a member (0 = any that is current).
+    /// Transfers leadership of a broker group to `target`, or to any caught-up member if `target` is 0. Returns
+    /// whether the leader changed.
     pub async fn transfer_leadership(&self, group: &str, target: u64) -> Result<bool, AdminError> {
-        let request = cluster::TransferLeadershipRequest { group: group.to_owned(), target };
-        self.change(group, |mut broker, core| {
-            let request = core.identity.request(request.clone(), WRITE_TIMEOUT);
-            async move { broker.transfer_leadership(request).await }
-        })
-        .await
+        let request = TransferLeadershipRequest { group: group.to_owned(), target };
+        Ok(self
+            .request_group(group, &request, method!(BrokerAdminClient::transfer_leadership))
+            .await?
+            .changed)
     }
 
-    /// The route of a topic as the name servers know it.
-    pub async fn topic_route(&self, namespace: &str, name: &str) -> Result<cluster::TopicRoute, AdminError> {
-        let request = cluster::GetTopicRouteRequest {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            linearizable: false,
-        };
-        let response = self
-            .ask_name_server(|mut registry, core| {
-                let request = core.identity.request(request.clone(), READ_TIMEOUT);
-                async move { registry.get_topic_route(request).await }
-            })
-            .await?;
-        check(response.result.as_ref())?;
-        response.route.ok_or_else(|| AdminError::Failed(status_cause(0, "answer without a route")))
+    /// Returns a topic's route from the name servers.
+    pub async fn topic_route(&self, namespace: &str, name: &str) -> Result<TopicRoute, AdminError> {
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let request = GetTopicRouteRequest { namespace, name, linearizable: false };
+        let response = self.request_name_server(request, method!(RegistryClient::get_topic_route)).await?;
+        response.route.ok_or_else(|| missing_field("route"))
     }
 
-    /// All topic routes as the name servers know them.
-    pub async fn topic_routes(&self) -> Result<Vec<cluster::TopicRoute>, AdminError> {
-        let mut routes: Vec<cluster::TopicRoute> = Vec::new();
+    /// Returns all topic routes from the name servers.
+    pub async fn topic_routes(&self) -> Result<Vec<TopicRoute>, AdminError> {
+        let mut routes: Vec<TopicRoute> = Vec::new();
         loop {
             let last = routes.last().and_then(|route| route.topic.as_ref());
             let start_after =
                 last.map_or_else(String::new, |topic| format!("{}%{}", topic.namespace, topic.name));
-            let request = cluster::ListTopicRoutesRequest { start_after, limit: PAGE, changed_after: 0 };
-            let response = self
-                .ask_name_server(|mut registry, core| {
-                    let request = core.identity.request(request.clone(), READ_TIMEOUT);
-                    async move { registry.list_topic_routes(request).await }
-                })
-                .await?;
-            check(response.result.as_ref())?;
-            let more = response.more && !response.routes.is_empty();
-            routes.extend(response.routes);
+            let request = ListTopicRoutesRequest { start_after, limit: PAGE_SIZE, changed_after: 0 };
+            let page = self.request_name_server(request, method!(RegistryClient::list_topic_routes)).await?;
+            let more = page.more && !page.routes.is_empty();
+            routes.extend(page.routes);
             if !more {
                 return Ok(routes);
             }

@@ -1,6 +1,6 @@
-//! Acks and other calls that may be repeated without harm.
+//! Acks and changes of invisible duration, both of which are safe to retry.
 //!
-//! What always holds: a refusal is reported as one only when no attempt before it may have done the part.
+//! Invariant: an entry is reported as rejected only if no earlier attempt may have applied it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,27 +9,24 @@ use mq_protocol::v2;
 use tokio::time::Instant;
 
 use super::{Shared, leader_only_request};
-use crate::error::{AckError, Cause};
 use crate::broker_group::BrokerGroup;
+use crate::core::RpcFuture;
+use crate::error::{AckError, Cause};
+use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::message::MessageView;
 use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
-use crate::leader_request::{Attempt, MessagingClient, RetryPolicy, LeaderRequest};
 
-const RETRY_POLICY: RetryPolicy =
-    RetryPolicy { attempt: Duration::from_secs(3), probe_after: Duration::from_millis(300) };
-
-/// What a call does with a delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckKind {
-    /// Ends it. The handle of a delivery that was acked before is answered with OK.
+    /// Completes the delivery. A duplicate ack succeeds.
     Ack,
-    /// Changes its invisible time. A later attempt gets the handle that an earlier one made, until the message is handed
-    /// out again: then it finds the old one invalid.
+    /// Changes the invisible duration. A retry returns the handle created by the earlier attempt, until the
+    /// message is redelivered; then the old handle is reported as invalid.
     Change,
 }
 
 impl Shared {
-    /// Acks deliveries of one topic and broker group.
+    /// Acknowledges messages that share a topic and broker group.
     pub(super) async fn ack(&self, messages: &[&MessageView]) -> Vec<Result<(), AckError>> {
         let Some(first) = messages.first() else { return Vec::new() };
         let topic = first.resource().cloned().unwrap_or_default();
@@ -61,8 +58,8 @@ impl Shared {
         }
     }
 
-    /// A call that may be repeated without harm, until every part of its answer is final or the time is over.
-    pub(super) async fn settle<T, R>(
+    /// Retries a request until every entry has a final status or the timeout elapses.
+    pub(super) async fn settle<T, R: RpcFuture<T>>(
         &self,
         kind: AckKind,
         group: &Arc<BrokerGroup>,
@@ -70,10 +67,7 @@ impl Shared {
         entry_count: usize,
         rpc: impl Fn(MessagingClient, Duration) -> R,
         codes: impl Fn(&T) -> Vec<(i32, String)>,
-    ) -> Result<(T, Vec<Result<(), AckError>>), AckError>
-    where
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
+    ) -> Result<(T, Vec<Result<(), AckError>>), AckError> {
         if group.leader().is_none() && group.members().is_empty() {
             self.core.refresh_route(topic).await;
         }
@@ -82,7 +76,7 @@ impl Shared {
         let mut maybe_applied = vec![false; entry_count];
         let mut last_error = Cause::NoLeader { broker_group: group.name.clone() };
         while Instant::now() < deadline {
-            let response = match leader_request.attempt(deadline, RETRY_POLICY, &rpc).await {
+            let response = match leader_request.attempt(deadline, RetryPolicy::WRITE, &rpc).await {
                 Attempt::Response(response) => response,
                 Attempt::NotSent(cause) => {
                     leader_request.before_retry(deadline, &cause).await;
@@ -99,7 +93,7 @@ impl Shared {
             let metadata = ResponseMetadata::parse(response.metadata());
             let response = response.into_inner();
             let codes = codes(&response);
-            debug_assert_eq!(codes.len(), entry_count, "one code per part");
+            debug_assert_eq!(codes.len(), entry_count, "expected one code per entry");
             let unresolved = codes.iter().find(|(code, _)| !is_final(*code));
             let Some((unresolved_code, text)) = unresolved else {
                 let outcomes = codes.iter().zip(maybe_applied).map(|((code, text), maybe_applied)| {
@@ -108,7 +102,8 @@ impl Shared {
                 return Ok((response, outcomes.collect()));
             };
             for ((code, _), maybe_applied) in codes.iter().zip(&mut maybe_applied) {
-                *maybe_applied |= matches!(StatusClass::from_code(*code), StatusClass::Ok | StatusClass::Unknown);
+                *maybe_applied |=
+                    matches!(StatusClass::from_code(*code), StatusClass::Ok | StatusClass::Unknown);
             }
             last_error = cause(*unresolved_code, text, &metadata);
             let follow = StatusClass::from_code(*unresolved_code) == StatusClass::NotLeader;
@@ -124,7 +119,7 @@ fn is_final(code: i32) -> bool {
     matches!(StatusClass::from_code(code), StatusClass::Ok | StatusClass::Rejected)
 }
 
-/// What a final code says of a part that an attempt before may have done.
+/// Maps the final code of an entry to its result.
 fn outcome(kind: AckKind, code: i32, cause: Cause, maybe_applied: bool) -> Result<(), AckError> {
     match code {
         code::OK => Ok(()),
@@ -141,14 +136,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_counts_only_when_no_attempt_before_may_have_done_it() {
+    fn rejection_is_definite_only_if_no_earlier_attempt_may_have_applied() {
         let classify = |kind, code, maybe_applied| {
-            outcome(
-                kind,
-                code,
-                Cause::Status { code, message: String::new(), reason: None },
-                maybe_applied,
-            )
+            outcome(kind, code, Cause::Status { code, message: String::new(), reason: None }, maybe_applied)
         };
         for kind in [AckKind::Ack, AckKind::Change] {
             assert!(classify(kind, 20_000, true).is_ok());
@@ -159,9 +149,9 @@ mod tests {
         let changed = classify(AckKind::Change, 40_013, true);
         assert!(
             matches!(changed, Err(AckError::Unknown(_))),
-            "the attempt before may have replaced the handle"
+            "an earlier attempt may have replaced the handle"
         );
         let acked = classify(AckKind::Ack, 40_013, true);
-        assert!(matches!(acked, Err(AckError::Expired(_))), "an ack that was done is answered with OK");
+        assert!(matches!(acked, Err(AckError::Expired(_))), "a duplicate ack would have succeeded");
     }
 }

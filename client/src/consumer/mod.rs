@@ -1,10 +1,7 @@
-//! Receiving: a consumer of a subscription group that asks for messages and settles them itself.
-//!
-//! A message that is received and not acknowledged within its invisible time comes again, to any consumer of the
-//! group, with a higher delivery attempt.
+//! The simple consumer, which polls for messages and acknowledges them explicitly.
 
-mod receive;
 mod ack;
+mod receive;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,22 +13,22 @@ use tokio::time::Instant;
 use crate::client::{Client, in_range, millis, timeout_in_range};
 use crate::core::Core;
 use crate::error::{AckError, Cause, ConfigError, ReceiveError};
+use crate::leader_request::MessagingClient;
 use crate::message::{FilterExpression, MessageView};
 use crate::response::status_of;
-use crate::leader_request::MessagingClient;
-use receive::Receive;
 use ack::AckKind;
+use receive::Receive;
 
-/// Most messages of one receive.
+/// Maximum number of messages returned by one receive.
 pub const RECEIVE_BATCH_MAX: usize = 32;
-/// Longest invisible time that a broker can be set to allow; most allow less and say so.
+/// Upper bound of the brokers' configurable limit on the invisible duration. Brokers enforce their own limit.
 const INVISIBLE_MS_MAX: u64 = 7 * 86_400_000;
-/// A receive lasts at most this much longer than its wait.
+/// How long a receive may exceed its long-polling time.
 const RECEIVE_MARGIN: Duration = Duration::from_secs(3);
-/// With several topics or broker groups, one of them is waited for at most this long before the next one's turn.
+/// Maximum long-polling time per source when there are several topics or broker groups.
 const POLL_SLICE: Duration = Duration::from_millis(500);
 
-/// Settings of a [`SimpleConsumer`].
+/// Builder for a [`SimpleConsumer`].
 #[derive(Debug, Clone)]
 pub struct SimpleConsumerBuilder {
     client: Client,
@@ -41,7 +38,10 @@ pub struct SimpleConsumerBuilder {
     timeout: Duration,
 }
 
-/// Receives messages of a subscription group. Cheap to clone.
+/// Receives messages as a member of a consumer group. Cheap to clone.
+///
+/// A message that is not acknowledged within its invisible duration is redelivered to any consumer of the
+/// group, with a higher delivery attempt.
 #[derive(Debug, Clone)]
 pub struct SimpleConsumer {
     shared: Arc<Shared>,
@@ -67,28 +67,28 @@ impl SimpleConsumerBuilder {
         }
     }
 
-    /// Puts group and topics into a namespace.
+    /// Sets the namespace of the consumer group and its topics.
     #[must_use]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.namespace = namespace.into();
         self
     }
 
-    /// Subscribes a topic; several are received in turn.
+    /// Subscribes to a topic. Multiple topics are polled round-robin.
     #[must_use]
     pub fn subscribe(mut self, topic: impl Into<String>, filter: FilterExpression) -> Self {
         self.subscriptions.push((topic.into(), filter));
         self
     }
 
-    /// Sets how long an ack or a change may last, retries included; 10 s by default.
+    /// Sets the timeout of an ack or a change of invisible duration, including retries. Defaults to 10 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Checks the settings.
+    /// Validates the settings and builds the consumer.
     pub fn build(self) -> Result<SimpleConsumer, ConfigError> {
         names::namespace(&self.namespace)?;
         names::group(&self.group)?;
@@ -115,18 +115,18 @@ impl SimpleConsumerBuilder {
 }
 
 impl SimpleConsumer {
-    /// Waits up to `wait` for messages and returns at most `max` of them, none when there are none. Nobody else
-    /// gets them for the time `invisible`, counted by the broker.
+    /// Waits up to `wait` for messages and returns at most `max`, or an empty list if none arrive. The broker
+    /// hides them from other consumers for the `invisible` duration.
     ///
-    /// Lasts at most `wait` + 3 s. After an error, messages that were on their way come again later.
+    /// Returns within `wait` + 3 s. After an error, messages that were in transit are redelivered later.
     pub async fn receive(
         &self,
         max: usize,
         invisible: Duration,
         wait: Duration,
     ) -> Result<Vec<MessageView>, ReceiveError> {
-        in_range("messages of a receive", max as u64, 1, RECEIVE_BATCH_MAX as u64)?;
-        in_range("invisible time in ms", millis(invisible), 1, INVISIBLE_MS_MAX)?;
+        in_range("receive batch size", max as u64, 1, RECEIVE_BATCH_MAX as u64)?;
+        in_range("invisible duration in ms", millis(invisible), 1, INVISIBLE_MS_MAX)?;
         in_range("wait in ms", millis(wait), 0, 3_600_000)?;
         let shared = &self.shared;
         let poll_end = Instant::now() + wait;
@@ -156,13 +156,13 @@ impl SimpleConsumer {
         }
     }
 
-    /// Settles a delivery: the message does not come again.
+    /// Acknowledges a message, so that it is not delivered again.
     pub async fn ack(&self, message: &MessageView) -> Result<(), AckError> {
         let mut outcomes = self.ack_all(std::slice::from_ref(message)).await;
         outcomes.pop().unwrap_or(Err(AckError::Unknown(Cause::Closed)))
     }
 
-    /// Settles deliveries, with one request per topic and broker group. Outcomes are in the order of the messages.
+    /// Acknowledges messages, batched by topic and broker group. Returns one result per message, in order.
     pub async fn ack_all(&self, messages: &[MessageView]) -> Vec<Result<(), AckError>> {
         let mut outcomes = vec![Err(AckError::Unknown(Cause::Closed)); messages.len()];
         let mut requests: Vec<Vec<usize>> = Vec::new();
@@ -191,16 +191,16 @@ impl SimpleConsumer {
         outcomes
     }
 
-    /// Changes the invisible time of a delivery, counted from now; returns the message with its new handle.
+    /// Sets a delivery's invisible duration, measured from now. Returns it with its new receipt handle.
     ///
-    /// After [`AckError::Unknown`] the handle may have been replaced, and the new one is not known: the message then
-    /// comes again after the new invisible time.
+    /// After [`AckError::Unknown`], the handle may have been replaced by one that the client never received.
+    /// The message is then redelivered after the new duration.
     pub async fn change_invisible(
         &self,
         message: &MessageView,
         invisible: Duration,
     ) -> Result<MessageView, AckError> {
-        in_range("invisible time in ms", millis(invisible), 0, INVISIBLE_MS_MAX)?;
+        in_range("invisible duration in ms", millis(invisible), 0, INVISIBLE_MS_MAX)?;
         let shared = &self.shared;
         let topic = message.resource().cloned().unwrap_or_default();
         let body = v2::ChangeInvisibleDurationRequest {
@@ -218,13 +218,14 @@ impl SimpleConsumer {
             crate::identity::put(request.metadata_mut(), headers::CALL_KEY, &key);
             async move { client.change_invisible_duration(request).await }
         };
-        let codes = |response: &v2::ChangeInvisibleDurationResponse| vec![status_of(response.status.as_ref())];
+        let codes =
+            |response: &v2::ChangeInvisibleDurationResponse| vec![status_of(response.status.as_ref())];
         let (response, outcomes) = shared.settle(AckKind::Change, &group, &topic, 1, rpc, codes).await?;
         outcomes.into_iter().next().unwrap_or(Err(AckError::Unknown(Cause::Closed)))?;
         Ok(message.with_receipt_handle(response.receipt_handle))
     }
 
-    /// Tells the brokers that this consumer is gone. Deliveries that it holds stay invisible until their time ends.
+    /// Notifies the brokers that this consumer is leaving. Unacknowledged messages stay invisible as before.
     pub async fn close(&self) {
         let shared = &self.shared;
         let timeout = Duration::from_secs(1);
@@ -232,19 +233,17 @@ impl SimpleConsumer {
             let Ok(route) = shared.core.route(topic, Instant::now() + timeout).await else { continue };
             for leader in route.readable().filter_map(|group| group.leader()) {
                 let body = v2::NotifyClientTerminationRequest { group: Some(shared.group.clone()) };
-                let request = shared.core.identity.request(body, timeout);
-                let rpc = |channel| {
-                    let mut client = shared.core.messaging(channel);
-                    async move { client.notify_client_termination(request).await }
+                let notify = |channel, request| async move {
+                    shared.core.messaging(channel).notify_client_termination(request).await
                 };
-                // Soft state: without this word the broker forgets the client by time.
-                let _ = shared.core.rpc(&leader.address, timeout, rpc).await;
+                // Best effort: the broker also expires silent clients.
+                let _ = shared.core.unary(&leader.address, timeout, body, notify).await;
             }
         }
     }
 }
 
-/// A request that only the leader is to answer.
+/// Builds a request that followers must redirect instead of forwarding.
 fn leader_only_request<T>(core: &Core, body: T, time: Duration) -> tonic::Request<T> {
     let mut request = core.identity.request(body, time);
     crate::identity::put(request.metadata_mut(), headers::NO_FORWARD, "1");

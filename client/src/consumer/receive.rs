@@ -1,4 +1,4 @@
-//! One receive: where to ask, how long, and what the stream brought.
+//! Long-polls the leader of one broker group for messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::{Shared, leader_only_request, duration};
-use crate::error::{Cause, ReceiveError};
+use super::{Shared, duration, leader_only_request};
 use crate::broker_group::BrokerGroup;
+use crate::error::{Cause, ReceiveError};
+use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::message::{FilterExpression, MessageView};
 use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
-use crate::leader_request::{Attempt, MessagingClient, RetryPolicy, LeaderRequest};
 
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ struct Received {
 }
 
 impl Shared {
-    /// Every broker group of every subscribed topic.
+    /// Returns every readable broker group of every subscribed topic.
     pub(super) async fn sources(&self, deadline: Instant) -> Result<Vec<Source>, ReceiveError> {
         let mut sources = Vec::new();
         for (topic, filter) in &self.subscriptions {
@@ -44,7 +44,7 @@ impl Shared {
         }
         if sources.is_empty() {
             let topic = self.subscriptions.first().map_or("", |(topic, _)| &topic.name).to_owned();
-            let reason = "no queue of it can be read".to_owned();
+            let reason = "the topic has no readable queue".to_owned();
             return Err(ReceiveError::Refused(Cause::NoRoute { topic, reason }));
         }
         Ok(sources)
@@ -57,7 +57,7 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Vec<MessageView>, ReceiveError> {
         let mut leader_request = LeaderRequest::new(&self.core, receive.group, receive.topic);
-        let mut last = Cause::NoLeader { broker_group: receive.group.name.clone() };
+        let mut last_error = Cause::NoLeader { broker_group: receive.group.name.clone() };
         while Instant::now() < deadline {
             let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: PROBE_AFTER };
             let rpc = |client: MessagingClient, time: Duration| {
@@ -69,7 +69,7 @@ impl Shared {
                 Attempt::Response(response) => response,
                 Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
                     leader_request.before_retry(deadline, &cause).await;
-                    last = cause;
+                    last_error = cause;
                     continue;
                 }
             };
@@ -80,17 +80,17 @@ impl Shared {
                 let view = |message| MessageView::new(message, &receive.group.name);
                 return Ok(received.messages.into_iter().map(view).collect());
             }
-            last = cause(code, &text, &metadata);
+            last_error = cause(code, &text, &metadata);
             match StatusClass::from_code(code) {
                 StatusClass::Rejected => {
                     self.core.routes.forget(receive.topic);
-                    return Err(ReceiveError::Refused(last));
+                    return Err(ReceiveError::Refused(last_error));
                 }
                 StatusClass::NotLeader if leader_request.not_leader(metadata.leader.as_ref()) => {}
                 _ => leader_request.backoff(deadline).await,
             }
         }
-        Err(ReceiveError::Unavailable(last))
+        Err(ReceiveError::Unavailable(last_error))
     }
 
     fn receive_request(&self, receive: &Receive<'_>, poll: Duration) -> v2::ReceiveMessageRequest {
@@ -116,7 +116,7 @@ impl Shared {
     }
 }
 
-/// Reads a receive's stream to its end. What arrived before a break counts: those messages are delivered.
+/// Reads a response stream to its end. If the stream fails, messages that already arrived are still returned.
 async fn collect(
     mut client: MessagingClient,
     request: tonic::Request<v2::ReceiveMessageRequest>,

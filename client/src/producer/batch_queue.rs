@@ -1,4 +1,4 @@
-//! Messages of one topic on their way to one broker group: those that wait, and a few requests in flight.
+//! Queues and batches the messages of one topic for one broker group, limiting the requests in flight.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,34 +12,33 @@ use tokio::time::Instant;
 use super::sender::send_batch;
 use super::window::Window;
 use super::{SendReceipt, Shared};
-use crate::error::{Cause, NotStored, SendError};
 use crate::broker_group::BrokerGroup;
+use crate::error::{Cause, NotStored, SendError};
 
-/// Messages of one request.
+/// Maximum messages per request.
 const REQUEST_MESSAGES_MAX: usize = 256;
-/// Bytes of one request; a single longer message makes a request of its own.
+/// Maximum bytes per request. A larger message is sent alone.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
-/// Decides once whether the lane hands a message over or its sender has given up before.
+/// Resolves the race between the sender task sending a message and its caller timing out.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 
 impl Claim {
-    /// True for the first caller only.
+    /// Returns `true` for the first caller only.
     pub(crate) fn take(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
 }
 
-/// A message whose sender waits.
+/// A message whose caller is waiting for the result.
 #[derive(Debug)]
 pub(crate) struct PendingSend {
     pub(crate) wire: v2::Message,
     pub(crate) bytes: usize,
     pub(crate) deadline: Instant,
-    /// Hand-overs so far.
     pub(crate) attempts: u32,
-    /// A hand-over has ended without a certain answer: from then on it may be stored.
+    /// Set once any attempt ends with an unknown outcome.
     pub(crate) maybe_stored: bool,
     claim: Claim,
     reply: oneshot::Sender<Result<SendReceipt, SendError>>,
@@ -62,7 +61,7 @@ impl PendingSend {
         self.wire.system_properties.as_ref().map(|system| system.message_id.clone()).unwrap_or_default()
     }
 
-    /// Takes the message from its sender for good; false when the sender has given up or the time is over.
+    /// Claims the message for sending. Returns `false` if its deadline has passed or its caller timed out.
     pub(crate) fn take(&self, now: Instant) -> bool {
         self.deadline > now && self.claim.take()
     }
@@ -78,11 +77,11 @@ impl PendingSend {
             message_id: self.message_id(),
             attempts: self.attempts,
         };
-        // The sender may have stopped waiting.
+        // The caller may have stopped waiting.
         let _ = self.reply.send(Ok(receipt));
     }
 
-    /// Ends without a confirmation. Not stored is certain only when every hand-over was.
+    /// Fails the send. The error is `Unknown` if any attempt may have stored the message.
     pub(crate) fn fail(self, why: NotStored) {
         let message_id = self.message_id();
         let error = if self.maybe_stored {
@@ -144,7 +143,7 @@ impl BatchQueue {
         state.in_flight == 0 && state.pending.is_empty()
     }
 
-    /// Takes a message in. A free request slot starts to send at once.
+    /// Queues a message and starts a sender task if a request slot is free.
     pub(crate) fn push(self: &Arc<Self>, pending: PendingSend) {
         let mut state = self.state.lock();
         state.pending.push_back(pending);
@@ -153,11 +152,11 @@ impl BatchQueue {
         }
         state.in_flight += 1;
         drop(state);
-        let slot = Slot { batch_queue: Arc::clone(self), released: false };
+        let slot = Slot { queue: Arc::clone(self), released: false };
         crate::spawn("send", async move { slot.run().await });
     }
 
-    /// What could not be sent goes back to the front.
+    /// Returns unsent messages to the front, preserving their order.
     pub(crate) fn requeue(&self, rest: Vec<PendingSend>) {
         let mut state = self.state.lock();
         for pending in rest.into_iter().rev() {
@@ -165,7 +164,7 @@ impl BatchQueue {
         }
     }
 
-    /// The next request's messages; `None` gives the slot up.
+    /// Takes the next batch. Releases the caller's request slot and returns `None` if the queue is empty.
     fn next_request(&self) -> Option<Vec<PendingSend>> {
         let mut state = self.state.lock();
         let mut request = Vec::new();
@@ -187,18 +186,18 @@ impl BatchQueue {
     }
 }
 
-/// One request slot of a lane while it is in use.
+/// An occupied request slot, released on drop.
 struct Slot {
-    batch_queue: Arc<BatchQueue>,
+    queue: Arc<BatchQueue>,
     released: bool,
 }
 
 impl Slot {
     async fn run(mut self) {
-        while let Some(request) = self.batch_queue.next_request() {
-            // The producer is gone only when nobody waits for these messages any more.
-            if let Some(producer) = self.batch_queue.producer.upgrade() {
-                send_batch(&producer, &self.batch_queue, request).await;
+        while let Some(request) = self.queue.next_request() {
+            // The producer is dropped only after all callers have stopped waiting.
+            if let Some(producer) = self.queue.producer.upgrade() {
+                send_batch(&producer, &self.queue, request).await;
             }
         }
         self.released = true;
@@ -208,7 +207,7 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         if !self.released {
-            self.batch_queue.state.lock().in_flight -= 1;
+            self.queue.state.lock().in_flight -= 1;
         }
     }
 }

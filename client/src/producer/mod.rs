@@ -1,19 +1,19 @@
-//! Sending: every message gets a number, so that it can be repeated after an unknown outcome and is stored once.
+//! The idempotent producer. Sequence numbers ensure that a retried message is stored only once.
 //!
 //! ```text
-//!  send ──> check ──> route: broker group ──> lane (group, topic): waiting messages
-//!                                               │ a request slot is free: take all, up to 256 KiB / 256 messages
-//!                                               v
-//!                            window (group): sequences first..first+n-1, floor = lowest outstanding
-//!                                               v
-//!                            pursuit (leader) ──> answer per message, or the same sequences again
+//!  send ──> validate ──> route ──> BatchQueue (per topic and broker group)
+//!                                      │ a request slot is free: take up to 256 messages or 256 KiB
+//!                                      v
+//!                        Window (per broker group): assign sequences
+//!                                      v
+//!                        LeaderRequest ──> result per message, or retry with the same sequences
 //! ```
 //!
-//! There is no timer: an idle producer sends a message at once, a busy one fills its next request meanwhile.
-//! Messages with a message group have a lane with one request slot: nothing later leaves before they have their outcomes.
+//! There is no linger timer: an idle producer sends immediately, and a busy one batches while it waits.
+//! Ordered messages use a queue with one request slot, so each batch waits for the previous one.
 
-mod sender;
 mod batch_queue;
+mod sender;
 mod window;
 
 use std::collections::HashMap;
@@ -27,35 +27,35 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
+use crate::broker_group::BrokerGroup;
 use crate::client::{Client, in_range, timeout_in_range};
 use crate::core::Core;
 use crate::error::{Cause, ConfigError, InvalidMessage, NotStored, SendError};
-use crate::broker_group::BrokerGroup;
 use crate::message::Message;
-use batch_queue::{BatchQueue, PendingSend, Claim};
+use batch_queue::{BatchQueue, Claim, PendingSend};
 use window::Window;
 
-/// Bytes of messages that wait or are on their way, per producer.
+/// Maximum bytes of queued and in-flight messages per producer.
 const BUFFER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Topics and broker groups of one producer that messages wait for at the same time.
+/// Number of batch queues or order locks at which idle ones are evicted.
 const BATCH_QUEUES_MAX: usize = 10_000;
-/// A task answers at its message's deadline; this much later something is wrong with the machine.
+/// How long past its deadline a send waits for the sender task, which is late only if the machine is stalled.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Where a confirmed message is.
+/// The location of an acknowledged message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SendReceipt {
-    /// Its topic.
+    /// The topic.
     pub topic: String,
-    /// The broker group that holds it.
+    /// The broker group that stores the message.
     pub broker_group: String,
-    /// Number of its queue, as this producer chose it from the topic's route.
+    /// The queue that the producer selected from the topic's route.
     pub queue: Option<u32>,
-    /// Its offset in the queue.
+    /// The queue offset.
     pub offset: u64,
-    /// Its id.
+    /// The message id.
     pub message_id: String,
-    /// How often it was handed over until the answer came; above 1 after a failover.
+    /// How many times the message was sent. Greater than 1 after a retry, for example during a failover.
     pub attempts: u32,
 }
 
@@ -65,7 +65,7 @@ pub struct Producer {
     shared: Arc<Shared>,
 }
 
-/// Settings of a [`Producer`].
+/// Builder for a [`Producer`].
 #[derive(Debug, Clone)]
 pub struct ProducerBuilder {
     client: Client,
@@ -85,17 +85,22 @@ pub(crate) struct Shared {
     requests_in_flight: usize,
     preserve_order: bool,
     buffer_permits: Arc<Semaphore>,
-    /// By topic. Held by a message with a message group until it is in its lane: waiting for room or a route changes no order.
+    /// One per topic. An ordered send holds it until it is queued, so waiting for buffer space or a route
+    /// cannot reorder messages.
     order_locks: Mutex<HashMap<(String, String), Arc<OrderLock>>>,
-    batch_queues: Mutex<HashMap<BatchQueueKey, Arc<BatchQueue>>>,
+    queues: Mutex<HashMap<BatchQueueKey, Arc<BatchQueue>>>,
     windows: Mutex<HashMap<String, Arc<Window>>>,
 }
 
-/// Given in the order in which it was asked for.
+/// Fair: granted in request order.
 type OrderLock = tokio::sync::Mutex<()>;
 
-/// Namespace, topic, broker group, and whether it keeps the order.
-type BatchQueueKey = (String, String, String, bool);
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct BatchQueueKey {
+    topic: v2::Resource,
+    broker_group: String,
+    ordered: bool,
+}
 
 impl ProducerBuilder {
     pub(crate) fn new(client: Client) -> Self {
@@ -109,28 +114,29 @@ impl ProducerBuilder {
         }
     }
 
-    /// Continues a producer under its id. Needs a higher [`epoch`](Self::epoch) than the one before.
+    /// Reuses the id of an earlier producer. Requires a higher [`epoch`](Self::epoch) than that producer had.
     #[must_use]
     pub fn id(mut self, id: u64) -> Self {
         self.id = Some(id);
         self
     }
 
-    /// Sets the epoch: a producer with an older one of the same id is refused from then on. 0 by default.
+    /// Sets the epoch, 0 by default. Producers with the same id and a lower epoch are fenced.
     #[must_use]
     pub fn epoch(mut self, epoch: u32) -> Self {
         self.epoch = epoch;
         self
     }
 
-    /// Sets how long a send may last, retries included; 10 s by default.
+    /// Sets the timeout of a send, including retries. Defaults to 10 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets how many requests of one topic may be on their way to a broker group; 4 by default. Of a FIFO topic it is one.
+    /// Sets the maximum number of concurrent requests per topic and broker group. Defaults to 4; FIFO
+    /// messages always use 1.
     #[must_use]
     pub fn requests_in_flight(mut self, count: usize) -> Self {
         self.requests_in_flight = count;
@@ -145,7 +151,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Checks the settings.
+    /// Validates the settings and builds the producer.
     pub fn build(self) -> Result<Producer, ConfigError> {
         timeout_in_range("send timeout in ms", self.timeout)?;
         in_range("requests in flight", self.requests_in_flight as u64, 1, 64)?;
@@ -161,7 +167,7 @@ impl ProducerBuilder {
                 preserve_order: self.preserve_order,
                 buffer_permits: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
                 order_locks: Mutex::default(),
-                batch_queues: Mutex::default(),
+                queues: Mutex::default(),
                 windows: Mutex::default(),
             }),
         })
@@ -169,21 +175,21 @@ impl ProducerBuilder {
 }
 
 impl Producer {
-    /// The id under which repeats of this producer are recognised.
+    /// Returns the producer id that brokers use to deduplicate retries.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.shared.id
     }
 
-    /// Sends a message and waits for the outcome, at most for the producer's timeout.
+    /// Sends a message and waits for the result, at most for the producer's timeout.
     ///
-    /// `Ok` means: on disk on a majority of the broker group, at that offset for ever. Dropping the future does
-    /// not take the message back.
+    /// `Ok` means that the message is on disk on a quorum of its broker group and its offset is final.
+    /// Dropping the future does not cancel the send.
     pub async fn send(&self, message: Message) -> Result<SendReceipt, SendError> {
         self.send_within(message, self.shared.timeout).await
     }
 
-    /// As [`send`](Self::send), with a time limit of its own: 1 ms to 24 h.
+    /// Like [`send`](Self::send), but with its own timeout of 1 ms to 24 h.
     pub async fn send_within(&self, message: Message, timeout: Duration) -> Result<SendReceipt, SendError> {
         message.check()?;
         timeout_in_range("send timeout in ms", timeout).map_err(InvalidMessage::from)?;
@@ -195,9 +201,12 @@ impl Producer {
 
         let message_group = message.message_group.as_deref();
         let ordered = shared.preserve_order || message_group.is_some();
-        // Unconstrained: it stands in line from the first poll on, whatever the task has done before.
+        // Bypass Tokio's cooperative budget, so that the first poll always joins the lock's wait queue.
         let order_lock = ordered.then(|| {
-            tokio::time::timeout_at(deadline, tokio::task::unconstrained(shared.order_lock(&message).lock_owned()))
+            tokio::time::timeout_at(
+                deadline,
+                tokio::task::unconstrained(shared.order_lock(&message).lock_owned()),
+            )
         });
         let order_lock = OptionFuture::from(order_lock).await.transpose();
         let order_lock =
@@ -210,30 +219,27 @@ impl Producer {
             Ok(Ok(permit)) => permit,
             Ok(Err(_)) => return Err(not_stored(NotStored::Unavailable(Cause::Closed))),
             Err(_) => {
-                let cause = Cause::Overloaded { what: "bytes waiting", limit: BUFFER_BYTES_MAX };
+                let cause = Cause::Overloaded { what: "send buffer", limit: BUFFER_BYTES_MAX };
                 return Err(not_stored(NotStored::Unavailable(cause)));
             }
         };
 
         let topic =
             v2::Resource { resource_namespace: message.namespace.clone(), name: message.topic.clone() };
-        let (group, queue) = shared.queue_for(&topic, message_group, deadline).await.map_err(&not_stored)?;
-        let batch_queue = shared.batch_queue(&topic, &group, ordered);
-        let wire = message.into_wire(
-            queue,
-            message_id.clone(),
-            &shared.core.identity.host,
-            shared.core.identity.now_ms(),
-        );
+        let (group, queue_id) =
+            shared.queue_for(&topic, message_group, deadline).await.map_err(&not_stored)?;
+        let queue = shared.batch_queue(&topic, &group, ordered);
+        let identity = &shared.core.identity;
+        let wire = message.into_wire(queue_id, message_id.clone(), &identity.host, identity.now_ms());
         let (reply, outcome) = oneshot::channel();
         let claim = Claim::default();
-        batch_queue.push(PendingSend::new(wire, bytes, deadline, claim.clone(), reply, permit));
+        queue.push(PendingSend::new(wire, bytes, deadline, claim.clone(), reply, permit));
         drop(order_lock);
         wait(outcome, claim, deadline, timeout, message_id).await
     }
 }
 
-/// Waits for the lane's answer; at the deadline it is decided whether the message can have left.
+/// Waits for a queued send. At the deadline, `claim` decides whether the message may have been sent.
 async fn wait(
     mut outcome: oneshot::Receiver<Result<SendReceipt, SendError>>,
     claim: Claim,
@@ -247,7 +253,7 @@ async fn wait(
         Err(_) => Cause::Deadline { after: timeout },
     };
     if claim.take() {
-        // Still in the lane, and nobody will take it out any more.
+        // The message is still queued and can no longer be sent.
         return Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id });
     }
     match tokio::time::timeout(GRACE, outcome).await {
@@ -272,23 +278,33 @@ impl Shared {
             return Ok((Arc::clone(group), queue));
         }
         self.core.routes.forget(topic);
-        let reason = "no queue of it takes messages".to_owned();
+        let reason = "the topic has no writable queue".to_owned();
         Err(NotStored::Refused(Cause::NoRoute { topic: topic.name.clone(), reason }))
     }
 
-    fn batch_queue(self: &Arc<Self>, topic: &v2::Resource, group: &Arc<BrokerGroup>, ordered: bool) -> Arc<BatchQueue> {
-        let key = (topic.resource_namespace.clone(), topic.name.clone(), group.name.clone(), ordered);
-        let mut batch_queues = self.batch_queues.lock();
-        if let Some(batch_queue) = batch_queues.get(&key) {
-            return Arc::clone(batch_queue);
+    fn batch_queue(
+        self: &Arc<Self>,
+        topic: &v2::Resource,
+        group: &Arc<BrokerGroup>,
+        ordered: bool,
+    ) -> Arc<BatchQueue> {
+        let key = BatchQueueKey { topic: topic.clone(), broker_group: group.name.clone(), ordered };
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&key) {
+            return Arc::clone(queue);
         }
-        if batch_queues.len() >= BATCH_QUEUES_MAX {
-            batch_queues.retain(|_, batch_queue| !batch_queue.is_idle());
+        if queues.len() >= BATCH_QUEUES_MAX {
+            queues.retain(|_, queue| !queue.is_idle());
         }
-        let batch_queue =
-            Arc::new(BatchQueue::new(self, topic.clone(), Arc::clone(group), self.window(&group.name), ordered));
-        batch_queues.insert(key, Arc::clone(&batch_queue));
-        batch_queue
+        let queue = Arc::new(BatchQueue::new(
+            self,
+            topic.clone(),
+            Arc::clone(group),
+            self.window(&group.name),
+            ordered,
+        ));
+        queues.insert(key, Arc::clone(&queue));
+        queue
     }
 
     fn order_lock(&self, message: &Message) -> Arc<OrderLock> {

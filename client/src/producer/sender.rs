@@ -1,8 +1,9 @@
-//! Hands messages over until each has its outcome.
+//! Sends a batch and retries until every message has a result.
 //!
-//! What always holds: a message keeps its sequence; it is repeated only under it and only to its broker group; its
-//! sequence holds the floor back until its outcome is final; it counts as not stored only when every hand-over
-//! ended with that certainty.
+//! Invariants:
+//! - A message keeps its sequence and its broker group across retries.
+//! - Its sequence pins the window's floor until its result is final.
+//! - It is reported as not stored only if every attempt definitely failed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,27 +16,25 @@ use tokio::time::Instant;
 use super::Shared;
 use super::batch_queue::{BatchQueue, PendingSend};
 use crate::error::{Cause, NotStored};
+use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::response::{ResponseMetadata, StatusClass, cause, code, is_message_error, status_of};
-use crate::leader_request::{Attempt, MessagingClient, RetryPolicy, LeaderRequest};
 
-const RETRY_POLICY: RetryPolicy =
-    RetryPolicy { attempt: Duration::from_secs(3), probe_after: Duration::from_millis(300) };
-/// Answers to a sequence that the server no longer knows or to a producer that was replaced: a repeat says the same.
+/// Reasons that rule out a retry: the broker has forgotten the sequence, or the producer is fenced.
 const FINAL_REASONS: [&str; 2] = [headers::REASON_BELOW_FLOOR, headers::REASON_OLDER_EPOCH];
 
-/// What to do before the next hand-over.
+/// The action before the next attempt.
 enum Next {
     Now,
     Backoff,
     Redirect(ResponseMetadata),
 }
 
-/// Sends a request's messages; those that the window has no room for go back to the lane.
-pub(crate) async fn send_batch(producer: &Arc<Shared>, batch_queue: &BatchQueue, request: Vec<PendingSend>) {
-    let (first, granted) = batch_queue.window.take(request.len()).await;
+/// Sends a batch. Messages that do not fit into the window return to the queue.
+pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, request: Vec<PendingSend>) {
+    let (first, granted) = queue.window.take(request.len()).await;
     let mut sender = BatchSender {
         producer,
-        batch_queue,
+        queue,
         outstanding: VecDeque::with_capacity(granted),
         abandoned: Vec::new(),
         request_max: usize::MAX,
@@ -47,18 +46,18 @@ pub(crate) async fn send_batch(producer: &Arc<Shared>, batch_queue: &BatchQueue,
 
 struct BatchSender<'a> {
     producer: &'a Arc<Shared>,
-    batch_queue: &'a BatchQueue,
-    /// By rising sequence.
+    queue: &'a BatchQueue,
+    /// In ascending sequence order.
     outstanding: VecDeque<(u64, PendingSend)>,
-    /// Sequences of an ordered lane that ended with an unknown outcome.
+    /// Sequences of an ordered queue that ended with an unknown outcome.
     abandoned: Vec<u64>,
-    /// Messages per request; 1 after a refusal that may concern one of several only.
+    /// Maximum messages per request. Drops to 1 after a rejection that may concern only one message.
     request_max: usize,
     last_error: Cause,
 }
 
 impl BatchSender<'_> {
-    /// Gives sequences to the messages whose senders still wait.
+    /// Assigns sequences to the messages whose callers are still waiting.
     fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>) {
         let now = Instant::now();
         let mut messages = request.into_iter();
@@ -69,14 +68,14 @@ impl BatchSender<'_> {
             }
         }
         for unused in self.outstanding.len()..granted {
-            self.batch_queue.window.settle(first + unused as u64);
+            self.queue.window.settle(first + unused as u64);
         }
-        self.batch_queue.requeue(messages.collect());
+        self.queue.requeue(messages.collect());
     }
 
     async fn run(mut self) {
         let core = &self.producer.core;
-        let mut leader_request = LeaderRequest::new(core, &self.batch_queue.group, &self.batch_queue.topic);
+        let mut leader_request = LeaderRequest::new(core, &self.queue.group, &self.queue.topic);
         loop {
             self.expire();
             while self.fence_abandoned().await {
@@ -92,10 +91,10 @@ impl BatchSender<'_> {
                 let mut request = core.identity.request(body, time);
                 crate::identity::put(request.metadata_mut(), headers::NO_FORWARD, "1");
                 crate::identity::put(request.metadata_mut(), headers::PRODUCER, &header.to_string());
-                crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.batch_queue.group.name);
+                crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.queue.group.name);
                 async move { client.send_message(request).await }
             };
-            match leader_request.attempt(deadline, RETRY_POLICY, rpc).await {
+            match leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await {
                 Attempt::Response(response) => {
                     count_attempt(&mut request);
                     let metadata = ResponseMetadata::parse(response.metadata());
@@ -129,12 +128,12 @@ impl BatchSender<'_> {
         ProducerNumbers {
             producer_id: self.producer.id,
             epoch: self.producer.epoch,
-            floor: self.batch_queue.window.floor(),
+            floor: self.queue.window.floor(),
             first_sequence,
         }
     }
 
-    /// The longest run of adjacent sequences from the front.
+    /// Takes the leading run of consecutive sequences.
     fn next_request(&mut self) -> Vec<(u64, PendingSend)> {
         let adjacent = self.outstanding.iter().zip(self.outstanding.iter().skip(1));
         let run = 1 + adjacent.take_while(|((one, _), (next, _))| one + 1 == *next).count();
@@ -142,7 +141,7 @@ impl BatchSender<'_> {
         self.outstanding.drain(..count).collect()
     }
 
-    /// Back to the front, in order.
+    /// Returns messages to the front, preserving their order.
     fn requeue(&mut self, request: Vec<(u64, PendingSend)>) {
         for entry in request.into_iter().rev() {
             self.outstanding.push_front(entry);
@@ -159,26 +158,27 @@ impl BatchSender<'_> {
         }
     }
 
-    /// What was given up may still be on its way. Later messages of an ordered lane leave with a floor above it, so that it is
-    /// stored before them or never. Whether there was one to wait for.
+    /// Waits for the floor to pass any abandoned sequences, and returns whether there were any. An abandoned
+    /// message may still be in flight; sending its successors with a higher floor ensures that it is stored
+    /// before them or never.
     async fn fence_abandoned(&mut self) -> bool {
         let next = self.outstanding.front().map_or(u64::MAX, |(sequence, _)| *sequence);
         let Some(last_error) = self.abandoned.extract_if(.., |sequence| *sequence < next).max() else {
             return false;
         };
-        self.batch_queue.window.wait_for_floor_above(last_error).await;
+        self.queue.window.wait_for_floor_above(last_error).await;
         true
     }
 
     fn fail(&mut self, sequence: u64, pending: PendingSend, reason: NotStored) {
-        if self.batch_queue.ordered && pending.maybe_stored {
+        if self.queue.ordered && pending.maybe_stored {
             self.abandoned.push(sequence);
         }
-        self.batch_queue.window.settle(sequence);
+        self.queue.window.settle(sequence);
         pending.fail(reason);
     }
 
-    /// Gives every message its part of the answer; what has no outcome yet is kept.
+    /// Completes the messages that have a final result and requeues the rest.
     fn apply_response(
         &mut self,
         request: Vec<(u64, PendingSend)>,
@@ -188,11 +188,11 @@ impl BatchSender<'_> {
         let (mut overall, mut text) = status_of(response.status.as_ref());
         let per_message = response.entries.len() == request.len();
         if !per_message && matches!(overall, code::OK | code::MULTIPLE_RESULTS) {
-            text = format!("answer for {} of {} messages", response.entries.len(), request.len());
+            text = format!("response has {} results for {} messages", response.entries.len(), request.len());
             overall = 0;
         }
         if !per_message && request.len() > 1 && is_message_error(overall) {
-            // One of them is refused, and it is not said which: each on its own.
+            // The response does not identify the invalid message, so retry them individually.
             self.request_max = 1;
             self.requeue(request);
             return Next::Now;
@@ -208,14 +208,14 @@ impl BatchSender<'_> {
             let cause = cause(code, &text, &metadata);
             match StatusClass::from_code(code) {
                 StatusClass::Ok => {
-                    self.batch_queue.window.settle(sequence);
+                    self.queue.window.settle(sequence);
                     let offset = entry.map_or(0, |entry| entry.offset);
-                    pending.complete(&self.batch_queue.group.name, offset);
+                    pending.complete(&self.queue.group.name, offset);
                     continue;
                 }
                 StatusClass::Rejected => {
                     if code == code::TOPIC_NOT_FOUND {
-                        self.producer.core.routes.forget(&self.batch_queue.topic);
+                        self.producer.core.routes.forget(&self.queue.topic);
                     }
                     self.fail(sequence, pending, NotStored::Refused(cause));
                     continue;

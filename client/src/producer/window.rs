@@ -1,19 +1,19 @@
-//! Sequences of one producer in one broker group: dense, and at most 1,024 of them between the lowest outstanding
-//! one (the floor) and the next.
+//! The sliding window of a producer's sequence numbers in one broker group. Sequences are contiguous, and at
+//! most 1,024 lie between the lowest outstanding one (the floor) and the next.
 //!
 //! ```text
 //!  settled ... settled | floor: outstanding | settled | outstanding | next
 //!                      |<------------- at most 1,024 -------------->|
 //! ```
 //!
-//! The server keeps the results from the floor up, so a sequence that may still be repeated must hold it back.
+//! The broker keeps results only from the floor up, so a sequence that may be retried must pin the floor.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Sequences from the floor up that the server keeps results of.
+/// Number of sequences, starting at the floor, whose results the broker keeps.
 pub(crate) const WINDOW: u64 = 1_024;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(crate) struct Window {
 #[derive(Debug)]
 struct State {
     floor: u64,
-    /// For each sequence from the floor up: settled.
+    /// Whether each sequence, starting at the floor, is settled.
     settled: VecDeque<bool>,
 }
 
@@ -36,7 +36,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Takes the next sequences, at least one and at most `wanted`: the first one and how many.
+    /// Allocates 1 to `wanted` sequences, waiting if the window is full. Returns the first and the count.
     pub(crate) async fn take(&self, wanted: usize) -> (u64, usize) {
         loop {
             let moved = self.moved.notified();
@@ -59,7 +59,7 @@ impl Window {
         Some((first, count))
     }
 
-    /// The outcome of a sequence is final: it will not be sent again.
+    /// Marks a sequence as final: it will not be sent again.
     pub(crate) fn settle(&self, sequence: u64) {
         let mut state = self.state.lock();
         let Some(index) = sequence.checked_sub(state.floor).and_then(|index| usize::try_from(index).ok())
@@ -81,7 +81,6 @@ impl Window {
         }
     }
 
-    /// Waits until the floor is above a sequence.
     pub(crate) async fn wait_for_floor_above(&self, sequence: u64) {
         loop {
             let moved = self.moved.notified();
@@ -92,7 +91,7 @@ impl Window {
         }
     }
 
-    /// The lowest sequence that is still outstanding; the next one when there is none.
+    /// Returns the lowest outstanding sequence, or the next one if none is outstanding.
     pub(crate) fn floor(&self) -> u64 {
         self.state.lock().floor
     }
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_window_opens_for_those_who_wait() {
+    async fn settling_wakes_waiters_on_a_full_window() {
         let window = Window::default();
         assert_eq!(window.take(1_024).await, (1, 1_024));
         let waiting = window.take(1);

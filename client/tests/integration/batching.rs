@@ -1,4 +1,4 @@
-//! Many sends at the same time share requests; each still has its own number and its own outcome.
+//! Concurrent sends are batched, but each keeps its own sequence and result.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ fn message(body: impl Into<String>) -> Message {
     Message::new(TOPIC, body.into())
 }
 
-/// Sends at the same time, in this order.
+/// Sends the bodies concurrently, starting them in order.
 async fn send_all(
     producer: &mq_client::Producer,
     bodies: impl IntoIterator<Item = String>,
@@ -17,7 +17,7 @@ async fn send_all(
     futures::future::join_all(bodies.into_iter().map(|body| producer.send(message(body)))).await
 }
 
-/// The first send is held and takes the only request slot; the others wait meanwhile and share the next request.
+/// Sends four messages. The first blocks the only request slot, so the other three form one batch.
 async fn send_one_then_batch(
     mock: &MockCluster,
     producer: &mq_client::Producer,
@@ -28,7 +28,7 @@ async fn send_one_then_batch(
         mock.wait_for_sends(1).await;
         let others = send_all(producer, bodies(4).into_iter().skip(1));
         tokio::pin!(others);
-        assert!(futures::poll!(&mut others).is_pending(), "all of them wait in the lane now");
+        assert!(futures::poll!(&mut others).is_pending(), "the messages should be queued");
         mock.release();
         others.await
     };
@@ -41,9 +41,9 @@ fn bodies(count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn waiting_messages_share_requests_and_keep_their_own_receipts() {
+async fn queued_messages_are_batched_with_individual_receipts() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(2).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(2).build().expect("valid settings");
     let outcomes = send_all(&producer, bodies(1_000)).await;
     let log = mock.log();
     assert_eq!(log.len(), 1_000);
@@ -54,41 +54,41 @@ async fn waiting_messages_share_requests_and_keep_their_own_receipts() {
     let sends = mock.sends();
     assert!(sends.len() < 60, "{} requests for 1,000 messages", sends.len());
     let mut uses = vec![0; 1_001];
-    for sends in &sends {
-        assert!(sends.bodies.len() <= 256);
-        assert!(sends.producer_header.floor <= sends.producer_header.first_sequence);
-        assert!(sends.sequences().end <= sends.producer_header.floor + 1_024);
-        sends.sequences().for_each(|sequence| uses[usize::try_from(sequence).expect("small")] += 1);
+    for send in &sends {
+        assert!(send.bodies.len() <= 256);
+        assert!(send.producer_header.floor <= send.producer_header.first_sequence);
+        assert!(send.sequences().end <= send.producer_header.floor + 1_024);
+        send.sequences().for_each(|sequence| uses[usize::try_from(sequence).expect("small")] += 1);
     }
-    assert!(uses[1..].iter().all(|times| *times == 1), "each sequence once, none left out");
+    assert!(uses[1..].iter().all(|times| *times == 1), "each sequence must be used exactly once");
 }
 
 #[tokio::test]
-async fn queues_take_turns_and_the_receipt_names_the_one_that_was_asked_for() {
+async fn queues_are_selected_round_robin_and_reported_in_receipts() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().build().expect("settings");
+    let producer = mock.client().producer().build().expect("valid settings");
     let mut queues = Vec::new();
     for body in bodies(8) {
         queues.push(producer.send(message(body)).await.expect("stored").queue.expect("chosen"));
     }
     assert_eq!(queues, [0, 1, 2, 3, 0, 1, 2, 3]);
-    let requested: Vec<_> = mock.sends().iter().flat_map(|sends| sends.queues.clone()).collect();
+    let requested: Vec<_> = mock.sends().iter().flat_map(|send| send.queues.clone()).collect();
     assert_eq!(requested, [0, 1, 2, 3, 0, 1, 2, 3]);
 }
 
 #[tokio::test]
-async fn big_bodies_do_not_share_more_than_a_request_holds() {
+async fn batches_respect_the_size_limit() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     let big: Vec<String> = (0..6).map(|i| format!("{i}{}", "x".repeat(100 * 1024))).collect();
     assert!(send_all(&producer, big).await.iter().all(Result::is_ok));
-    assert!(mock.sends().iter().all(|sends| sends.bodies.len() <= 2));
+    assert!(mock.sends().iter().all(|send| send.bodies.len() <= 2));
 }
 
 #[tokio::test]
-async fn the_floor_stays_at_what_is_still_outstanding() {
+async fn outstanding_sequence_pins_the_floor() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().build().expect("settings");
+    let producer = mock.client().producer().build().expect("valid settings");
     mock.script([Step::Block]);
     let slow = producer.send(message("slow"));
     let others = async {
@@ -102,27 +102,27 @@ async fn the_floor_stays_at_what_is_still_outstanding() {
     slow.expect("stored");
     producer.send(message("last")).await.expect("stored");
     let sends = mock.sends();
-    assert!(sends[..6].iter().all(|sends| sends.producer_header.floor == 1), "sequence 1 was outstanding");
+    assert!(sends[..6].iter().all(|send| send.producer_header.floor == 1), "sequence 1 was outstanding");
     assert_eq!(sends[6].producer_header.floor, 7);
 }
 
 #[tokio::test]
 async fn no_more_than_1024_sequences_are_outstanding() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(16).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(16).build().expect("valid settings");
     // The first request hangs until the others have used up the window.
     mock.script([Step::Slow(Duration::from_millis(300))]);
     let outcomes = send_all(&producer, bodies(3_000)).await;
     assert!(outcomes.iter().all(Result::is_ok));
-    for sends in mock.sends() {
-        assert!(sends.sequences().end <= sends.producer_header.floor + 1_024, "{:?}", sends.producer_header);
+    for send in mock.sends() {
+        assert!(send.sequences().end <= send.producer_header.floor + 1_024, "{:?}", send.producer_header);
     }
 }
 
 #[tokio::test]
-async fn one_refused_message_does_not_take_its_neighbours_along() {
+async fn rejected_message_does_not_fail_its_batch() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectSecond(43_101)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     let rejected: Vec<_> = outcomes.iter().map(Result::is_err).collect();
@@ -132,9 +132,9 @@ async fn one_refused_message_does_not_take_its_neighbours_along() {
 }
 
 #[tokio::test]
-async fn a_request_refused_as_a_whole_is_tried_message_by_message() {
+async fn rejected_batch_is_retried_message_by_message() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectBatch(40_007), Step::Slow(Duration::ZERO), Step::Reject(40_007, None)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     let rejected: Vec<_> = outcomes.iter().map(Result::is_err).collect();
@@ -145,9 +145,9 @@ async fn a_request_refused_as_a_whole_is_tried_message_by_message() {
 }
 
 #[tokio::test]
-async fn part_of_a_request_with_an_unknown_outcome_is_repeated_alone() {
+async fn only_entries_with_an_unknown_outcome_are_retried() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectSecond(50_400)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     assert!(outcomes.iter().all(Result::is_ok));
@@ -159,9 +159,9 @@ async fn part_of_a_request_with_an_unknown_outcome_is_repeated_alone() {
 }
 
 #[tokio::test]
-async fn a_message_that_waits_past_its_deadline_is_certainly_not_stored() {
+async fn message_that_expires_in_the_queue_is_not_stored() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("settings");
+    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::Block]);
     let first = producer.send(message("first"));
     let second = async {

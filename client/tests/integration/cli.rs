@@ -1,4 +1,4 @@
-//! `mqadmin` as scripts see it: exit codes, text, JSON.
+//! Tests `mqadmin`'s exit codes, text output and JSON output.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, Step, TOPIC};
 
-/// Runs it against the nodes; a call may last a second.
+/// Runs `mqadmin` against the mock cluster with a request timeout of one second.
 fn run_with(mock: &MockCluster, arguments: &[&str], input: &str) -> Output {
     let addresses: Vec<_> = (0..mock.count()).map(|node| mock.address(node)).collect();
     let mut child = Command::new(env!("CARGO_BIN_EXE_mqadmin"))
@@ -19,8 +19,8 @@ fn run_with(mock: &MockCluster, arguments: &[&str], input: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .expect("mqadmin is built");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("it reads its input");
-    child.wait_with_output().expect("it ends")
+    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("write stdin");
+    child.wait_with_output().expect("wait for mqadmin")
 }
 
 fn run(mock: &MockCluster, arguments: &[&str]) -> Output {
@@ -42,7 +42,7 @@ fn json(output: &Output) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn status_is_10_when_something_is_wrong() {
+fn status_exits_with_10_when_unhealthy() {
     let mut mock = MockCluster::start();
     let text = assert_exit(&run(&mock, &["status"]), 0);
     assert!(text.contains("leader *") && text.lines().count() == 4, "{text}");
@@ -52,12 +52,12 @@ fn status_is_10_when_something_is_wrong() {
     assert_eq!(values[0]["broker_groups"][0]["members"].as_array().map(Vec::len), Some(3));
     mock.kill(1);
     let output = run(&mock, &["status"]);
-    assert!(assert_exit(&output, 10).contains("no answer"));
-    assert!(String::from_utf8_lossy(&output.stderr).starts_with("unhealthy: broker-a: b2 does not answer"));
+    assert!(assert_exit(&output, 10).contains("unreachable"));
+    assert!(String::from_utf8_lossy(&output.stderr).starts_with("unhealthy: broker-a: b2 is unreachable"));
 }
 
 #[test]
-fn queues_are_shown_by_position() {
+fn queues_are_inspected_by_offset() {
     let mock = MockCluster::start();
     let rows = json(&run(&mock, &["topicStatus", "-t", TOPIC, "--json"]));
     assert_eq!(
@@ -71,12 +71,12 @@ fn queues_are_shown_by_position() {
     let output = run(&mock, &["queryMsgByOffset", "-t", TOPIC, "-i", "0", "-o", "8"]);
     assert_exit(&output, 3);
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(errors.contains("offset 8 of queue 0: it holds 2 to 8"), "{errors}");
+    assert!(errors.contains("offset 8 is outside the range of queue 0: 2 to 8"), "{errors}");
     assert_exit(&run(&mock, &["verify", "--no-name-servers"]), 0);
     assert_exit(&run(&mock, &["digest", "--no-name-servers"]), 0);
 }
 
-/// RB-69: RocketMQ's options; what was there before and what is now, per queue.
+/// The command takes RocketMQ's options and prints each queue's old and new offset.
 #[test]
 fn a_group_is_reset_by_time() {
     let mock = MockCluster::start();
@@ -92,18 +92,17 @@ fn a_group_is_reset_by_time() {
     assert!(assert_exit(&run(&mock, &[&named[..], &["-s", "now"]].concat()), 0).contains("BEFORE"));
 }
 
-/// RB-52, RB-107: each client once, at whichever node it is connected.
 #[test]
 fn connected_clients_are_shown_once_with_their_nodes() {
     let mut mock = MockCluster::start();
     let consumers = ["consumerConnection", "-g", "readers"];
-    let shown = json(&run(&mock, &[&consumers[..], &["--json"]].concat())).remove(0);
-    assert_eq!(shown["clients"].as_array().map(Vec::len), Some(1), "{shown}");
-    let client = &shown["clients"][0];
+    let listing = json(&run(&mock, &[&consumers[..], &["--json"]].concat())).remove(0);
+    assert_eq!(listing["clients"].as_array().map(Vec::len), Some(1), "{listing}");
+    let client = &listing["clients"][0];
     assert_eq!((&client["client_id"], &client["type"]), (&"reader".into(), &"PUSH_CONSUMER".into()));
     assert_eq!(client["connections"].as_array().map(Vec::len), Some(3), "{client}");
     assert_eq!(
-        shown["subscriptions"],
+        listing["subscriptions"],
         serde_json::json!([{ "topic": "orders", "type": "TAG", "expression": "a || b" }])
     );
     let text = assert_exit(&run(&mock, &consumers), 0);
@@ -111,7 +110,7 @@ fn connected_clients_are_shown_once_with_their_nodes() {
         assert!(text.contains(part), "{part} in {text}");
     }
     assert!(assert_exit(&run(&mock, &["producerConnection", "-t", TOPIC]), 0).contains("writer"));
-    assert_exit(&run(&mock, &["consumerConnection", "-g", "nobody"]), 3);
+    assert_exit(&run(&mock, &["consumerConnection", "-g", "missing"]), 3);
     assert_exit(&run(&mock, &["producerConnection", "-t", "nothing"]), 3);
     mock.kill(2);
     let output = run(&mock, &[&consumers[..], &["--json"]].concat());
@@ -134,7 +133,7 @@ fn topics_are_created_listed_routed_and_deleted() {
 }
 
 #[test]
-fn exit_codes_tell_why() {
+fn exit_codes_identify_the_error() {
     let mut mock = MockCluster::start();
     assert_exit(&run(&mock, &["topic", "create", "-t", "a b"]), 2);
     assert_exit(&run(&mock, &["topic", "create", "-t", "a", "--type", "NO"]), 2);
@@ -152,7 +151,7 @@ fn exit_codes_tell_why() {
 }
 
 #[test]
-fn a_change_waits_for_a_leader_within_its_time() {
+fn admin_request_is_retried_until_a_leader_responds() {
     let mock = MockCluster::start();
     mock.state.lock().admin.extend([50_002, 50_002, 50_400]);
     assert_exit(&run(&mock, &["topic", "create", "-t", "a"]), 0);
@@ -161,17 +160,17 @@ fn a_change_waits_for_a_leader_within_its_time() {
 #[test]
 fn tables_of_topics_and_groups_are_imported() {
     let mock = MockCluster::start();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
-        std::io::Write::write_all(&mut tempfile_at(&path), text.as_bytes()).expect("written");
+        std::io::Write::write_all(&mut create_file(&path), text.as_bytes()).expect("written");
         path.display().to_string()
     };
     let topics = file("topics.tsv", "name\ttype\tqueues\tused_by\nt1\tFIFO\t4\tx y\nt2\tNORMAL\t2\tz\n");
     assert_exit(&run(&mock, &["topic", "create", "--from", &topics]), 0);
     let mut known: Vec<_> =
         mock.state.lock().topics.iter().map(|t| (t.name.clone(), t.message_type, t.queues)).collect();
-    // Rows are created at the same time, in no order.
+    // Rows are created concurrently, in any order.
     known.sort();
     assert_eq!(known, [("t1".to_owned(), 2, 4), ("t2".to_owned(), 1, 2)]);
     let groups = file("groups.tsv", "name\tordered\tmax_attempts\ng1\tfalse\t17\ng2\ttrue\t2\n");
@@ -187,7 +186,7 @@ fn tables_of_topics_and_groups_are_imported() {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test's input, not a file of the store")]
-fn tempfile_at(path: &std::path::Path) -> std::fs::File {
+fn create_file(path: &std::path::Path) -> std::fs::File {
     std::fs::File::create(path).expect("a new file")
 }
 
@@ -210,7 +209,7 @@ fn commands_have_their_rocketmq_names() {
 fn lines_are_sent_and_counted() {
     let mock = MockCluster::start();
     let output = run_with(&mock, &["send", "-t", TOPIC], "one\n\ntwo\nthree");
-    assert!(assert_exit(&output, 0).starts_with("3 confirmed, 1 empty lines left out"));
+    assert!(assert_exit(&output, 0).starts_with("3 acknowledged, 1 empty lines skipped"));
     let mut log = mock.log();
     log.sort();
     assert_eq!(log, ["one", "three", "two"]);
@@ -239,7 +238,7 @@ fn messages_are_printed_and_acknowledged() {
     assert_eq!((&values[0]["body"], &values[0]["attempt"]), (&"three".into(), &1.into()));
     assert_eq!(mock.state.lock().acked.len(), 2);
     mock.state.lock().receive.extend([ReceiveStep::Status(40_403)]);
-    assert_exit(&run(&mock, &["receive", "-t", TOPIC, "-g", "nobody"]), 3);
+    assert_exit(&run(&mock, &["receive", "-t", TOPIC, "-g", "missing"]), 3);
 }
 
 #[test]
@@ -265,7 +264,7 @@ fn replicas_are_compared() {
 }
 
 #[test]
-fn leadership_is_handed_over() {
+fn leadership_is_transferred() {
     let mock = MockCluster::start();
     assert_exit(&run(&mock, &["transfer", "--to", "b3"]), 0);
     assert_eq!(mock.state.lock().leader, 2);
@@ -274,7 +273,7 @@ fn leadership_is_handed_over() {
 }
 
 #[test]
-fn the_bench_measures_confirmed_sends() {
+fn bench_measures_acknowledged_sends() {
     let mock = MockCluster::start();
     let arguments = ["bench", "-t", TOPIC, "--in-flight", "1,8", "--duration", "200ms", "--warm-up", "50ms"];
     let text = assert_exit(&run(&mock, &arguments), 0);
@@ -284,9 +283,8 @@ fn the_bench_measures_confirmed_sends() {
     assert_eq!(values[1]["unknown"], 0);
 }
 
-/// RB-95: what was given up is listed, for people and for scripts.
 #[test]
-fn transactions_that_were_given_up_are_listed() {
+fn expired_transactions_are_listed() {
     let mock = MockCluster::start();
     let text = assert_exit(&run(&mock, &["listGivenUpTransactions", "--max", "9"]), 0);
     let line = text.lines().nth(1).expect("a row");

@@ -1,10 +1,10 @@
-//! The library against stand-in nodes: who is asked, what is repeated, what an outcome says.
+//! Tests the client library and `mqadmin` against mock brokers.
 
 mod batching;
 #[cfg(feature = "cli")]
 mod cli;
+mod mock;
 #[cfg(feature = "cli")]
 mod operator_input;
 mod receive;
 mod send;
-mod mock;

@@ -55,7 +55,7 @@ fn commands_for_another_cluster_change_nothing() {
         "topicList",
         "clusterList",
     ] {
-        expect(mqadmin(&mock, command).args(["-c", "staging"]), 2, "-c names cluster \"staging\"");
+        expect(mqadmin(&mock, command).args(["-c", "staging"]), 2, "-c specifies cluster \"staging\"");
     }
     let state = mock.state.lock();
     assert_eq!((state.topics.len(), state.groups.len(), state.log.len()), (1, 1, 0));
@@ -74,7 +74,7 @@ fn every_time_format_resolves_to_the_same_instant() {
         "1764450191000",
         "1764450191",
     ] {
-        // The stand-in returns the requested time as the new offset.
+        // The mock returns the requested time as the new offset.
         let printed = expect(reset().arg(time).env("TZ", SHANGHAI), 0, "\"after\":1764450191000,");
         assert!(printed.contains("2025-11-30T05:03:11.000+08:00 (2025-11-29T21:03:11.000Z"), "{printed}");
     }
@@ -142,11 +142,7 @@ fn options_without_effect_cause_a_warning() {
     expect(&mut mqadmin(&mock, "updateTopic -t t -o false"), 0, "does not change");
     expect(&mut mqadmin(&mock, "group create -g g"), 0, "created");
     expect(&mut mqadmin(&mock, "group create -g g --from-latest"), 0, "has no effect");
-    expect(
-        &mut mqadmin(&mock, "receive -t demo -g g --max 0 --filter a,b"),
-        0,
-        "\"a,b\" is read as one tag",
-    );
+    expect(&mut mqadmin(&mock, "receive -t demo -g g --max 0 --filter a,b"), 0, "\"a,b\" is read as one tag");
     for (table, warning) in [
         ("name\t# queues\na\t2\n", "\"# queues\" is a comment column"),
         ("note\tname\nok\tb\n#4711\tc\n", ":3: skipped as a comment"),
@@ -205,7 +201,7 @@ fn send_decodes_input_with_a_byte_order_mark() {
     let text = "\u{FEFF}café\r\n\u{4E0A}\u{1F600}";
     for bytes in [text.as_bytes().to_vec(), utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)] {
         let mock = MockCluster::with_nodes(1);
-        expect(mqadmin(&mock, "send -t demo").stdin(input(bytes)), 0, "2 confirmed");
+        expect(mqadmin(&mock, "send -t demo").stdin(input(bytes)), 0, "2 acknowledged");
         assert_eq!(mock.log(), ["café", "\u{4E0A}\u{1F600}"]);
     }
 }
@@ -259,7 +255,7 @@ fn send_honours_the_global_timeout() {
     mock.script(vec![Step::Hang; 100]);
     let started = Instant::now();
     let output = mqadmin(&mock, "send -t demo --body x --timeout 200ms").output().expect("runs");
-    assert!(String::from_utf8_lossy(&output.stdout).starts_with("0 confirmed"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).starts_with("0 acknowledged"), "{output:?}");
     assert!(started.elapsed() < Duration::from_secs(9), "the default of 10 s was used");
 }
 

@@ -1,4 +1,4 @@
-//! Receiving, acknowledging, changing the invisible time: at the leader, in time, with what is certain told apart.
+//! Tests receives, acks and changes of invisible duration, including failover and error classification.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ const INVISIBLE: Duration = Duration::from_secs(30);
 
 fn consumer(mock: &MockCluster) -> SimpleConsumer {
     let consumer = mock.client().simple_consumer("readers").subscribe(TOPIC, FilterExpression::all());
-    consumer.timeout(Duration::from_millis(800)).build().expect("settings are right")
+    consumer.timeout(Duration::from_millis(800)).build().expect("valid settings")
 }
 
-fn next(mock: &MockCluster, steps: impl IntoIterator<Item = ReceiveStep>) {
+fn script(mock: &MockCluster, steps: impl IntoIterator<Item = ReceiveStep>) {
     mock.state.lock().receive.extend(steps);
 }
 
@@ -23,8 +23,8 @@ fn next(mock: &MockCluster, steps: impl IntoIterator<Item = ReceiveStep>) {
 async fn messages_are_received_at_the_leader_and_acknowledged() {
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
-    next(&mock, [ReceiveStep::Messages(vec!["a", "b"])]);
-    let messages = consumer.receive(16, INVISIBLE, SHORT_WAIT).await.expect("an answer");
+    script(&mock, [ReceiveStep::Messages(vec!["a", "b"])]);
+    let messages = consumer.receive(16, INVISIBLE, SHORT_WAIT).await.expect("receive");
     let bodies: Vec<_> = messages.iter().map(|message| message.body().clone()).collect();
     assert_eq!(bodies, ["a", "b"]);
     assert_eq!((messages[0].topic(), messages[0].delivery_attempt()), (TOPIC, 1));
@@ -39,22 +39,25 @@ async fn messages_are_received_at_the_leader_and_acknowledged() {
 }
 
 #[tokio::test]
-async fn nothing_there_is_an_empty_answer() {
+async fn empty_queue_returns_no_messages() {
     let mock = MockCluster::start();
-    assert!(consumer(&mock).receive(1, INVISIBLE, SHORT_WAIT).await.expect("an answer").is_empty());
+    assert!(consumer(&mock).receive(1, INVISIBLE, SHORT_WAIT).await.expect("receive").is_empty());
 }
 
 #[tokio::test]
-async fn refusals_are_told_apart_from_silence() {
+async fn rejection_is_distinguished_from_timeout() {
     let mock = MockCluster::start();
-    next(&mock, [ReceiveStep::Status(40_403)]);
+    script(&mock, [ReceiveStep::Status(40_403)]);
     let rejected = consumer(&mock).receive(1, INVISIBLE, SHORT_WAIT).await.expect_err("no such group");
-    assert!(matches!(&rejected, ReceiveError::Refused(cause) if cause.code() == Some(40_403)), "{rejected:?}");
+    assert!(
+        matches!(&rejected, ReceiveError::Refused(cause) if cause.code() == Some(40_403)),
+        "{rejected:?}"
+    );
 
-    next(&mock, vec![ReceiveStep::Hang; 9]);
+    script(&mock, vec![ReceiveStep::Hang; 9]);
     let started = Instant::now();
-    let silent = consumer(&mock).receive(1, INVISIBLE, Duration::ZERO).await.expect_err("no answer");
-    assert!(matches!(silent, ReceiveError::Unavailable(_)), "{silent:?}");
+    let timeout = consumer(&mock).receive(1, INVISIBLE, Duration::ZERO).await.expect_err("timeout");
+    assert!(matches!(timeout, ReceiveError::Unavailable(_)), "{timeout:?}");
     assert!(started.elapsed() < Duration::from_millis(4_500), "{:?}", started.elapsed());
 
     let invalid = consumer(&mock).receive(33, INVISIBLE, SHORT_WAIT).await.expect_err("too many");
@@ -62,74 +65,76 @@ async fn refusals_are_told_apart_from_silence() {
 }
 
 #[tokio::test]
-async fn what_arrived_before_the_stream_broke_counts() {
+async fn messages_received_before_a_stream_error_are_returned() {
     let mock = MockCluster::start();
-    next(&mock, [ReceiveStep::DisconnectAfterOne("a")]);
+    script(&mock, [ReceiveStep::DisconnectAfterOne("a")]);
     let messages = consumer(&mock).receive(16, INVISIBLE, SHORT_WAIT).await.expect("one message");
     assert_eq!(messages.len(), 1);
 }
 
 #[tokio::test]
-async fn a_receive_moves_from_a_frozen_leader_to_the_next_one() {
+async fn receive_fails_over_from_a_hung_leader() {
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
-    next(&mock, [ReceiveStep::Hang, ReceiveStep::Messages(vec!["a"])]);
+    script(&mock, [ReceiveStep::Hang, ReceiveStep::Messages(vec!["a"])]);
     let elect = async {
         tokio::time::sleep(SHORT_WAIT).await;
         mock.set_leader(1, 2);
     };
     let (messages, ()) = tokio::join!(consumer.receive(1, INVISIBLE, Duration::from_secs(5)), elect);
-    assert_eq!(messages.expect("an answer").len(), 1);
+    assert_eq!(messages.expect("receive").len(), 1);
 }
 
 #[tokio::test]
-async fn an_ack_tells_expired_from_unknown() {
+async fn ack_distinguishes_expired_from_unknown() {
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
-    next(&mock, [ReceiveStep::Messages(vec!["a", "b", "c"])]);
-    let messages = consumer.receive(16, INVISIBLE, SHORT_WAIT).await.expect("an answer");
+    script(&mock, [ReceiveStep::Messages(vec!["a", "b", "c"])]);
+    let messages = consumer.receive(16, INVISIBLE, SHORT_WAIT).await.expect("receive");
     mock.state.lock().acks.extend([20_000, 40_013, 40_300]);
     let outcomes = consumer.ack_all(&messages).await;
     assert!(outcomes[0].is_ok());
     assert!(matches!(outcomes[1], Err(AckError::Expired(_))), "{outcomes:?}");
     assert!(matches!(outcomes[2], Err(AckError::Refused(_))), "{outcomes:?}");
-    // Two unknown outcomes, then it passes: an ack may be repeated.
+    // The ack is retried after two retryable errors.
     mock.state.lock().acks.extend([50_400, 42_900]);
     consumer.ack(&messages[2]).await.expect("acknowledged");
     mock.state.lock().acks.extend(vec![50_400; 100]);
     let started = Instant::now();
-    let unknown = consumer.ack(&messages[2]).await.expect_err("no answer that says anything");
+    let unknown = consumer.ack(&messages[2]).await.expect_err("every attempt has an unknown outcome");
     assert!(matches!(unknown, AckError::Unknown(_)), "{unknown:?}");
     assert!(started.elapsed() < Duration::from_millis(2_500));
 }
 
 #[tokio::test]
-async fn a_handle_that_a_lost_change_may_have_replaced_is_not_called_expired() {
+async fn possibly_replaced_handle_is_not_reported_as_expired() {
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
-    next(&mock, [ReceiveStep::Messages(vec!["a"])]);
-    let messages = consumer.receive(1, INVISIBLE, SHORT_WAIT).await.expect("an answer");
+    script(&mock, [ReceiveStep::Messages(vec!["a"])]);
+    let messages = consumer.receive(1, INVISIBLE, SHORT_WAIT).await.expect("receive");
     for codes in [[50_400, 40_013], [40_800, 40_013], [50_400, 40_000]] {
         mock.state.lock().changes.extend(codes);
         let error = consumer.change_invisible(&messages[0], INVISIBLE).await.expect_err("no new handle");
         assert!(matches!(error, AckError::Unknown(_)), "{codes:?}: {error:?}");
     }
     mock.state.lock().changes.extend([42_900, 40_013]);
-    let error = consumer.change_invisible(&messages[0], INVISIBLE).await.expect_err("it is over");
-    assert!(matches!(error, AckError::Expired(_)), "nothing was proposed before: {error:?}");
+    let error = consumer.change_invisible(&messages[0], INVISIBLE).await.expect_err("handle expired");
+    assert!(matches!(error, AckError::Expired(_)), "the first attempt was not applied: {error:?}");
 }
 
 #[tokio::test]
-async fn times_out_of_range_are_refused_before_a_server_is_asked() {
+async fn out_of_range_durations_are_rejected_locally() {
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
-    for (invisible, wait) in [(Duration::MAX, SHORT_WAIT), (Duration::ZERO, SHORT_WAIT), (INVISIBLE, Duration::MAX)] {
+    for (invisible, wait) in
+        [(Duration::MAX, SHORT_WAIT), (Duration::ZERO, SHORT_WAIT), (INVISIBLE, Duration::MAX)]
+    {
         let error = consumer.receive(1, invisible, wait).await.expect_err("out of range");
         assert!(matches!(error, ReceiveError::Invalid(ConfigError::Range { .. })), "{error:?}");
     }
     assert_eq!(mock.state.lock().route_queries, 0);
-    next(&mock, [ReceiveStep::Messages(vec!["a"])]);
-    let messages = consumer.receive(1, INVISIBLE, SHORT_WAIT).await.expect("an answer");
+    script(&mock, [ReceiveStep::Messages(vec!["a"])]);
+    let messages = consumer.receive(1, INVISIBLE, SHORT_WAIT).await.expect("receive");
     let error = consumer.change_invisible(&messages[0], Duration::MAX).await.expect_err("out of range");
     assert!(matches!(error, AckError::Invalid(ConfigError::Range { value: u64::MAX, .. })), "{error:?}");
     consumer.change_invisible(&messages[0], Duration::ZERO).await.expect("visible at once");

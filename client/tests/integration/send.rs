@@ -1,4 +1,4 @@
-//! What a send's outcome says is true, whatever the servers do.
+//! The result of a send is accurate under redirects, rejections, timeouts and failovers.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use mq_client::{Cause, ConfigError, InvalidMessage, Message, NotStored, Producer
 
 fn producer(mock: &MockCluster, timeout_ms: u64) -> Producer {
     let builder = mock.client().producer().timeout(Duration::from_millis(timeout_ms));
-    builder.build().expect("settings are right")
+    builder.build().expect("valid settings")
 }
 
 fn message(body: &str) -> Message {
@@ -29,11 +29,11 @@ fn unknown(outcome: Result<mq_client::SendReceipt, SendError>) -> Cause {
 }
 
 #[tokio::test]
-async fn a_send_goes_straight_to_the_leader_with_its_numbers() {
+async fn send_goes_to_the_leader_with_its_producer_sequence() {
     let mock = MockCluster::start();
     mock.set_leader(1, 1);
-    let client = mock.builder().client_id("tester").build().expect("settings are right");
-    let producer = client.producer().id(77).epoch(3).build().expect("settings are right");
+    let client = mock.builder().client_id("tester").build().expect("valid settings");
+    let producer = client.producer().id(77).epoch(3).build().expect("valid settings");
     for (index, body) in ["a", "b"].into_iter().enumerate() {
         let receipt = producer.send(message(body)).await.expect("stored");
         assert_eq!((receipt.offset, receipt.attempts), (index as u64, 1));
@@ -42,11 +42,14 @@ async fn a_send_goes_straight_to_the_leader_with_its_numbers() {
     }
     let sends = mock.sends();
     assert_eq!(sends.len(), 2);
-    for (index, sends) in sends.iter().enumerate() {
-        assert_eq!((sends.node, sends.no_forward, sends.client_id.as_str()), (1, true, "tester"));
+    for (index, send) in sends.iter().enumerate() {
+        assert_eq!((send.node, send.no_forward, send.client_id.as_str()), (1, true, "tester"));
         let sequence = index as u64 + 1;
-        let producer_header = sends.producer_header;
-        assert_eq!((producer_header.producer_id, producer_header.epoch, producer_header.first_sequence), (77, 3, sequence));
+        let producer_header = send.producer_header;
+        assert_eq!(
+            (producer_header.producer_id, producer_header.epoch, producer_header.first_sequence),
+            (77, 3, sequence)
+        );
         assert_eq!(producer_header.floor, sequence, "nothing else is outstanding");
     }
 }
@@ -60,25 +63,25 @@ async fn producers_have_random_ids() {
 }
 
 #[tokio::test]
-async fn a_redirect_is_followed_within_the_call() {
+async fn redirect_is_followed() {
     let mock = MockCluster::start();
     mock.set_leader(2, 4);
     mock.state.lock().route = Some(0);
-    let client = mq_client::Client::builder().brokers([mock.address(0)]).build().expect("an address");
-    let producer = client.producer().build().expect("settings are right");
-    // The first node's status would tell; the route alone does not: make it wrong for the first attempt.
+    let client = mq_client::Client::builder().brokers([mock.address(0)]).build().expect("valid address");
+    let producer = client.producer().build().expect("valid settings");
+    // The route points to the wrong node, but the status response identifies the leader.
     let receipt = producer.send(message("a")).await.expect("stored");
     assert_eq!(receipt.offset, 0);
     mock.set_leader(1, 5);
     let receipt = producer.send(message("b")).await.expect("stored");
     assert_eq!((receipt.offset, receipt.attempts), (1, 2));
     let sends = mock.sends();
-    let last: Vec<_> = sends.iter().rev().take(2).map(|sends| sends.node).collect();
-    assert_eq!(last, [1, 2], "first the old leader, then the one it named");
+    let last: Vec<_> = sends.iter().rev().take(2).map(|send| send.node).collect();
+    assert_eq!(last, [1, 2], "the old leader is tried first, then its hint");
 }
 
 #[tokio::test]
-async fn two_nodes_that_name_each_other_do_not_spin() {
+async fn redirect_loop_backs_off() {
     let mock = MockCluster::with_nodes(2);
     {
         let mut state = mock.state.lock();
@@ -94,7 +97,7 @@ async fn two_nodes_that_name_each_other_do_not_spin() {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_repeated_with_the_same_sequence_and_stored_once() {
+async fn unknown_outcome_is_retried_with_the_same_sequence() {
     for step in [Step::StoreAndDisconnect, Step::StoreAndRespond(50_400), Step::StoreAndRespond(50_001)] {
         let mock = MockCluster::start();
         mock.script([step.clone()]);
@@ -107,7 +110,7 @@ async fn an_unknown_outcome_is_repeated_with_the_same_sequence_and_stored_once()
 }
 
 #[tokio::test]
-async fn certain_refusals_are_not_stored_and_not_repeated() {
+async fn rejections_are_not_stored_and_not_retried() {
     for code in [40_000, 40_014, 40_100, 40_300, 40_402, 41_301, 43_101, 50_100, 50_500] {
         let mock = MockCluster::start();
         mock.script([Step::Reject(code, None)]);
@@ -128,16 +131,16 @@ async fn busy_until_the_deadline_is_not_stored() {
     assert_eq!(cause.code(), Some(42_900));
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(450) && elapsed < Duration::from_millis(2_000), "{elapsed:?}");
-    assert!(mock.sends().len() > 2, "it was tried again");
+    assert!(mock.sends().len() > 2, "the send should have been retried");
 }
 
 #[tokio::test]
-async fn one_uncertain_attempt_makes_the_outcome_unknown_for_good() {
+async fn outcome_stays_unknown_after_one_uncertain_attempt() {
     let mock = MockCluster::start();
     mock.script([Step::Disconnect]);
     mock.script(vec![Step::Reject(42_900, None); 100]);
     let cause = unknown(producer(&mock, 400).send(message("a")).await);
-    assert_eq!(cause.code(), Some(42_900), "the last word is named");
+    assert_eq!(cause.code(), Some(42_900), "the last error is reported");
 
     let mock = MockCluster::start();
     mock.script([Step::Reject(50_400, None), Step::Reject(40_402, None)]);
@@ -146,7 +149,7 @@ async fn one_uncertain_attempt_makes_the_outcome_unknown_for_good() {
 }
 
 #[tokio::test]
-async fn no_answer_until_the_deadline_is_unknown_in_time() {
+async fn timeout_reports_unknown_at_the_deadline() {
     let mock = MockCluster::start();
     mock.script(vec![Step::Hang; 10]);
     let started = Instant::now();
@@ -156,7 +159,7 @@ async fn no_answer_until_the_deadline_is_unknown_in_time() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_not_stored_in_time() {
+async fn unreachable_cluster_reports_not_stored_at_the_deadline() {
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 500);
     producer.send(message("a")).await.expect("stored");
@@ -168,20 +171,21 @@ async fn nobody_there_is_not_stored_in_time() {
         let why = match outcome {
             Err(SendError::NotStored { why, .. }) => why,
             Err(SendError::Unknown { .. }) => return,
-            Ok(receipt) => panic!("nobody stored {receipt:?}"),
+            Ok(receipt) => panic!("acknowledged although all nodes are down: {receipt:?}"),
         };
         assert!(matches!(why, NotStored::Unavailable(_)), "{why:?}");
     }
     assert!(started.elapsed() < Duration::from_millis(2_500));
 
-    let unreachable = mq_client::Client::builder().brokers([mock.address(0)]).build().expect("an address");
-    let producer = unreachable.producer().timeout(Duration::from_millis(300)).build().expect("settings");
+    let unreachable = mq_client::Client::builder().brokers([mock.address(0)]).build().expect("valid address");
+    let producer =
+        unreachable.producer().timeout(Duration::from_millis(300)).build().expect("valid settings");
     let why = not_stored(producer.send(message("c")).await);
     assert!(matches!(why, NotStored::Unavailable(Cause::NoRoute { .. })), "{why:?}");
 }
 
 #[tokio::test]
-async fn a_replaced_producer_and_a_passed_floor_are_unknown_at_once() {
+async fn older_epoch_and_below_floor_are_unknown_without_retry() {
     for reason in ["older-epoch", "below-floor"] {
         let mock = MockCluster::start();
         mock.script([Step::Reject(50_400, Some(reason))]);
@@ -192,7 +196,7 @@ async fn a_replaced_producer_and_a_passed_floor_are_unknown_at_once() {
 }
 
 #[tokio::test]
-async fn what_no_server_would_take_is_refused_before_one_is_asked() {
+async fn invalid_sends_are_rejected_locally() {
     let mock = MockCluster::start();
     let why = not_stored(producer(&mock, 5_000).send(Message::new(TOPIC, "")).await);
     assert_eq!(why, NotStored::Invalid(InvalidMessage::BodyEmpty));
@@ -210,18 +214,18 @@ async fn what_no_server_would_take_is_refused_before_one_is_asked() {
     producer
         .send_within(message("a"), Duration::from_secs(86_400))
         .await
-        .expect("the longest time is allowed");
+        .expect("the maximum timeout is valid");
 }
 
 #[tokio::test]
-async fn an_unknown_topic_is_refused() {
+async fn unknown_topic_is_rejected() {
     let mock = MockCluster::start();
     let why = not_stored(producer(&mock, 5_000).send(Message::new("unknown", "a")).await);
     assert!(matches!(&why, NotStored::Refused(cause) if cause.code() == Some(40_402)), "{why:?}");
 }
 
 #[tokio::test]
-async fn a_killed_leader_is_passed_over_in_the_same_call() {
+async fn send_fails_over_from_a_killed_leader() {
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 5_000);
     producer.send(message("a")).await.expect("stored");
@@ -235,14 +239,14 @@ async fn a_killed_leader_is_passed_over_in_the_same_call() {
 }
 
 #[tokio::test]
-async fn a_killed_leader_is_replaced_by_the_one_elected_meanwhile() {
+async fn send_waits_for_an_election() {
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 5_000);
     producer.send(message("a")).await.expect("stored");
     mock.kill(0);
     let send = producer.send(message("b"));
     let elect = async {
-        // Followers still name the dead one.
+        // Until the election, followers still report the dead leader.
         tokio::time::sleep(Duration::from_millis(300)).await;
         mock.set_leader(1, 2);
         Instant::now()
@@ -254,7 +258,7 @@ async fn a_killed_leader_is_replaced_by_the_one_elected_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_frozen_leader_is_left_with_the_same_sequence() {
+async fn send_fails_over_from_a_hung_leader_with_the_same_sequence() {
     let mock = MockCluster::start();
     let producer = producer(&mock, 10_000);
     producer.send(message("a")).await.expect("stored");
@@ -275,22 +279,21 @@ async fn a_frozen_leader_is_left_with_the_same_sequence() {
     assert_eq!(mock.log(), ["a", "b"]);
 }
 
-/// P7, P14
 #[tokio::test]
-async fn a_send_of_unknown_outcome_is_repeated_before_anything_later_of_its_message_group() {
+async fn retries_preserve_message_group_order() {
     let mock = MockCluster::start();
     mock.state.lock().script.extend([Step::Disconnect, Step::Reject(42_900, None), Step::StoreAndDisconnect]);
     let producer = producer(&mock, 20_000);
     let bodies: Vec<_> = (0..1_000).map(|number| number.to_string()).collect();
     let sends = bodies.iter().map(|body| producer.send(message(body).message_group("order-1")));
-    futures::future::try_join_all(sends).await.expect("all are confirmed");
+    futures::future::try_join_all(sends).await.expect("stored");
     assert_eq!(mock.state.lock().log, bodies);
-    assert!(mock.sends()[..4].iter().all(|sends| sends.producer_header.first_sequence == 1));
+    assert!(mock.sends()[..4].iter().all(|send| send.producer_header.first_sequence == 1));
 }
 
-/// P7: also while another lane holds the floor back.
+/// This must hold even while another batch queue pins the floor.
 #[tokio::test]
-async fn what_was_given_up_cannot_be_stored_behind_a_later_message_of_its_group() {
+async fn abandoned_message_cannot_be_stored_after_its_successor() {
     let mock = MockCluster::start();
     mock.state.lock().script.extend([Step::Block, Step::Hang]);
     let producer = producer(&mock, 20_000);
@@ -299,7 +302,7 @@ async fn what_was_given_up_cannot_be_stored_behind_a_later_message_of_its_group(
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let abandoned =
-            producer.send_within(message("given up").message_group("g"), Duration::from_millis(500));
+            producer.send_within(message("abandoned").message_group("g"), Duration::from_millis(500));
         unknown(abandoned.await);
         let release = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -307,7 +310,7 @@ async fn what_was_given_up_cannot_be_stored_behind_a_later_message_of_its_group(
         };
         tokio::join!(producer.send(message("later").message_group("g")), release).0
     };
-    tokio::try_join!(producer.send(message("holds the floor")), ordered).expect("confirmed");
-    let later = mock.sends().into_iter().find(|sends| sends.bodies == ["later"]).expect("it was sent");
+    tokio::try_join!(producer.send(message("holds the floor")), ordered).expect("stored");
+    let later = mock.sends().into_iter().find(|send| send.bodies == ["later"]).expect("it was sent");
     assert_eq!((later.producer_header.floor, later.producer_header.first_sequence), (3, 3));
 }

@@ -1,4 +1,4 @@
-//! `bench`: confirmed sends in a closed loop. So many senders, each with one message on its way.
+//! `bench`: a closed-loop send benchmark, in which each sender has one message in flight.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -11,44 +11,42 @@ use mq_protocol::cluster;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
-use crate::topics::broker_groups;
+use crate::topics::{broker_groups, topic_exists};
 
-/// Longest time of measuring, and of warming up before it.
-const TIME_MAX: Duration = Duration::from_secs(86_400);
+const WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Latencies are recorded in microseconds up to a minute.
 const LATENCY_MAX_US: u64 = 60_000_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
-    /// Name of the topic; it is created when it does not exist
+    /// Topic to send to; created if it does not exist
     #[arg(short = 't', long = "topic", default_value = "bench")]
     topic: String,
-    /// Bytes of a body
+    /// Message body size in bytes
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=4_194_304))]
     size: u32,
-    /// Messages on their way at the same time; a list measures one after the other
+    /// Messages in flight; each value of a comma-separated list is a separate run
     #[arg(long, value_delimiter = ',', default_value = "1,16,128,1024",
           value_parser = clap::value_parser!(u32).range(1..=16_384))]
     in_flight: Vec<u32>,
-    /// How long each is measured
+    /// Duration of each run
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::options::time_limit)]
     duration: Duration,
-    /// How long each runs before it is measured
+    /// Warm-up time before each run
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     warm_up: Duration,
-    /// Requests on their way at the same time
+    /// Maximum concurrent requests
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     requests: u32,
-    /// Does not create the topic
+    /// Do not create the topic
     #[arg(long)]
     no_create: bool,
 }
 
-/// What one run measured.
-struct Measured {
+struct Measurement {
     in_flight: u32,
     seconds: f64,
     latencies: Histogram<u64>,
@@ -58,14 +56,9 @@ struct Measured {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> CliResult {
-    let longest = arguments.duration.max(arguments.warm_up);
-    if longest > TIME_MAX {
-        let text = format!(
-            "{} s of measuring or warming up, the limit is {} s",
-            longest.as_secs(),
-            TIME_MAX.as_secs()
-        );
-        return Err(CliError::usage(text));
+    if arguments.warm_up > WARM_UP_MAX {
+        let (value, limit) = (arguments.warm_up.as_secs(), WARM_UP_MAX.as_secs());
+        return Err(CliError::usage(format!("--warm-up of {value} s exceeds the limit of {limit} s")));
     }
     let client = options.client()?;
     if !arguments.no_create {
@@ -104,31 +97,23 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> C
 }
 
 async fn create(admin: &Admin, topic: &str) -> CliResult {
-    let groups = broker_groups(admin, &[]).await?;
-    for group in &groups {
-        if admin
-            .topics(group, false)
-            .await?
-            .iter()
-            .any(|known| known.name == topic && known.namespace.is_empty())
-        {
-            return Ok(());
-        }
+    if topic_exists(admin, "", topic).await? {
+        return Ok(());
     }
-    for group in groups {
+    for group in broker_groups(admin, &[]).await? {
         let request = cluster::PutTopicRequest { group, name: topic.to_owned(), ..Default::default() };
         admin.put_topic(request).await?;
     }
     Ok(())
 }
 
-async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32) -> CliResult<Measured> {
+async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32) -> CliResult<Measurement> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(CliError::failed)?;
     let body: Vec<u8> = (0..arguments.size).map(|i| b'a' + u8::try_from(i % 26).unwrap_or(0)).collect();
     let message = Message::new(arguments.topic.clone(), body);
     let begin = Instant::now() + arguments.warm_up;
     let end = begin + arguments.duration;
-    let measured = RefCell::new(Measured {
+    let measured = RefCell::new(Measurement {
         in_flight,
         seconds: arguments.duration.as_secs_f64(),
         latencies,
@@ -143,7 +128,7 @@ async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32
             let now = Instant::now();
             let mut measured = measured.borrow_mut();
             match outcome {
-                // What was confirmed within the measured time counts.
+                // Only sends acknowledged within the measurement interval count.
                 Ok(_) if now >= begin && now < end => {
                     let micros = u64::try_from((now - sent).as_micros()).unwrap_or(LATENCY_MAX_US);
                     measured.latencies.saturating_record(micros);
@@ -160,7 +145,7 @@ async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32
     Ok(measured.into_inner())
 }
 
-impl Measured {
+impl Measurement {
     fn rate(&self) -> f64 {
         self.latencies.len() as f64 / self.seconds
     }

@@ -1,4 +1,4 @@
-//! `consumerConnection`, `producerConnection`: the clients of a subscription group or a topic, at all brokers.
+//! `consumerConnection` and `producerConnection`: list connected clients across all brokers.
 
 use std::collections::BTreeSet;
 
@@ -8,31 +8,31 @@ use mq_protocol::cluster::ClientSubscription;
 use mq_protocol::{names, v2};
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::rocketmq::Target;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
-use crate::topics::broker_groups;
+use crate::rocketmq::Target;
+use crate::topics::{broker_groups, topic_exists};
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsumerConnection {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "consumerGroup")]
     group: String,
-    /// Its namespace
+    /// Namespace of the consumer group
     #[arg(long, default_value = "")]
     namespace: String,
 }
 
-/// A producer has no group in this protocol: it is known by the topics that it announces.
+// The gRPC protocol has no producer groups, so producers are selected by the topics they announce.
 #[derive(Debug, Args)]
 pub(crate) struct ProducerConnection {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
-    /// Its namespace
+    /// Namespace of the topic
     #[arg(long, default_value = "")]
     namespace: String,
 }
@@ -47,7 +47,7 @@ pub(crate) async fn consumers(options: &GlobalOptions, arguments: ConsumerConnec
     }
     let text = names::resource_key(&namespace, &group);
     if found.clients.is_empty() && !group_exists(&admin, &namespace, &group).await? {
-        return Err(CliError::not_found(format!("subscription group {text}")));
+        return Err(CliError::not_found(format!("consumer group {text} does not exist")));
     }
     let subscriptions: BTreeSet<(&str, &str, bool)> =
         found.clients.iter().flat_map(|entry| &entry.client.subscriptions).map(parts).collect();
@@ -75,11 +75,13 @@ pub(crate) async fn producers(options: &GlobalOptions, arguments: ProducerConnec
     let found = admin.producers(&namespace, &topic).await?;
     let text = names::resource_key(&namespace, &topic);
     if found.clients.is_empty() && !topic_exists(&admin, &namespace, &topic).await? {
-        return Err(CliError::not_found(format!("topic {text}")));
+        return Err(CliError::not_found(format!("topic {text} does not exist")));
     }
     if options.json {
         let clients = found.clients.iter().map(client_json).collect::<Vec<_>>();
-        output::json(&json!({ "topic": text, "clients": clients, "not_answering": unreachable_nodes(&found) }))?;
+        output::json(
+            &json!({ "topic": text, "clients": clients, "not_answering": unreachable_nodes(&found) }),
+        )?;
     } else {
         table(&found)?;
     }
@@ -96,17 +98,7 @@ async fn group_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<b
     Ok(false)
 }
 
-async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<bool> {
-    for broker_group in broker_groups(admin, &[]).await? {
-        let known = admin.topics(&broker_group, false).await?;
-        if known.iter().any(|topic| topic.namespace == namespace && topic.name == name) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// As text for people; a filter that is left out lets everything pass.
+/// Returns the topic, the filter expression and whether it is SQL. An empty filter matches everything.
 fn parts(subscription: &ClientSubscription) -> (&str, &str, bool) {
     let expression = if subscription.expression.is_empty() { "*" } else { &subscription.expression };
     (&subscription.topic, expression, subscription.sql)
@@ -127,7 +119,7 @@ fn client_json(entry: &ConnectedClient) -> serde_json::Value {
         "client_id": client.client_id, "type": client_type(client.client_type),
         "language": client.language, "version": client.version, "heard_ms_ago": client.heard_ms_ago,
         "connections": connections.collect::<Vec<_>>(),
-        "subscriptions": client.subscriptions.iter().map(|subscription| subscription(&parts(subscription))).collect::<Vec<_>>(),
+        "subscriptions": client.subscriptions.iter().map(|entry| subscription(&parts(entry))).collect::<Vec<_>>(),
         "subscriptions_left_out": client.left_out,
     })
 }
@@ -151,13 +143,15 @@ fn unreachable_nodes(found: &ConnectedClients) -> Vec<&str> {
     found.silent.iter().map(|(node, _)| node.as_str()).collect()
 }
 
-/// What is shown is not all while a broker does not answer.
+/// Fails if any broker did not respond, because the list may then be incomplete.
 fn check_complete(found: &ConnectedClients) -> CliResult {
     match found.silent.first() {
         None => Ok(()),
         Some((_, error)) => {
             let names = unreachable_nodes(found).join(", ");
-            Err(CliError::unavailable(format!("what {names} would say is missing: {error}")))
+            Err(CliError::unavailable(format!(
+                "the list may be incomplete, because {names} did not respond: {error}"
+            )))
         }
     }
 }

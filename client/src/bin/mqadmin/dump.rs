@@ -1,25 +1,25 @@
-//! `dump`: a stopped node's data folder. Only the servers' programs know their files, so this runs `mqbroker dump` or
-//! `mqnamesrv dump`, with the options as they are given: the program beside this one, else the one that is found by name.
+//! `dump`: inspects a stopped node's data directory. Only the servers know their file formats, so this runs
+//! `mqbroker dump` or `mqnamesrv dump`, from this program's directory if present and otherwise from `PATH`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 
 #[derive(Debug, Args)]
 pub(crate) struct DumpArguments {
-    /// The data folder; before all options of the server's
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory; must precede the server's options
+    #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Options of the server's own command, as `mqbroker dump --help` and `mqnamesrv dump --help` list them
+    /// Options passed to the server; see `mqbroker dump --help` and `mqnamesrv dump --help`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
 
-/// The server whose folder it is: a name server has one group, and no queues in it.
+/// Returns the program that owns a data directory. A name server has a single group, without consume queues.
 fn server_for(data: &Path) -> &'static str {
     let group = data.join("name");
     let is_name_server = group.join("commitlog").exists() && !group.join("consumequeue").exists();
@@ -45,7 +45,7 @@ pub(crate) fn run(options: &GlobalOptions, arguments: &DumpArguments) -> CliResu
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(CliError::failed(format!("{} dump: {status}", program.display()))),
-        Err(error) => Err(CliError::failed(format!("{} cannot be run: {error}", program.display()))),
+        Err(error) => Err(CliError::failed(format!("failed to run {}: {error}", program.display()))),
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn options_go_on_as_they_are() {
+    fn options_are_passed_through() {
         let line = ["dump", "--data", "d", "--group=a,b", "--from", "1", "--bodies", "--json"];
         let DumpArguments { data, options } = Cli::parse_from(line).dump;
         assert_eq!(data, Path::new("d"));
@@ -70,13 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_says_whose_it_is() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let create = |path: &str| std::fs::create_dir_all(dir.path().join(path)).expect("made");
+    fn server_is_detected_from_the_directory_layout() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let create = |path: &str| std::fs::create_dir_all(dir.path().join(path)).expect("create dir");
         assert_eq!(server_for(dir.path()), "mqbroker");
         create("name/commitlog");
         assert_eq!(server_for(dir.path()), "mqnamesrv");
         create("name/consumequeue");
-        assert_eq!(server_for(dir.path()), "mqbroker", "a broker group of that name");
+        assert_eq!(server_for(dir.path()), "mqbroker", "a broker group called `name`");
     }
 }

@@ -1,4 +1,4 @@
-//! How a command ends: exit codes that scripts can rely on.
+//! Command errors and their exit codes, which scripts rely on.
 
 use std::fmt;
 
@@ -7,21 +7,22 @@ use mq_client::{ConfigError, NotStored, ReceiveError, SendError};
 
 pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
-/// Why a command did not do what was asked.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub(crate) struct CliError {
     kind: Kind,
     text: String,
 }
 
+/// The discriminant is the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Failed,
-    Usage,
-    NotFound,
-    Unavailable,
-    Refused,
-    Unhealthy,
+    Failed = 1,
+    Usage = 2,
+    NotFound = 3,
+    Unavailable = 4,
+    Rejected = 5,
+    Unhealthy = 10,
 }
 
 impl CliError {
@@ -51,17 +52,10 @@ impl CliError {
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
-        match self.kind {
-            Kind::Failed => 1,
-            Kind::Usage => 2,
-            Kind::NotFound => 3,
-            Kind::Unavailable => 4,
-            Kind::Refused => 5,
-            Kind::Unhealthy => 10,
-        }
+        self.kind as u8
     }
 
-    /// The word before its text.
+    /// Returns the label printed before the message.
     pub(crate) fn prefix(&self) -> &'static str {
         if self.kind == Kind::Unhealthy { "unhealthy" } else { "error" }
     }
@@ -69,16 +63,10 @@ impl CliError {
     fn from_code(code: Option<i32>, text: &impl fmt::Display) -> Self {
         let kind = match code {
             Some(40_400..=40_499) => Kind::NotFound,
-            Some(40_100..=40_399) => Kind::Refused,
+            Some(40_100..=40_399) => Kind::Rejected,
             _ => Kind::Failed,
         };
         Self { kind, text: text.to_string() }
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 
@@ -93,7 +81,7 @@ impl From<AdminError> for CliError {
         let kind = match &error {
             AdminError::Invalid(_) => Kind::Usage,
             AdminError::NotFound(_) => Kind::NotFound,
-            AdminError::Refused(_) => Kind::Refused,
+            AdminError::Refused(_) => Kind::Rejected,
             AdminError::Unavailable(_) => Kind::Unavailable,
             AdminError::Failed(_) => Kind::Failed,
         };
@@ -135,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_codes_are_those_of_the_documentation() {
+    fn exit_codes_match_the_documentation() {
         assert_eq!(CliError::failed("").exit_code(), 1);
         assert_eq!(CliError::from(ConfigError::NoAddress).exit_code(), 2);
         assert_eq!(CliError::from(AdminError::NotFound(status(40_402))).exit_code(), 3);

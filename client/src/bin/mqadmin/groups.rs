@@ -1,4 +1,4 @@
-//! `group`: create, list, delete subscription groups.
+//! `group`: creates, lists and deletes consumer groups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,70 +7,67 @@ use clap::{Args, Subcommand};
 use mq_protocol::{cluster, names};
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::resources;
-use crate::deletion;
 use crate::error::CliResult;
-use crate::output;
-use crate::tsv;
-use crate::topics::{broker_groups, display_name};
+use crate::options::GlobalOptions;
+use crate::topics::broker_groups;
+use crate::{output, resources, tsv};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// Creates a subscription group, or changes what is named of one
+    /// Create a consumer group, or update the given settings of an existing one
     Create(CreateGroup),
-    /// Lists the subscription groups of all broker groups
+    /// List the consumer groups of all broker groups
     List,
-    /// Deletes a subscription group with its progress
+    /// Delete a consumer group and its offsets
     Delete(NamedGroup),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NamedGroup {
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "group")]
     pub(crate) group: String,
-    /// Its namespace
+    /// Namespace of the consumer group
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateGroup {
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "group", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) group: Option<String>,
-    /// A file with the columns name, ordered and max_attempts, separated by tabs; the other options fill empty cells
+    /// Tab-separated file with the columns name, ordered and max_attempts; other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
-    /// Delivers in order
+    /// Deliver messages in order
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) ordered: Option<bool>,
-    /// Deliveries of a message including the first
+    /// Maximum deliveries of a message, including the first
     #[arg(long, value_parser = attempt_count)]
     pub(crate) max_attempts: Option<u32>,
-    /// Pauses before repeated deliveries, for example 1s,5s,10s; the last one repeats
+    /// Delays before redeliveries, such as 1s,5s,10s; the last one repeats
     #[arg(long, value_delimiter = ',', value_parser = humantime::parse_duration)]
     pub(crate) retry_pauses: Vec<Duration>,
-    /// Growing pauses instead: first, longest and factor, for example 5s,2h,2
+    /// Exponential redelivery backoff: initial delay, maximum delay and factor, such as 5s,2h,2
     #[arg(long, value_name = "FIRST,LONGEST,FACTOR", conflicts_with = "retry_pauses", value_parser = exponential)]
     pub(crate) exponential_pauses: Option<cluster::ExponentialPolicy>,
-    /// A new group begins behind the messages that are there; else at the oldest one
+    /// Start a new group after the newest message, instead of at the oldest
     #[arg(long)]
     pub(crate) from_latest: bool,
-    /// Allows or forbids consuming
+    /// Enable or disable consumption
     #[arg(long, value_name = "BOOL")]
     pub(crate) consume_enabled: Option<bool>,
-    /// Allows or forbids consumers that keep their positions themselves (PullMessage): each of them gets every message
+    /// Allow broadcast consumers (PullMessage), which track their own offsets and each receive every message
     #[arg(long, value_name = "BOOL")]
     pub(crate) broadcast: Option<bool>,
-    /// Its namespace
+    /// Namespace of the consumer group
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
-    /// Broker groups that get it; all by default
+    /// Broker groups to create it in; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     pub(crate) broker_groups: Vec<String>,
-    /// Fails when it exists
+    /// Fail if the consumer group already exists
     #[arg(long)]
     pub(crate) create_only: bool,
 }
@@ -100,17 +97,9 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateGroup) -> 
         }
     }
     let requests = put_requests.iter().map(|request| (request.name.as_str(), request));
-    resources::in_groups(
-        options,
-        ("group", "subscription group"),
-        requests,
-        &groups,
-        async |request, group| {
-            admin
-                .put_subscription_group(cluster::PutSubscriptionGroupRequest { group, ..request.clone() })
-                .await
-        },
-    )
+    resources::create(options, resources::CONSUMER_GROUP, requests, &groups, async |request, group| {
+        admin.put_subscription_group(cluster::PutSubscriptionGroupRequest { group, ..request.clone() }).await
+    })
     .await
 }
 
@@ -121,7 +110,7 @@ fn attempt_count(text: &str) -> Result<u32, String> {
 fn exponential(text: &str) -> Result<cluster::ExponentialPolicy, String> {
     let parts: Vec<_> = text.split(',').map(str::trim).collect();
     let [first, longest, factor] = parts[..] else {
-        return Err("three parts are expected: first pause, longest pause, factor".to_owned());
+        return Err("expected three values: initial delay, maximum delay and factor".to_owned());
     };
     let pause = |text| {
         let pause = humantime::parse_duration(text).map_err(|error| format!("`{text}`: {error}"))?;
@@ -129,7 +118,7 @@ fn exponential(text: &str) -> Result<cluster::ExponentialPolicy, String> {
     };
     let factor: f64 = factor.parse().map_err(|_| format!("`{factor}` is not a number"))?;
     if !(1.0..=1_000.0).contains(&factor) {
-        return Err(format!("factor {factor}; allowed are 1 to 1000"));
+        return Err(format!("factor must be between 1 and 1000, got {factor}"));
     }
     Ok(cluster::ExponentialPolicy {
         initial_ms: pause(first)?,
@@ -167,8 +156,7 @@ fn put_requests(create: &CreateGroup) -> CliResult<Vec<cluster::PutSubscriptionG
 
 async fn list(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for broker_group in broker_groups(&admin, &[]).await? {
         for info in admin.subscription_groups(&broker_group).await? {
             values.push(json!({
@@ -189,7 +177,7 @@ async fn list(options: &GlobalOptions) -> CliResult {
                 })).collect::<Vec<_>>(),
             }));
             rows.push(vec![
-                display_name(&info.namespace, &info.name),
+                names::resource_key(&info.namespace, &info.name),
                 info.ordered.to_string(),
                 info.max_attempts.to_string(),
                 info.consume_enabled.to_string(),
@@ -199,32 +187,27 @@ async fn list(options: &GlobalOptions) -> CliResult {
             ]);
         }
     }
-    if options.json {
-        return output::json(&json!(values));
-    }
-    output::table(
-        &[
-            "GROUP",
-            "ORDERED",
-            "MAX ATTEMPTS",
-            "CONSUME",
-            "BROKER GROUP",
-            "FIFO TOPICS READ WITHOUT ORDER",
-            "DIFFERENT FILTERS",
-        ],
-        rows,
-    )
+    let heading = [
+        "GROUP",
+        "ORDERED",
+        "MAX ATTEMPTS",
+        "CONSUME",
+        "BROKER GROUP",
+        "UNORDERED FIFO TOPICS",
+        "CONFLICTING FILTERS",
+    ];
+    output::records(options, values, &heading, rows)
 }
 
-/// Who subscribes a topic how.
+/// Formats each client's filter for a topic whose subscriptions conflict.
 fn filters(found: &cluster::ContradictingFilters) -> String {
     let clients = found.clients.iter().map(|client| format!("{} {:?}", client.client_id, client.filter));
     format!("{}: {}", found.topic, clients.collect::<Vec<_>>().join(", "))
 }
 
 pub(crate) async fn delete(options: &GlobalOptions, named: &NamedGroup) -> CliResult {
-    let name = display_name(&named.namespace, &named.group);
-    deletion::in_every_group(options, ("group", "subscription group"), &name, async |admin, group| {
+    let name = names::resource_key(&named.namespace, &named.group);
+    resources::delete(options, resources::CONSUMER_GROUP, &name, async |admin, group| {
         let (namespace, name) = (named.namespace.clone(), named.group.clone());
         admin
             .delete_subscription_group(cluster::DeleteSubscriptionGroupRequest { group, namespace, name })

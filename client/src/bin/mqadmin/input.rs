@@ -80,7 +80,7 @@ impl Lines {
         decoded.map_err(io::Error::other)
     }
 
-    /// UTF-16 is often valid UTF-8 too, but has a NUL beside each line feed, and in every other byte of Latin text.
+    /// UTF-16 is often valid UTF-8 too, but has a NUL by each line feed and in every other Latin text byte.
     /// Looks ahead only as far as the buffer, so that a slow pipe does not delay the line.
     fn looks_like_utf16(&self, raw: &str, line: &str) -> bool {
         let bytes = [raw.as_bytes(), self.reader.buffer()].concat();

@@ -1,25 +1,25 @@
-//! `kv`: settings that the name servers keep.
+//! `kv`: the name servers' key-value store.
 
 use clap::{Args, Subcommand};
 use mq_client::admin::KvChange;
 use mq_protocol::cluster::{KvEntry, KvEvent};
 use serde_json::json;
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
-    /// Puts a value; prints the revision that the change made
+    /// Set a key and print the new revision
     Put(PutKv),
-    /// Prints a value
+    /// Print the value of a key
     Get(NamedKv),
-    /// Lists keys, all at one revision
+    /// List keys at a single revision
     List(ListKv),
-    /// Deletes a key
+    /// Delete a key
     Delete(DeleteKv),
-    /// Prints changes as they come, until it is interrupted
+    /// Print changes until interrupted
     Watch(WatchKv),
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct PutKv {
     /// Value
     #[arg(short = 'v', long)]
     pub(crate) value: String,
-    /// Only if this is the key's revision; 0: only if there is no such key
+    /// Require the key to have this revision; 0 requires that it does not exist
     #[arg(long)]
     pub(crate) expect: Option<u64>,
 }
@@ -49,7 +49,7 @@ pub(crate) struct PutKv {
 pub(crate) struct DeleteKv {
     #[command(flatten)]
     pub(crate) named: NamedKv,
-    /// Only if this is the key's revision
+    /// Require the key to have this revision
     #[arg(long)]
     pub(crate) expect: Option<u64>,
 }
@@ -66,10 +66,10 @@ pub(crate) struct WatchKv {
     /// Namespace; all by default
     #[arg(short = 's', long, default_value = "")]
     namespace: String,
-    /// Only keys that begin so
+    /// Watch only keys with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
-    /// The last revision that is known; from now on by default
+    /// Start after this revision; by default, only new changes are shown
     #[arg(long)]
     after: Option<u64>,
 }
@@ -114,9 +114,9 @@ fn print_change(options: &GlobalOptions, named: &NamedKv, change: KvChange) -> C
         KvChange::Done { changed: true, revision } => {
             output::line(format!("{namespace}/{key}: revision {revision}"))
         }
-        KvChange::Done { changed: false, .. } => output::line(format!("{namespace}/{key}: there is none")),
+        KvChange::Done { changed: false, .. } => output::line(format!("{namespace}/{key}: no such key")),
         KvChange::Conflict { current: None } => {
-            Err(CliError::failed(format!("{namespace}/{key}: there is no such key")))
+            Err(CliError::failed(format!("{namespace}/{key}: no such key")))
         }
         KvChange::Conflict { current: Some(entry) } => {
             let (revision, value) = (entry.revision, text(&entry));
@@ -142,7 +142,7 @@ async fn list(options: &GlobalOptions, list: &ListKv) -> CliResult {
     output::table(&["NAMESPACE", "KEY", "REVISION", "VALUE"], listing.entries.iter().map(row).collect())
 }
 
-/// Goes on at another name server, from the last revision, when one goes away.
+/// Prints changes. If a name server fails, resumes on another one from the last revision.
 async fn watch(options: &GlobalOptions, watch: WatchKv) -> CliResult {
     let admin = options.admin()?;
     let mut after = watch.after;

@@ -1,42 +1,42 @@
-//! `mqadmin`: administration, sending, receiving and measuring from the command line.
+//! `mqadmin`: the command-line tool for administering a cluster and sending and receiving messages.
 
-mod options;
 mod bench;
 mod clients;
-mod rocketmq;
-mod resources;
-mod deletion;
-mod verify;
 mod dump;
-mod query;
+mod error;
+mod feature_level;
 mod groups;
 mod input;
 mod kv;
-mod transfer;
-mod queues;
 mod members;
-mod error;
+mod options;
 mod output;
+mod query;
+mod queues;
 mod receive;
 mod reset;
+mod resources;
 mod retention;
+mod rocketmq;
 mod send;
 mod status;
-mod tsv;
 mod time;
 mod topics;
 mod transactions;
+mod transfer;
+mod tsv;
+mod verify;
 
 use std::process::ExitCode;
 
-use options::GlobalOptions;
 use clap::{CommandFactory, Parser, Subcommand};
 use error::CliResult;
+use options::GlobalOptions;
 
-/// Administration of a RaftMQ cluster.
+/// Administer a RaftMQ cluster.
 ///
-/// Exit codes: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader or unavailable, 5 refused,
-/// 10 answered but unhealthy.
+/// Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 unavailable or no leader, 5 rejected, 10
+/// reachable but unhealthy.
 #[derive(Debug, Parser)]
 #[command(name = "mqadmin", version, propagate_version = true)]
 struct Cli {
@@ -48,31 +48,31 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// State of all groups: leaders, terms, indexes, lag of each member; exit code 10 when something is wrong
+    /// Show the role, term, log indexes and lag of every node; exits with 10 if the cluster is unhealthy
     #[command(visible_aliases = ["cluster", "clusterList"])]
     Status,
-    /// Topics
+    /// Manage topics
     #[command(subcommand)]
     Topic(topics::TopicCommand),
-    /// Subscription groups
+    /// Manage consumer groups
     #[command(subcommand)]
     Group(groups::GroupCommand),
-    /// Settings that the name servers keep
+    /// Manage key-value settings stored on the name servers
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Sends each line of files or of the standard input as a message
+    /// Send each line of files or standard input as a message
     Send(send::SendArguments),
-    /// Receives messages and acknowledges them
+    /// Receive, print and acknowledge messages
     #[command(visible_alias = "recv")]
     Receive(receive::ReceiveArguments),
-    /// Compares the replicas of every group; exit code 1 when they differ
+    /// Verify that the replicas of every group are identical; exits with 1 if they differ
     #[command(name = "verify", visible_alias = "digest")]
     Verify(verify::VerifyArguments),
-    /// Shows a stopped node's data folder: identity, frames and what they hold, state; changes nothing in it
+    /// Print the identity, log and state in a stopped node's data directory (read-only)
     Dump(dump::DumpArguments),
-    /// Hands the leadership of a broker group to another member
+    /// Transfer leadership of a broker group to another member
     Transfer(transfer::TransferArguments),
-    /// Measures confirmed sends in a closed loop
+    /// Measure send throughput and latency
     Bench(bench::BenchArguments),
     #[command(flatten)]
     Member(members::MemberCommand),
@@ -90,18 +90,18 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> CliResult {
-    // Administration is one call after the other; only sending and measuring have use for more threads.
-    let busy = matches!(cli.command, Command::Bench(_) | Command::Send(_) | Command::Receive(_));
-    let mut runtime = if busy {
+    // Admin commands are sequential; only the data commands benefit from multiple threads.
+    let multi_threaded = matches!(cli.command, Command::Bench(_) | Command::Send(_) | Command::Receive(_));
+    let mut runtime = if multi_threaded {
         tokio::runtime::Builder::new_multi_thread()
     } else {
         tokio::runtime::Builder::new_current_thread()
     };
     let runtime = runtime.enable_all().build().map_err(error::CliError::failed)?;
-    let done = runtime.block_on(dispatch(cli));
-    // Background refreshes may be under way: nobody waits for them.
+    let result = runtime.block_on(dispatch(cli));
+    // Do not wait for background route refreshes.
     runtime.shutdown_background();
-    done
+    result
 }
 
 /// Decides which servers a command talks to, and checks that they belong to the intended cluster.
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -1,8 +1,4 @@
-//! Members of a group: `memberList`, `addMember`, `promoteMember`, `demoteMember`, `removeMember`, `replaceMember`,
-//! `updateMemberAddress`, `acceptDataLoss`, `transferLeader`.
-
-mod feature_level;
-
+//! Membership commands for broker groups and the name server group.
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,43 +6,45 @@ use mq_client::admin::{Admin, MemberGroup, Replacement};
 use mq_protocol::cluster::{GroupStatus, MemberStatus};
 use serde_json::{Value, json};
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
-use crate::output;
+use crate::options::GlobalOptions;
+use crate::{feature_level, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// Members of a broker group, or of the name servers' group, by its leader's word
+    /// List the members of a broker group or the name server group, as seen by its leader
     #[command(name = "memberList")]
     List(GroupSelector),
-    /// Adds a node that was started with --join; it receives the log without a vote
+    /// Add a node started with --join as a learner
     #[command(name = "addMember")]
     Add(AddMember),
-    /// Gives a member a vote; refused while it lacks entries
+    /// Promote a learner to voter; rejected until it has caught up
     #[command(name = "promoteMember")]
     Promote(MemberSelector),
-    /// Takes a member's vote away; it goes on receiving the log
+    /// Demote a voter to learner; it keeps replicating the log
     #[command(name = "demoteMember")]
     Demote(MemberSelector),
-    /// Takes a member out of its group
+    /// Remove a member from its group
     #[command(name = "removeMember")]
     Remove(MemberSelector),
-    /// Adds a node that was started with --join, waits for it, gives it the vote of another member and takes that one out
+    /// Replace a member with a node started with --join: add it, wait for it to catch up, promote it and
+    /// remove the old member
     #[command(name = "replaceMember")]
     Replace(ReplaceMember),
-    /// A member is reached at another address from now on; it must answer there as itself
+    /// Change a member's Raft address; the member must already be reachable there
     #[command(name = "updateMemberAddress")]
     UpdateAddress(UpdateAddress),
-    /// Lets a member with a truncated log vote again; acknowledged messages that no running member has are lost permanently
+    /// Let a member with a truncated log vote again; acknowledged messages that no running member has are
+    /// lost permanently
     #[command(name = "acceptDataLoss")]
     AcceptDataLoss(MemberSelector),
-    /// Hands leadership to a member
+    /// Transfer leadership to another member
     #[command(name = "transferLeader")]
     TransferLeader(TransferLeader),
-    /// Shows or raises the feature level of the name servers and all broker groups
+    /// Show or raise the feature level of the name servers and all broker groups
     #[command(subcommand)]
     FeatureLevel(feature_level::Command),
-    /// Deletes a broker group's registration and routes from the name servers; a running group registers again
+    /// Delete a broker group's registration and routes from the name servers; a running group registers again
     #[command(name = "forgetBrokerGroup")]
     ForgetBrokerGroup {
         /// Broker group that was retired, re-created or restored from a backup
@@ -57,10 +55,10 @@ pub(crate) enum MemberCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct GroupSelector {
-    /// Broker group; the only one by default
+    /// Broker group; optional if there is only one
     #[arg(short = 'b', long = "brokerName", default_value = "", conflicts_with = "name_servers")]
     broker_group: String,
-    /// The group of the name servers instead of a broker group
+    /// Select the name server group instead of a broker group
     #[arg(long = "nameServers")]
     name_servers: bool,
 }
@@ -75,10 +73,10 @@ impl GroupSelector {
 pub(crate) struct AddMember {
     #[command(flatten)]
     group: GroupSelector,
-    /// Name of the node
+    /// Name of the new node
     #[arg(long)]
     node: String,
-    /// host:port of its Raft listener, as the other members reach it
+    /// host:port at which the other members reach its Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
 }
@@ -96,16 +94,16 @@ pub(crate) struct MemberSelector {
 pub(crate) struct ReplaceMember {
     #[command(flatten)]
     group: GroupSelector,
-    /// Name or id of the member that goes
+    /// Name or id of the member to remove
     #[arg(long)]
     old: String,
-    /// Name of the node that comes
+    /// Name of the new node
     #[arg(long)]
     node: String,
-    /// host:port of its Raft listener, as the other members reach it
+    /// host:port at which the other members reach its Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
-    /// All of it may take this long; it can be called again and goes on then
+    /// Timeout of the whole replacement; run the command again to resume
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     within: Duration,
 }
@@ -114,7 +112,7 @@ pub(crate) struct ReplaceMember {
 pub(crate) struct UpdateAddress {
     #[command(flatten)]
     selector: MemberSelector,
-    /// host:port of its Raft listener from now on
+    /// New host:port of the member's Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
 }
@@ -123,7 +121,7 @@ pub(crate) struct UpdateAddress {
 pub(crate) struct TransferLeader {
     #[command(flatten)]
     group: GroupSelector,
-    /// Name or id of the member that is to lead; any that is current by default
+    /// Name or id of the new leader; any caught-up member by default
     #[arg(short = 'm', long)]
     member: Option<String>,
 }
@@ -145,26 +143,26 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
             if options.json {
                 return output::json(&json!({ "forgotten": broker_group }));
             }
-            output::line(format!("the name servers have forgotten {broker_group}"))
+            output::line(format!("deleted the registration of {broker_group} from the name servers"))
         }
         MemberCommand::Add(add) => {
             let id = admin.add_member(&add.group.group(), &add.node, &add.raft_address).await?;
-            done(options, id, "is added as a learner")
+            report(options, id, "was added as a learner", "is added as a learner")
         }
         MemberCommand::Promote(selector) => {
             let (group, id) = selector.resolve(&admin).await?;
             admin.promote_member(&group, id).await?;
-            done(options, id, "has a vote")
+            report(options, id, "is now a voter", "has a vote")
         }
         MemberCommand::Demote(selector) => {
             let (group, id) = selector.resolve(&admin).await?;
             admin.demote_member(&group, id).await?;
-            done(options, id, "has no vote any more")
+            report(options, id, "is now a learner", "has no vote any more")
         }
         MemberCommand::Remove(selector) => {
             let (group, id) = selector.resolve(&admin).await?;
             admin.remove_member(&group, id).await?;
-            done(options, id, "is no member any more")
+            report(options, id, "was removed", "is no member any more")
         }
         MemberCommand::AcceptDataLoss(selector) => {
             let (group, id) = selector.resolve(&admin).await?;
@@ -172,13 +170,18 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
             eprintln!(
                 "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
             );
-            done(options, id, "votes with its truncated log")
+            report(options, id, "now votes with its truncated log", "votes with its truncated log")
         }
         MemberCommand::Replace(replace) => self::replace(options, &admin, replace).await,
         MemberCommand::UpdateAddress(UpdateAddress { selector, raft_address }) => {
             let (group, id) = selector.resolve(&admin).await?;
             admin.update_member_address(&group, id, &raft_address).await?;
-            done(options, id, &format!("is reached at {raft_address}"))
+            report(
+                options,
+                id,
+                &format!("now has address {raft_address}"),
+                &format!("is reached at {raft_address}"),
+            )
         }
         MemberCommand::TransferLeader(transfer) => {
             let group = transfer.group.group();
@@ -187,7 +190,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
                 Some(member) => find(&admin.members(&group).await?, member)?,
             };
             let leader = admin.transfer_leader(&group, target).await?;
-            done(options, leader, "leads")
+            report(options, leader, "is the leader", "leads")
         }
     }
 }
@@ -200,7 +203,7 @@ impl MemberSelector {
     }
 }
 
-/// The id of the member with that id or name.
+/// Resolves a member's id or name to its id.
 fn find(group: &GroupStatus, member: &str) -> CliResult<u64> {
     let by_id = group.members.iter().find(|known| known.node_id.to_string() == member);
     let named: Vec<_> = group.members.iter().filter(|known| known.node == member).collect();
@@ -210,8 +213,7 @@ fn find(group: &GroupStatus, member: &str) -> CliResult<u64> {
         (None, []) => Err(CliError::not_found(format!("{} has no member {member}", group.group))),
         (None, several) => {
             let ids: Vec<_> = several.iter().map(|known| known.node_id.to_string()).collect();
-            let text =
-                format!("{member} is the name of several members, name one by its id: {}", ids.join(", "));
+            let text = format!("several members are named {member}; specify one by id: {}", ids.join(", "));
             Err(CliError::usage(text))
         }
     }
@@ -243,14 +245,15 @@ async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember)
     if absent {
         return output::line(format!("node {id} is a voter"));
     }
-    output::line(format!("node {id} has taken the place of node {old}"))
+    output::line(format!("node {id} replaced node {old}"))
 }
 
-fn done(options: &GlobalOptions, id: u64, what: &str) -> CliResult {
+/// Prints the result of a change. Scripts may compare `json_result`, so its values must not change.
+fn report(options: &GlobalOptions, id: u64, text: &str, json_result: &str) -> CliResult {
     if options.json {
-        return output::json(&json!({ "member": id, "result": what }));
+        return output::json(&json!({ "member": id, "result": json_result }));
     }
-    output::line(format!("node {id} {what}"))
+    output::line(format!("node {id} {text}"))
 }
 
 fn list(options: &GlobalOptions, group: &GroupStatus) -> CliResult {
@@ -258,11 +261,11 @@ fn list(options: &GlobalOptions, group: &GroupStatus) -> CliResult {
         let members: Vec<_> = group.members.iter().map(|member| as_json(group, member)).collect();
         return output::json(&json!({ "group": group.group, "term": group.term, "members": members }));
     }
-    let heading = ["ID", "NODE", "VOTE", "LEADS", "LACKS", "RAFT", "API", "CLIENTS"];
+    let heading = ["ID", "NODE", "VOTER", "LEADER", "LAG", "RAFT", "API", "CLIENTS"];
     output::table(&heading, group.members.iter().map(|member| row(group, member)).collect())
 }
 
-/// Entries that a member lacks; only a leader knows.
+/// Returns a member's replication lag in entries, which only the leader knows.
 fn lag(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
     if member.node_id == group.leader_id {
         return Some(0);
@@ -307,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_two_members_have_is_no_choice() {
+    fn ambiguous_member_name_is_rejected() {
         let member =
             |node_id, node: &str| MemberStatus { node_id, node: node.into(), ..MemberStatus::default() };
         let members = vec![member(1, "b1"), member(3, "b3"), member(1007, "b3")];

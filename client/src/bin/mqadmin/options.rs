@@ -16,23 +16,23 @@ const LOCAL_NAME_SERVER: &str = "127.0.0.1:9876";
 const LOCAL_BROKER: &str = "127.0.0.1:10911";
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
-/// Whom to ask, and how to answer.
+/// Server selection and output format.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalOptions {
-    /// Name servers, host:port, several separated by `,` or `;` [environment: NAMESRV_ADDR] [default: the local
-    /// ones, else a local broker]
+    /// Name servers as host:port, separated by `,` or `;` [env: NAMESRV_ADDR] [default: a local name server,
+    /// or else a local broker]
     #[arg(short = 'n', long, alias = "namesrvAddr", global = true, value_name = "ADDRESSES", value_parser = address_list)]
     pub(crate) namesrv: Option<String>,
-    /// Brokers instead of name servers: their API addresses (10911)
+    /// Brokers to contact instead of name servers, by API address (port 10911)
     #[arg(long, global = true, value_name = "ADDRESSES", value_parser = address_list)]
     pub(crate) broker: Option<String>,
-    /// Runs the command only if the servers belong to this cluster
+    /// Run the command only if the servers belong to this cluster
     #[arg(short = 'c', long = "clusterName", alias = "cluster", global = true, value_name = "NAME")]
     pub(crate) cluster_name: Option<String>,
-    /// One JSON value (or one per line) instead of text for people
+    /// Print JSON, one value per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Time limit for a request, retries included [default: 5s; 10s for sends and acknowledgements]
+    /// Request timeout, including retries [default: 5s; 10s for sends and acks]
     #[arg(long, global = true, value_name = "TIME", value_parser = time_limit)]
     pub(crate) timeout: Option<Duration>,
 }
@@ -45,7 +45,7 @@ impl GlobalOptions {
             name_servers = name_servers_from_environment()?;
         }
         if name_servers.is_empty() && brokers.is_empty() {
-            if listens(LOCAL_NAME_SERVER) {
+            if is_listening(LOCAL_NAME_SERVER) {
                 name_servers.push(LOCAL_NAME_SERVER.to_owned());
             } else {
                 brokers.push(LOCAL_BROKER.to_owned());
@@ -62,7 +62,7 @@ impl GlobalOptions {
         Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
     }
 
-    /// Time limit for a send or an acknowledgement.
+    /// Returns the timeout of a send or an ack.
     pub(crate) fn message_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(10))
     }
@@ -84,7 +84,7 @@ impl GlobalOptions {
             Err(_) => return Ok(()),
         };
         let (expected, source) = match (&self.cluster_name, reported.first()) {
-            (Some(name), _) => (name, "-c names".to_owned()),
+            (Some(name), _) => (name, "-c specifies".to_owned()),
             (None, Some((address, name))) => (name, format!("{address} belongs to")),
             (None, None) => return Ok(()),
         };
@@ -140,16 +140,14 @@ pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
 fn name_servers_from_environment() -> CliResult<Vec<String>> {
     let list = std::env::var_os(NAME_SERVER_VARIABLE).filter(|list| !list.is_empty());
     let list = list.map(|list| address_list(&list.to_string_lossy())).transpose();
-    Ok(split(
-        list.map_err(|reason| CliError::usage(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref(),
-    ))
+    Ok(split(list.map_err(|reason| CliError::usage(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref()))
 }
 
 fn split(addresses: Option<&str>) -> Vec<String> {
     host_port::split_list(addresses.unwrap_or(""))
 }
 
-fn listens(address: &str) -> bool {
+fn is_listening(address: &str) -> bool {
     let address: Result<SocketAddr, _> = address.parse();
     address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_ok())
 }

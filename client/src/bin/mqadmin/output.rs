@@ -1,12 +1,14 @@
-//! Text for people, JSON for programs.
+//! Text and JSON output.
 
 use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
+use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 
-/// Writes a line to the standard output. A reader that is gone ends the command.
+/// Writes a line to standard output. A closed pipe fails the command.
 pub(crate) fn line(text: impl AsRef<[u8]>) -> CliResult {
     let mut out = std::io::stdout().lock();
     let written = out.write_all(text.as_ref()).and_then(|()| out.write_all(b"\n"));
@@ -18,11 +20,21 @@ pub(crate) fn warning(text: impl std::fmt::Display) {
     eprintln!("warning: {text}");
 }
 
-pub(crate) fn json(value: &serde_json::Value) -> CliResult {
+pub(crate) fn json(value: &Value) -> CliResult {
     line(value.to_string())
 }
 
-/// Rows under a heading; without frames when it does not go to a terminal.
+/// Prints `values` as a JSON array if `--json` is set, and otherwise `rows` as a table.
+pub(crate) fn records(
+    options: &GlobalOptions,
+    values: Vec<Value>,
+    heading: &[&str],
+    rows: Vec<Vec<String>>,
+) -> CliResult {
+    if options.json { json(&values.into()) } else { table(heading, rows) }
+}
+
+/// Prints a table, with borders only if standard output is a terminal.
 pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> CliResult {
     let terminal = std::io::stdout().is_terminal();
     let mut table = Table::new();
@@ -31,16 +43,14 @@ pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> CliResult {
     if terminal {
         return line(table.trim_fmt());
     }
-    // Without frames the margin before the first column has no use.
+    // Without borders, drop the left padding.
     table.trim_fmt().lines().try_for_each(|row| line(row.strip_prefix(' ').unwrap_or(row)))
 }
 
-/// RocketMQ's way to show a permission: 2 = write, 4 = read.
+/// Formats a permission as RocketMQ does: 2 = write, 4 = read.
 pub(crate) fn permission_name(value: u32) -> String {
-    let mut text = String::new();
-    text.push(if value & 4 != 0 { 'R' } else { '-' });
-    text.push(if value & 2 != 0 { 'W' } else { '-' });
-    text
+    let flag = |bit, letter| if value & bit != 0 { letter } else { '-' };
+    String::from_iter([flag(4, 'R'), flag(2, 'W')])
 }
 
 #[cfg(test)]
@@ -48,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_types_and_permissions() {
+    fn permissions_are_formatted() {
         assert_eq!(permission_name(6), "RW");
         assert_eq!(permission_name(4), "R-");
     }

@@ -1,4 +1,4 @@
-//! `queryMsgByKey` and `queryMsgById`: messages that somebody names.
+//! `queryMsgByKey` and `queryMsgById`: message lookup.
 
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
@@ -7,42 +7,41 @@ use mq_protocol::cluster::{FindMessagesRequest, FoundMessage, QueueRecord};
 use mq_protocol::message::id::offset_of_message_id;
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::queues;
 use crate::error::{CliError, CliResult};
-use crate::output;
+use crate::options::GlobalOptions;
 use crate::time::TimeArgument;
 use crate::topics::broker_groups;
+use crate::{output, queues};
 
-/// Where a message is looked for.
+/// The brokers to search.
 #[derive(Debug, Args)]
 pub(crate) struct Scope {
     /// Broker group; all by default
     #[arg(long = "brokerName", alias = "broker-group", default_value = "")]
     broker_group: String,
-    /// Looks at what the member with this API address has by now, instead of asking the leader
+    /// Search the local state of the member with this API address, instead of asking the leader
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) local: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryByKey {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
     /// Namespace of the topic
     #[arg(long, default_value = "")]
     namespace: String,
-    /// The key
+    /// Message key
     #[arg(short = 'k', long = "msgKey")]
     key: String,
-    /// Stored at or after this time; same formats as `resetOffsetByTime -s`
+    /// Earliest store time, inclusive; same formats as `resetOffsetByTime -s`
     #[arg(short = 'b', long = "beginTimestamp", value_parser = TimeArgument::parse_past)]
     begin: Option<TimeArgument>,
-    /// Stored at or before this time; no limit by default or for 0
+    /// Latest store time, inclusive; unlimited by default or if 0
     #[arg(short = 'e', long = "endTimestamp", value_parser = TimeArgument::parse)]
     end: Option<TimeArgument>,
-    /// Messages at most, 1 to 64
+    /// Maximum number of messages, 1 to 64
     #[arg(short = 'm', long = "maxNum", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=64))]
     max: u32,
     #[command(flatten)]
@@ -51,10 +50,10 @@ pub(crate) struct QueryByKey {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryById {
-    /// The id
+    /// Message id or offset id
     #[arg(short = 'i', long = "msgId")]
     id: String,
-    /// Name of the topic; needed for an id that the client gave
+    /// Topic name; required unless the id is an offset id
     #[arg(short = 't', long = "topic")]
     topic: Option<String>,
     /// Namespace of the topic
@@ -67,7 +66,7 @@ pub(crate) struct QueryById {
 /// A message with its broker group.
 type Located = (String, FoundMessage);
 
-/// Asks the broker groups one after the other; newest first, with whether there are more.
+/// Searches each broker group. Returns the matches, newest first, and whether there are more.
 async fn find(admin: &Admin, scope: &Scope, request: FindMessagesRequest) -> CliResult<(Vec<Located>, bool)> {
     let named: Vec<String> =
         Some(scope.broker_group.clone()).filter(|name| !name.is_empty()).into_iter().collect();
@@ -96,7 +95,7 @@ async fn find(admin: &Admin, scope: &Scope, request: FindMessagesRequest) -> Cli
         }
     }
     if !topic_exists {
-        return Err(CliError::not_found(format!("topic {}", request.topic)));
+        return Err(CliError::not_found(format!("topic {} does not exist", request.topic)));
     }
     found.sort_by_key(|(_, message)| std::cmp::Reverse(store_time(message)));
     Ok((found, more))
@@ -106,6 +105,12 @@ fn store_time(message: &FoundMessage) -> u64 {
     message.record.as_ref().map_or(0, |record| record.store_time)
 }
 
+fn as_json((group, message): &Located) -> serde_json::Value {
+    let mut value =
+        queues::as_json(&message.topic, message.queue, &message.record.clone().unwrap_or_default());
+    value["broker_group"] = json!(group);
+    value
+}
 pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> CliResult {
     let begin = arguments.begin.unwrap_or(TimeArgument::Millis(0));
     let end = arguments.end.filter(|end| end.as_millis() != 0).unwrap_or(TimeArgument::Now);
@@ -128,13 +133,9 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     let more = more || found.len() > arguments.max as usize;
     found.truncate(arguments.max as usize);
     if options.json {
-        let values = found.iter().map(|(group, message)| {
-            let record = message.record.clone().unwrap_or_default();
-            let mut value = queues::as_json(&message.topic, message.queue, &record);
-            value["broker_group"] = json!(group);
-            value
-        });
-        return output::json(&json!({ "messages": values.collect::<Vec<_>>(), "more": more }));
+        return output::json(
+            &json!({ "messages": found.iter().map(as_json).collect::<Vec<_>>(), "more": more }),
+        );
     }
     let rows = found.iter().map(|(group, message)| {
         let QueueRecord { offset, log_offset, store_time, message_id, .. } =
@@ -145,7 +146,7 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     let heading = ["MESSAGE ID", "BROKER GROUP", "QUEUE", "OFFSET", "LOG OFFSET", "STORED (MS)"];
     output::table(&heading, rows.collect())?;
     if more {
-        output::line(format!("There are more; these are the {} newest ones.", found.len()))?;
+        output::line(format!("Showing the newest {} matches; more exist.", found.len()))?;
     }
     Ok(())
 }
@@ -160,7 +161,7 @@ pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliR
         (None, Some(offset)) => By::LogOffset(offset),
         (None, None) => {
             let text =
-                "it is no offset id (32 or 56 hexadecimal digits); an id that the client gave needs --topic";
+                "not an offset id (32 or 56 hexadecimal digits); specify --topic to search by message id";
             return Err(CliError::usage(format!("message id {}: {text}", arguments.id)));
         }
     };
@@ -181,16 +182,10 @@ pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliR
         found.retain(|(_, message)| message.topic == *topic && message.namespace == request.namespace);
     }
     if found.is_empty() {
-        return Err(CliError::not_found(format!("message {}", arguments.id)));
+        return Err(CliError::not_found(format!("message {} not found", arguments.id)));
     }
     if options.json {
-        let values = found.iter().map(|(group, message)| {
-            let record = message.record.clone().unwrap_or_default();
-            let mut value = queues::as_json(&message.topic, message.queue, &record);
-            value["broker_group"] = json!(group);
-            value
-        });
-        return output::json(&json!(values.collect::<Vec<_>>()));
+        return output::json(&found.iter().map(as_json).collect());
     }
     for (group, message) in &found {
         output::line(format!("broker group {group}"))?;

@@ -1,18 +1,18 @@
-//! `topicStatus` and `queryMsgByOffset`: what the queues of a topic hold.
+//! `topicStatus` and `queryMsgByOffset`: inspect the queues of a topic.
 
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::{QueueOffsetsRequest, QueueOffsetsResponse, QueueRecord, ReadQueueRequest};
+use mq_protocol::cluster::{QueueOffsetsRequest, QueueRecord, ReadQueueRequest};
 use serde_json::{Value, json};
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopicStatus {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
     /// Namespace of the topic
@@ -22,24 +22,24 @@ pub(crate) struct TopicStatus {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryByOffset {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
     /// Namespace of the topic
     #[arg(long, default_value = "")]
     namespace: String,
-    /// Broker group; the only one by default
+    /// Broker group; optional if there is only one
     #[arg(short = 'b', long = "brokerName", alias = "broker-group", default_value = "")]
     broker_group: String,
-    /// Number of the queue
+    /// Queue id
     #[arg(short = 'i', long = "queueId")]
     queue: u32,
-    /// Position in the queue
+    /// Queue offset
     #[arg(short = 'o', long = "offset")]
     offset: u64,
 }
 
-/// Positions of every queue of a topic, in all broker groups that have it.
+/// Prints the offsets of each queue of a topic, across all broker groups.
 pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus) -> CliResult {
     let admin = options.admin()?;
     let mut found = Vec::new();
@@ -57,36 +57,23 @@ pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus
         }
     }
     if found.is_empty() {
-        return Err(CliError::not_found(format!("topic {}", arguments.topic)));
+        return Err(CliError::not_found(format!("topic {} does not exist", arguments.topic)));
     }
-    if options.json {
-        let queues = found.iter().flat_map(|(group, response)| queues_of(group, response));
-        return output::json(&json!(queues.collect::<Vec<_>>()));
-    }
-    let rows = found.iter().flat_map(|(group, response)| {
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    for (group, response) in &found {
         let queues = response.topic.iter().flat_map(|topic| &topic.queue_info);
-        queues.zip(&response.last_store_times).map(move |(queue, stored)| {
+        for (queue, stored) in queues.zip(&response.last_store_times) {
+            values.push(json!({
+                "broker_group": group, "queue": queue.queue, "min": queue.min_offset, "max": queue.max_offset,
+                "last_stored_ms": stored,
+            }));
             let numbers = [u64::from(queue.queue), queue.min_offset, queue.max_offset, *stored];
-            std::iter::once(group.clone()).chain(numbers.iter().map(u64::to_string)).collect()
-        })
-    });
-    output::table(&["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows.collect())
+            rows.push(std::iter::once(group.clone()).chain(numbers.iter().map(u64::to_string)).collect());
+        }
+    }
+    output::records(options, values, &["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows)
 }
 
-fn queues_of<'a>(group: &'a str, response: &'a QueueOffsetsResponse) -> impl Iterator<Item = Value> + 'a {
-    let queues = response.topic.iter().flat_map(|topic| &topic.queue_info);
-    queues.zip(&response.last_store_times).map(move |(queue, stored)| {
-        json!({
-            "broker_group": group,
-            "queue": queue.queue,
-            "min": queue.min_offset,
-            "max": queue.max_offset,
-            "last_stored_ms": stored,
-        })
-    })
-}
-
-/// One message by its position.
 pub(crate) async fn by_offset(options: &GlobalOptions, arguments: QueryByOffset) -> CliResult {
     let record = message_at(&options.admin()?, &arguments).await?;
     show(options, &arguments.topic, arguments.queue, &record)
@@ -106,7 +93,7 @@ pub(crate) fn as_json(topic: &str, queue: u32, record: &QueueRecord) -> Value {
     })
 }
 
-/// One message with everything that is stored of it.
+/// Prints a message with all its stored fields.
 pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &QueueRecord) -> CliResult {
     if options.json {
         return output::json(&as_json(topic, queue, record));
@@ -138,12 +125,12 @@ async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> CliResult<Queue
         raw: false,
     };
     let response = admin.read_queue(request).await?;
-    // Reading begins at the first position when the one that is asked for lies below it.
+    // A read below the first offset starts at the first offset instead.
     let found = response.records.into_iter().find(|record| record.offset == arguments.offset);
     found.ok_or_else(|| {
         let (min, max) = (response.min_offset, response.max_offset);
         CliError::not_found(format!(
-            "offset {} of queue {}: it holds {min} to {max}, the last one excluded",
+            "offset {} is outside the range of queue {}: {min} to {max} (exclusive)",
             arguments.offset, arguments.queue
         ))
     })

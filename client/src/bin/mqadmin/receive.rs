@@ -6,37 +6,37 @@ use clap::Args;
 use mq_client::{FilterExpression, MessageView, RECEIVE_BATCH_MAX, SimpleConsumer};
 use serde_json::json;
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct ReceiveArguments {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
-    /// Subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "group")]
     group: String,
-    /// Namespace of both
+    /// Namespace of the topic and the consumer group
     #[arg(long, default_value = "")]
     namespace: String,
-    /// Tags, for example `a || b`
+    /// Tag filter, such as `a || b`
     #[arg(long, default_value = "*", value_parser = tag_filter)]
     filter: String,
-    /// Ends after this many messages
+    /// Exit after this many messages
     #[arg(long)]
     max: Option<u64>,
-    /// Ends when none came for this long
+    /// Exit if no message arrives for this long
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     wait: Duration,
-    /// Goes on when none comes
+    /// Keep waiting for messages instead of exiting
     #[arg(long)]
     follow: bool,
-    /// How long others do not get a message that is printed and not acknowledged yet
+    /// How long a received message is hidden from other consumers until it is acknowledged
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     invisible: Duration,
-    /// Does not acknowledge: the messages come again
+    /// Do not acknowledge messages, so that they are redelivered
     #[arg(long)]
     no_ack: bool,
 }
@@ -74,15 +74,15 @@ async fn receive(
     consumer: &SimpleConsumer,
     arguments: &ReceiveArguments,
 ) -> CliResult {
-    let mut left = arguments.max.unwrap_or(u64::MAX);
+    let mut remaining = arguments.max.unwrap_or(u64::MAX);
     let mut not_acknowledged = 0_u64;
-    while left > 0 {
-        let batch = RECEIVE_BATCH_MAX.min(usize::try_from(left).unwrap_or(RECEIVE_BATCH_MAX));
+    while remaining > 0 {
+        let batch = RECEIVE_BATCH_MAX.min(usize::try_from(remaining).unwrap_or(RECEIVE_BATCH_MAX));
         let messages = consumer.receive(batch, arguments.invisible, arguments.wait).await?;
         if messages.is_empty() && !arguments.follow {
             break;
         }
-        left = left.saturating_sub(messages.len() as u64);
+        remaining = remaining.saturating_sub(messages.len() as u64);
         messages.iter().try_for_each(|message| print(options, message))?;
         if !arguments.no_ack {
             for outcome in consumer.ack_all(&messages).await {
@@ -94,7 +94,7 @@ async fn receive(
         }
     }
     if not_acknowledged > 0 {
-        return Err(CliError::failed(format!("{not_acknowledged} messages are not acknowledged")));
+        return Err(CliError::failed(format!("failed to acknowledge {not_acknowledged} messages")));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `resetOffsetByTime`: a subscription group goes on elsewhere in a topic.
+//! `resetOffsetByTime`: resets a consumer group's offsets in a topic.
 
 use clap::Args;
 use mq_client::admin::AdminError;
@@ -6,10 +6,10 @@ use mq_protocol::cluster::ResetOffsetRequest;
 use mq_protocol::cluster::reset_offset_request::To;
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::rocketmq::Target;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
+use crate::rocketmq::Target;
 use crate::time::TimeArgument;
 use crate::topics::broker_groups;
 
@@ -17,23 +17,23 @@ use crate::topics::broker_groups;
 pub(crate) struct ResetOffset {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "group")]
     group: String,
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
-    /// Namespace of both
+    /// Namespace of the topic and the consumer group
     #[arg(long, default_value = "")]
     namespace: String,
     /// `now`, local time (2026-11-29#21:03:11:146), time with an offset (2026-11-29T21:03:11+08:00), or milliseconds or
     /// seconds since 1970; 0 rewinds to the oldest message
     #[arg(short = 's', long = "timestamp", value_parser = TimeArgument::parse_past, required_unless_present = "offset")]
     timestamp: Option<TimeArgument>,
-    /// This queue only
+    /// Reset only this queue
     #[arg(short = 'q', long = "queue")]
     queue: Option<u32>,
-    /// To this offset of the queue, instead of a time
+    /// Reset to this queue offset instead of a time
     #[arg(short = 'o', long = "offset", requires = "queue", conflicts_with = "timestamp")]
     offset: Option<u64>,
     /// Broker group; all that have the topic by default
@@ -47,7 +47,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
     if let Some(time) = arguments.timestamp {
         eprintln!("resetting to {time}");
     }
-    let to = arguments.timestamp.map(|time| To::StoreTime(time.as_millis())).or(arguments.offset.map(To::Offset));
+    let to =
+        arguments.timestamp.map(|time| To::StoreTime(time.as_millis())).or(arguments.offset.map(To::Offset));
     let (mut rows, mut values, mut failed, mut missing) = (Vec::new(), Vec::new(), None, None);
     for broker_group in broker_groups(&admin, &named).await? {
         let request = ResetOffsetRequest {

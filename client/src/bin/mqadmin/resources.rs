@@ -1,22 +1,32 @@
-//! Creates topics or subscription groups in several broker groups.
+//! Creates and deletes topics and consumer groups across broker groups.
 
 use std::cell::OnceCell;
 
 use futures::StreamExt;
-use mq_client::admin::AdminError;
+use mq_client::admin::{Admin, AdminError};
 use serde_json::json;
 
+use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::error::CliResult;
 use crate::output;
+use crate::topics::broker_groups;
 
 const CONCURRENT_REQUESTS: usize = 16;
 
-/// Sends each named request to each broker group. After a failure it starts no more requests, but still reports the
-/// result of all that were sent. `kind` is the key in JSON output, `noun` the term in text output.
-pub(crate) async fn in_groups<'a, T: 'a>(
+/// How a kind of resource is labelled in the output.
+pub(crate) struct ResourceKind {
+    json_key: &'static str,
+    noun: &'static str,
+}
+
+pub(crate) const TOPIC: ResourceKind = ResourceKind { json_key: "topic", noun: "topic" };
+pub(crate) const CONSUMER_GROUP: ResourceKind = ResourceKind { json_key: "group", noun: "consumer group" };
+
+/// Sends each named request to each broker group. After a failure it starts no more requests, but still
+/// reports the result of all that were sent.
+pub(crate) async fn create<'a, T: 'a>(
     options: &GlobalOptions,
-    (kind, noun): (&str, &str),
+    ResourceKind { json_key, noun }: ResourceKind,
     requests: impl Iterator<Item = (&'a str, &'a T)>,
     groups: &[String],
     put: impl AsyncFn(&T, String) -> Result<bool, AdminError>,
@@ -35,7 +45,7 @@ pub(crate) async fn in_groups<'a, T: 'a>(
     for (name, group, result) in results.collect::<Vec<_>>().await {
         match result {
             Ok(changed) if options.json => {
-                output::json(&json!({ kind: name, "broker_group": group, "changed": changed }))?;
+                output::json(&json!({ json_key: name, "broker_group": group, "changed": changed }))?;
             }
             Ok(true) => output::line(format!("{noun} {name} in {group}: created or changed"))?,
             Ok(false) => output::line(format!("{noun} {name} in {group}: unchanged"))?,
@@ -43,4 +53,29 @@ pub(crate) async fn in_groups<'a, T: 'a>(
         }
     }
     failure.into_inner().map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Deletes a resource from every broker group. `delete` returns whether the group had it.
+pub(crate) async fn delete(
+    options: &GlobalOptions,
+    ResourceKind { json_key, noun }: ResourceKind,
+    name: &str,
+    delete: impl AsyncFn(&Admin, String) -> Result<bool, AdminError>,
+) -> CliResult {
+    let admin = options.admin()?;
+    let mut deleted = Vec::new();
+    for group in broker_groups(&admin, &[]).await? {
+        match delete(&admin, group.clone()).await {
+            Ok(true) => deleted.push(group),
+            Ok(false) | Err(AdminError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if deleted.is_empty() {
+        return Err(CliError::not_found(format!("{noun} {name} does not exist")));
+    }
+    if options.json {
+        return output::json(&json!({ json_key: name, "deleted_in": deleted }));
+    }
+    output::line(format!("{noun} {name}: deleted in {}", deleted.join(", ")))
 }

@@ -1,23 +1,23 @@
-//! `deleteExpiredCommitLog`: what is old enough goes now, not at its hour. `getBrokerConfig`: by which settings.
+//! `deleteExpiredCommitLog` and `getBrokerConfig`.
 
 use clap::Args;
 use mq_protocol::cluster::DeleteExpiredCommitLogRequest;
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::rocketmq::Target;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
+use crate::rocketmq::Target;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteExpired {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Broker group; all of them by default
+    /// Broker group; all by default
     #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
-    /// Also what a member that is behind still needs: it gets a snapshot when it comes back
+    /// Also purge segments that a lagging member still needs; it then catches up from a snapshot
     #[arg(long = "past-members")]
     past_members: bool,
 }
@@ -25,8 +25,7 @@ pub(crate) struct DeleteExpired {
 pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExpired) -> CliResult {
     let admin = options.admin()?;
     let named: Vec<String> = arguments.broker_group.into_iter().collect();
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for group in broker_groups(&admin, &named).await? {
         let request =
             DeleteExpiredCommitLogRequest { group: group.clone(), past_members: arguments.past_members };
@@ -34,12 +33,15 @@ pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExp
         values.push(json!({
             "broker_group": group, "segments": response.segments, "log_start": response.offset, "last_index": response.index,
         }));
-        rows.push(vec![group, response.segments.to_string(), response.offset.to_string(), response.index.to_string()]);
+        rows.push(vec![
+            group,
+            response.segments.to_string(),
+            response.offset.to_string(),
+            response.index.to_string(),
+        ]);
     }
-    if options.json {
-        return output::json(&json!(values));
-    }
-    output::table(&["BROKER GROUP", "FILES GIVEN UP", "LOG BEGINS AT", "LAST INDEX BELOW"], rows)
+    let heading = ["BROKER GROUP", "SEGMENTS PURGED", "LOG START", "LAST PURGED INDEX"];
+    output::records(options, values, &heading, rows)
 }
 
 pub(crate) async fn broker_configs(options: &GlobalOptions, target: &Target) -> CliResult {
@@ -62,7 +64,8 @@ pub(crate) async fn broker_configs(options: &GlobalOptions, target: &Target) -> 
         output::json(&json!(nodes.collect::<Vec<_>>()))?;
     } else {
         for (node, settings) in &all {
-            let text = settings.as_ref().map_or_else(|error| format!("# no answer: {error}\n"), Clone::clone);
+            let text =
+                settings.as_ref().map_or_else(|error| format!("# no response: {error}\n"), Clone::clone);
             output::line(format!("# {node}\n{text}"))?;
         }
     }

@@ -1,17 +1,17 @@
-//! RocketMQ's own command names, with its options.
+//! Commands with the names and options of RocketMQ's `mqadmin`.
 
 use clap::{Args, Subcommand};
 use mq_client::admin::Admin;
 use mq_protocol::topic_type;
 
-use crate::options::{GlobalOptions, address_list};
 use crate::clients::{self, ConsumerConnection, ProducerConnection};
-use crate::query::{self, QueryById, QueryByKey};
+use crate::error::{CliError, CliResult};
 use crate::groups::{self, CreateGroup, NamedGroup};
 use crate::kv::{self, DeleteKv, PutKv};
-use crate::queues::{self, QueryByOffset, TopicStatus};
-use crate::error::{CliError, CliResult};
+use crate::options::{GlobalOptions, address_list};
 use crate::output;
+use crate::query::{self, QueryById, QueryByKey};
+use crate::queues::{self, QueryByOffset, TopicStatus};
 use crate::reset::{self, ResetOffset};
 use crate::retention::{self, DeleteExpired};
 use crate::topics::{self, CreateTopic, NamedTopic};
@@ -19,72 +19,72 @@ use crate::transactions::{self, ListGivenUp};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RocketMqCommand {
-    /// RocketMQ's name for `topic create`
+    /// RocketMQ-style equivalent of `topic create`
     #[command(name = "updateTopic")]
     UpdateTopic(UpdateTopic),
-    /// RocketMQ's name for `topic list`
+    /// RocketMQ-style equivalent of `topic list`
     #[command(name = "topicList")]
     TopicList(Target),
-    /// RocketMQ's name for `topic route`
+    /// RocketMQ-style equivalent of `topic route`
     #[command(name = "topicRoute")]
     TopicRoute(TopicTarget),
-    /// First and next position of every queue of a topic
+    /// Show the first and next offset of each queue of a topic
     #[command(name = "topicStatus")]
     TopicStatus(TopicStatus),
-    /// The message at a position of a queue
+    /// Show the message at a queue offset
     #[command(name = "queryMsgByOffset")]
     QueryMsgByOffset(QueryByOffset),
-    /// Messages by an index key and the time they were stored, newest first
+    /// Find messages by key and store time, newest first
     #[command(name = "queryMsgByKey")]
     QueryMsgByKey(QueryByKey),
-    /// A message by its id: with a topic the client's id, without one an offset id
+    /// Find a message by its message id (requires --topic) or its offset id
     #[command(name = "queryMsgById", visible_alias = "queryMsgByUniqueKey")]
     QueryMsgById(QueryById),
-    /// RocketMQ's name for `topic delete`
+    /// RocketMQ-style equivalent of `topic delete`
     #[command(name = "deleteTopic")]
     DeleteTopic(TopicTarget),
-    /// RocketMQ's name for `group create`
+    /// RocketMQ-style equivalent of `group create`
     #[command(name = "updateSubGroup")]
     UpdateSubGroup(UpdateSubGroup),
-    /// RocketMQ's name for `group delete`
+    /// RocketMQ-style equivalent of `group delete`
     #[command(name = "deleteSubGroup")]
     DeleteSubGroup(GroupTarget),
-    /// The clients of a subscription group, at whichever broker they are connected, and what they subscribe to
+    /// List the connected consumers of a consumer group and their subscriptions
     #[command(name = "consumerConnection")]
     ConsumerConnection(ConsumerConnection),
-    /// The producers of a topic, at whichever broker they are connected
+    /// List the connected producers of a topic
     #[command(name = "producerConnection")]
     ProducerConnection(ProducerConnection),
-    /// Moves a subscription group to what was stored at a time, or to an offset, whether its consumers run or not
+    /// Reset a consumer group to a store time or an offset; its consumers may keep running
     #[command(name = "resetOffsetByTime")]
     ResetOffsetByTime(ResetOffset),
-    /// The settings of every broker, as it uses them
+    /// Show the effective configuration of every broker
     #[command(name = "getBrokerConfig")]
     GetBrokerConfig(Target),
-    /// Gives up the files of the CommitLog that are old enough, whatever the hour
+    /// Purge expired CommitLog segments now, instead of at the scheduled hour
     #[command(name = "deleteExpiredCommitLog")]
     DeleteExpiredCommitLog(DeleteExpired),
-    /// Transactions that were given up because nobody told their outcome
+    /// List transactions that expired without a commit or rollback
     #[command(name = "listGivenUpTransactions")]
     ListGivenUpTransactions(ListGivenUp),
-    /// RocketMQ's name for `kv put`
+    /// RocketMQ-style equivalent of `kv put`
     #[command(name = "updateKvConfig")]
     UpdateKvConfig(PutKv),
-    /// RocketMQ's name for `kv delete`
+    /// RocketMQ-style equivalent of `kv delete`
     #[command(name = "deleteKvConfig")]
     DeleteKvConfig(DeleteKv),
 }
 
-/// RocketMQ's way to name brokers.
+/// RocketMQ's `-b` option.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// Only this broker and the broker groups that it hosts: its API address (10911); overrides --broker
+    /// Select only this broker and its broker groups, by API address (port 10911); overrides --broker
     #[arg(short = 'b', long = "brokerAddr", value_parser = address_list)]
     broker_addr: Option<String>,
 }
 
 impl Target {
-    /// Node names of the brokers given with `-b`; `None` selects all brokers.
+    /// Returns the node names of the brokers given with `-b`, or `None` to select all brokers.
     pub(crate) async fn nodes(&self, admin: &Admin) -> CliResult<Option<Vec<String>>> {
         let Some(list) = &self.broker_addr else { return Ok(None) };
         let mut nodes = Vec::new();
@@ -96,7 +96,7 @@ impl Target {
 }
 
 impl RocketMqCommand {
-    /// The broker selected by the command's own option, `-b` or `--local`.
+    /// Returns the broker selected by the command's own option, `-b` or `--local`.
     pub(crate) fn broker_address(&self) -> Option<&str> {
         match self {
             Self::UpdateTopic(UpdateTopic { target, .. })
@@ -130,31 +130,31 @@ impl RocketMqCommand {
 pub(crate) struct UpdateTopic {
     #[command(flatten)]
     target: Target,
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
-    /// Number of queues that can be read
+    /// Number of read queues
     #[arg(short = 'r', long = "readQueueNums")]
     read_queues: Option<u32>,
-    /// Number of queues that can be written; the same as can be read
+    /// Number of write queues; must equal the number of read queues
     #[arg(short = 'w', long = "writeQueueNums")]
     write_queues: Option<u32>,
-    /// 2 = write, 4 = read, 6 = both
+    /// Permission: 2 = write, 4 = read, 6 = both
     #[arg(short = 'p', long = "perm")]
     perm: Option<u32>,
-    /// Attributes: +message.type=FIFO
+    /// Topic attributes, such as +message.type=FIFO
     #[arg(short = 'a', long = "attributes", allow_hyphen_values = true)]
     attributes: Option<String>,
-    /// true is short for -a +message.type=FIFO
+    /// `true` is shorthand for -a +message.type=FIFO
     #[arg(short = 'o', long = "order")]
     order: Option<bool>,
     /// Broker groups to create the topic in; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     broker_groups: Vec<String>,
-    /// Allows changing the queue count of a FIFO topic, which can reorder messages
+    /// Allow changing the queue count of a FIFO topic, which can reorder messages
     #[arg(long)]
     allow_reorder: bool,
-    /// Allows a FIFO topic in several broker groups, which can reorder messages from clients in different languages
+    /// Allow a FIFO topic in several broker groups, which can reorder messages across client languages
     #[arg(long)]
     allow_several_broker_groups: bool,
 }
@@ -163,7 +163,7 @@ pub(crate) struct UpdateTopic {
 pub(crate) struct TopicTarget {
     #[command(flatten)]
     target: Target,
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
 }
@@ -172,7 +172,7 @@ pub(crate) struct TopicTarget {
 pub(crate) struct GroupTarget {
     #[command(flatten)]
     target: Target,
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "groupName")]
     group: String,
 }
@@ -181,53 +181,48 @@ pub(crate) struct GroupTarget {
 pub(crate) struct UpdateSubGroup {
     #[command(flatten)]
     target: Target,
-    /// Name of the subscription group
+    /// Consumer group name
     #[arg(short = 'g', long = "groupName")]
     group: String,
-    /// Repeated deliveries of a message: one less than all deliveries
+    /// Maximum redeliveries of a message, excluding the first delivery
     #[arg(short = 'r', long = "retryMaxTimes")]
     retry_max_times: Option<u32>,
-    /// Delivers in order
+    /// Deliver messages in order
     #[arg(short = 'o', long = "consumeMessageOrderly")]
     orderly: Option<bool>,
-    /// Allows or forbids consuming
+    /// Enable or disable consumption
     #[arg(short = 's', long = "consumeEnable")]
     consume_enable: Option<bool>,
-    /// Allows or forbids consumers that keep their positions themselves
+    /// Allow broadcast consumers, which track their own offsets
     #[arg(short = 'd', long = "consumeBroadcastEnable")]
     broadcast_enable: Option<bool>,
 }
 
 pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> CliResult {
+    use RocketMqCommand as Command;
     match command {
-        RocketMqCommand::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
-        RocketMqCommand::TopicList(_) => topics::list(&options).await,
-        RocketMqCommand::TopicRoute(named) => {
+        Command::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
+        Command::TopicList(_) => topics::list(&options).await,
+        Command::TopicRoute(named) => {
             topics::route(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
-        RocketMqCommand::TopicStatus(status) => queues::topic_status(&options, status).await,
-        RocketMqCommand::QueryMsgByOffset(query) => queues::by_offset(&options, query).await,
-        RocketMqCommand::QueryMsgByKey(query) => query::by_key(&options, query).await,
-        RocketMqCommand::QueryMsgById(query) => query::by_id(&options, query).await,
-        RocketMqCommand::DeleteTopic(named) => {
+        Command::TopicStatus(status) => queues::topic_status(&options, status).await,
+        Command::QueryMsgByOffset(query) => queues::by_offset(&options, query).await,
+        Command::QueryMsgByKey(query) => query::by_key(&options, query).await,
+        Command::QueryMsgById(query) => query::by_id(&options, query).await,
+        Command::DeleteTopic(named) => {
             topics::delete(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
-        RocketMqCommand::UpdateSubGroup(update) => {
-            groups::run_create(&options, update.translate()).await
-        }
-        RocketMqCommand::ConsumerConnection(arguments) => clients::consumers(&options, arguments).await,
-        RocketMqCommand::ProducerConnection(arguments) => clients::producers(&options, arguments).await,
-        RocketMqCommand::ResetOffsetByTime(arguments) => reset::run(&options, arguments).await,
-        RocketMqCommand::GetBrokerConfig(target) => retention::broker_configs(&options, &target).await,
-        RocketMqCommand::DeleteExpiredCommitLog(expired) => {
-            retention::delete_expired(&options, expired).await
-        }
-        RocketMqCommand::ListGivenUpTransactions(list) => {
-            transactions::list_given_up(&options, list).await
-        }
-        RocketMqCommand::UpdateKvConfig(put) => kv::put(&options, &put).await,
-        RocketMqCommand::DeleteKvConfig(delete) => kv::delete(&options, &delete).await,
-        RocketMqCommand::DeleteSubGroup(named) => {
+        Command::UpdateSubGroup(update) => groups::run_create(&options, update.translate()).await,
+        Command::ConsumerConnection(arguments) => clients::consumers(&options, arguments).await,
+        Command::ProducerConnection(arguments) => clients::producers(&options, arguments).await,
+        Command::ResetOffsetByTime(arguments) => reset::run(&options, arguments).await,
+        Command::GetBrokerConfig(target) => retention::broker_configs(&options, &target).await,
+        Command::DeleteExpiredCommitLog(expired) => retention::delete_expired(&options, expired).await,
+        Command::ListGivenUpTransactions(list) => transactions::list_given_up(&options, list).await,
+        Command::UpdateKvConfig(put) => kv::put(&options, &put).await,
+        Command::DeleteKvConfig(delete) => kv::delete(&options, &delete).await,
+        Command::DeleteSubGroup(named) => {
             groups::delete(&options, &NamedGroup { group: named.group, namespace: String::new() }).await
         }
     }
@@ -238,7 +233,7 @@ impl UpdateTopic {
         if let (Some(read), Some(write)) = (self.read_queues, self.write_queues)
             && read != write
         {
-            let text = "a queue that can be written can be read here: give -r and -w the same number";
+            let text = "the numbers of read and write queues must be equal";
             return Err(CliError::usage(format!("-r {read} -w {write}: {text}")));
         }
         let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
@@ -272,7 +267,7 @@ impl UpdateTopic {
     }
 }
 
-/// Reads `+message.type=FIFO`, alone or among others that are refused.
+/// Parses `+message.type=FIFO` and rejects any other attribute.
 fn message_type(attributes: &str) -> CliResult<Option<u32>> {
     let mut found = None;
     for attribute in attributes.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
@@ -285,7 +280,7 @@ fn message_type(attributes: &str) -> CliResult<Option<u32>> {
             }
             _ => {
                 return Err(CliError::usage(format!(
-                    "attribute `{attribute}`: only +message.type=... is known"
+                    "unsupported attribute `{attribute}`; only +message.type=... is supported"
                 )));
             }
         }
@@ -317,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_type_is_read_from_the_attributes() {
+    fn message_type_is_parsed_from_attributes() {
         assert_eq!(message_type("+message.type=FIFO"), Ok(Some(2)));
         assert_eq!(message_type(""), Ok(None));
         assert!(message_type("+message.type=X").is_err());

@@ -1,4 +1,4 @@
-//! `send`: each line of the input as a message, several on their way at the same time.
+//! `send`: sends each input line as a message, with several in flight.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mq_client::{Cause, Message, NotStored, Producer, SendError, SendReceipt};
+use mq_client::{Cause, Message, NotStored, SendError, SendReceipt};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::options::GlobalOptions;
-use crate::input::Lines;
 use crate::error::{CliError, CliResult};
+use crate::input::Lines;
+use crate::options::GlobalOptions;
 use crate::output;
 
 /// Lines buffered between the reader thread and the sender.
@@ -23,12 +23,12 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub(crate) struct SendArguments {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
-    /// Files; the standard input when there is none or for `-`
+    /// Input files; standard input if omitted or `-`
     files: Vec<PathBuf>,
-    /// Sends this text instead of a file's lines
+    /// Send this text instead of reading lines
     #[arg(long, conflicts_with = "files", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     body: Option<String>,
     /// Namespace of the topic
@@ -40,19 +40,19 @@ pub(crate) struct SendArguments {
     /// Key of every message
     #[arg(long)]
     key: Option<String>,
-    /// Message group of all messages, for a FIFO topic: they are stored in the order of their lines
+    /// Message group for a FIFO topic; messages are stored in input order
     #[arg(long)]
     message_group: Option<String>,
     /// Property of every message, name=value; may be repeated
     #[arg(long = "property", value_parser = property)]
     properties: Vec<(String, String)>,
-    /// Messages on their way at the same time
+    /// Maximum messages in flight
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1024))]
     in_flight: u32,
-    /// Messages a second at most
+    /// Maximum messages per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Time for one message, retries included; overrides --timeout [default: 10s]
+    /// Timeout per message, including retries; overrides --timeout [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = crate::options::time_limit)]
     send_timeout: Option<Duration>,
 }
@@ -94,7 +94,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
                 match line {
                     Ok(line) if line.is_empty() => summary.empty += 1,
                     Ok(line) => {
-                        running.push(send(producer.clone(), number, message(&arguments, line)));
+                        let send = producer.send(message(&arguments, line));
+                        running.push(async move { (number, send.await) });
                         if let Some(rate) = arguments.rate {
                             due += due.elapsed().saturating_sub(CATCH_UP_MAX) + Duration::from_secs(1) / rate;
                         }
@@ -112,7 +113,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
 }
 
 impl SendArguments {
-    /// Finds the mistakes that can be found before the first message is sent.
+    /// Checks the arguments before the first message is sent.
     fn validate(&self) -> CliResult {
         for (name, value) in &self.properties {
             if self.properties.iter().any(|other| other.0 == *name && other.1 != *value) {
@@ -150,14 +151,6 @@ fn spawn_reader(arguments: &SendArguments) -> mpsc::Receiver<CliResult<String>> 
         }
     });
     receiver
-}
-
-async fn send(
-    producer: Producer,
-    number: usize,
-    message: Message,
-) -> (usize, Result<SendReceipt, SendError>) {
-    (number, producer.send(message).await)
 }
 
 fn message(arguments: &SendArguments, body: String) -> Message {
@@ -227,13 +220,16 @@ impl Summary {
                 "seconds": elapsed.as_secs_f64(),
             }))?;
         } else {
-            let skipped = if empty > 0 { format!(", {empty} empty lines left out") } else { String::new() };
+            let skipped = if empty > 0 { format!(", {empty} empty lines skipped") } else { String::new() };
             let failed = if not_stored + unknown > 0 {
                 format!(", {not_stored} not stored, {unknown} with an unknown outcome")
             } else {
                 String::new()
             };
-            output::line(format!("{acknowledged} confirmed{failed}{skipped} in {:.2} s", elapsed.as_secs_f64()))?;
+            output::line(format!(
+                "{acknowledged} acknowledged{failed}{skipped} in {:.2} s",
+                elapsed.as_secs_f64()
+            ))?;
         }
         match first_failure {
             None => Ok(()),
@@ -254,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn properties_are_name_and_value() {
+    fn property_is_split_at_the_first_equals_sign() {
         assert_eq!(property("a=b=c"), Ok(("a".into(), "b=c".into())));
         assert!(property("a").is_err());
     }

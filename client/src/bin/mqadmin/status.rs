@@ -1,17 +1,17 @@
-//! `status`: every member of every group, by its own word.
+//! `status`: shows the self-reported status of every member of every group.
 
 use mq_client::admin::{ClusterStatus, GroupView, MemberView};
 use serde_json::{Value, json};
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 
 pub(crate) async fn run(options: &GlobalOptions) -> CliResult {
     let status = options.admin()?.cluster_status().await?;
-    let complaints = status.complaints();
+    let problems = status.problems();
     if options.json {
-        output::json(&as_json(&status, &complaints))?;
+        output::json(&as_json(&status, &problems))?;
     } else {
         let heading =
             ["GROUP", "NODE", "STATE", "TERM", "LAST", "COMMITTED", "APPLIED", "LAG", "ROLE", "ADDRESS"];
@@ -19,7 +19,7 @@ pub(crate) async fn run(options: &GlobalOptions) -> CliResult {
             groups(&status).flat_map(|group| group.members.iter().map(|view| row(group, view))).collect();
         output::table(&heading, rows)?;
     }
-    if complaints.is_empty() { Ok(()) } else { Err(CliError::unhealthy(complaints.join("; "))) }
+    if problems.is_empty() { Ok(()) } else { Err(CliError::unhealthy(problems.join("; "))) }
 }
 
 fn groups(status: &ClusterStatus) -> impl Iterator<Item = &GroupView> {
@@ -35,14 +35,14 @@ fn row(group: &GroupView, view: &MemberView) -> Vec<String> {
     let mut row = vec![group.name.clone(), view.member.node.clone()];
     match &view.status {
         Ok(status) => {
-            let leads = group.leader().is_some_and(|leader| std::ptr::eq(leader, view));
-            row.push(if leads { format!("{} *", status.state) } else { status.state.clone() });
+            let is_leader = group.leader().is_some_and(|leader| std::ptr::eq(leader, view));
+            row.push(if is_leader { format!("{} *", status.state) } else { status.state.clone() });
             let numbers = [status.term, status.last_index, status.committed_index, status.applied_index];
             row.extend(numbers.iter().map(u64::to_string));
             row.push(group.lag(view).map_or_else(|| "?".to_owned(), |lag| lag.to_string()));
         }
         Err(_) => {
-            row.push("no answer".to_owned());
+            row.push("unreachable".to_owned());
             row.extend(std::iter::repeat_n("?".to_owned(), 5));
         }
     }
@@ -50,10 +50,10 @@ fn row(group: &GroupView, view: &MemberView) -> Vec<String> {
     row
 }
 
-fn as_json(status: &ClusterStatus, complaints: &[String]) -> Value {
+fn as_json(status: &ClusterStatus, problems: &[String]) -> Value {
     json!({
-        "healthy": complaints.is_empty(),
-        "complaints": complaints,
+        "healthy": problems.is_empty(),
+        "complaints": problems,
         "name_group": status.name_group.as_ref().map(group_json),
         "broker_groups": status.broker_groups.iter().map(group_json).collect::<Vec<_>>(),
     })
@@ -79,7 +79,7 @@ fn member_json(group: &GroupView, view: &MemberView) -> Value {
         "api_address": member.api_address,
         "client_address": member.client_address,
     });
-    let own = match &view.status {
+    let reported = match &view.status {
         Ok(status) => json!({
             "state": status.state,
             "waiting_for": status.waiting_for,
@@ -99,8 +99,8 @@ fn member_json(group: &GroupView, view: &MemberView) -> Value {
         }),
         Err(reason) => json!({ "state": "no answer", "error": reason }),
     };
-    if let (Some(value), Some(own)) = (value.as_object_mut(), own.as_object()) {
-        value.extend(own.clone());
+    if let (Some(value), Some(reported)) = (value.as_object_mut(), reported.as_object()) {
+        value.extend(reported.clone());
     }
     value
 }

@@ -1,4 +1,4 @@
-//! `topic`: create, list, route, delete.
+//! `topic`: creates, lists and deletes topics, and shows their routes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,69 +8,66 @@ use mq_client::admin::{Admin, AdminError};
 use mq_protocol::{cluster, names, topic_type, v2};
 use serde_json::json;
 
-use crate::options::GlobalOptions;
-use crate::resources;
-use crate::deletion;
 use crate::error::{CliError, CliResult};
-use crate::output;
-use crate::tsv;
+use crate::options::GlobalOptions;
+use crate::{output, resources, tsv};
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
 const QUEUES_MAX: u32 = 1_024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {
-    /// Creates a topic, or changes what is named of one
+    /// Create a topic, or update the given settings of an existing one
     Create(CreateTopic),
-    /// Lists the topics of all broker groups
+    /// List the topics of all broker groups
     List,
-    /// Shows who serves a topic
+    /// Show the broker groups and leaders that serve a topic
     Route(NamedTopic),
-    /// Deletes a topic with its messages
+    /// Delete a topic and its messages
     Delete(NamedTopic),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NamedTopic {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     pub(crate) topic: String,
-    /// Its namespace
+    /// Namespace of the topic
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateTopic {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) topic: Option<String>,
-    /// A file with the columns name, type and queues, separated by tabs; the other options fill empty cells
+    /// Tab-separated file with the columns name, type and queues; other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
-    /// Number of queues; 8 for a new topic
+    /// Number of queues; a new topic has 8 by default
     #[arg(long, value_parser = queue_count)]
     pub(crate) queues: Option<u32>,
-    /// NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
+    /// Message type: NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
     #[arg(long = "type", value_parser = message_type)]
     pub(crate) message_type: Option<u32>,
-    /// 2 = write, 4 = read, 6 = both
+    /// Permission: 2 = write, 4 = read, 6 = both
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=7))]
     pub(crate) perm: Option<u32>,
-    /// Its namespace
+    /// Namespace of the topic
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
-    /// Broker groups that get it; all by default
+    /// Broker groups to create it in; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     pub(crate) broker_groups: Vec<String>,
-    /// Fails when it exists
+    /// Fail if the topic already exists
     #[arg(long)]
     pub(crate) create_only: bool,
-    /// Changes the queues of a FIFO topic although message groups then move to other queues and may lose their order
+    /// Allow changing the queue count of a FIFO topic, which moves message groups and can reorder messages
     #[arg(long)]
     pub(crate) allow_reorder: bool,
-    /// Makes a FIFO topic in several broker groups although clients of different languages then send one message group to
-    /// different ones
+    /// Allow a FIFO topic in several broker groups, although clients in different languages may then route
+    /// one message group differently
     #[arg(long)]
     pub(crate) allow_several_broker_groups: bool,
 }
@@ -99,17 +96,18 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
         && !create.allow_several_broker_groups
         && let Some(topic) = put_requests.iter().find(|topic| ordered(topic))
     {
-        let text = "a FIFO topic lives in one broker group: name it by --broker-group, or --allow-several-broker-groups";
+        let text = "a FIFO topic should be in a single broker group; select one with --broker-group, or pass --allow-several-broker-groups";
         return Err(CliError::usage(format!("topic {}: {text}", topic.name)));
     }
-    for topic in put_requests.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32)) {
+    for topic in put_requests.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32))
+    {
         output::warning(format!(
             "topic {}: LITE messages are not supported; every send will be rejected",
             topic.name
         ));
     }
     let requests = put_requests.iter().map(|request| (request.name.as_str(), request));
-    resources::in_groups(options, ("topic", "topic"), requests, &groups, async |request, group| {
+    resources::create(options, resources::TOPIC, requests, &groups, async |request, group| {
         admin.put_topic(cluster::PutTopicRequest { group, ..request.clone() }).await
     })
     .await
@@ -150,7 +148,7 @@ fn put_requests(create: &CreateTopic) -> CliResult<Vec<cluster::PutTopicRequest>
     })
 }
 
-/// The named broker groups, or all there are.
+/// Returns the named broker groups, or all of them if `named` is empty.
 pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> CliResult<Vec<String>> {
     // A single name is checked by the request that uses it; a list must be checked before its first entry is used.
     if named.len() == 1 {
@@ -168,6 +166,15 @@ pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> CliResult<
     }
 }
 
+pub(crate) async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<bool> {
+    for broker_group in broker_groups(admin, &[]).await? {
+        let known = admin.topics(&broker_group, false).await?;
+        if known.iter().any(|topic| topic.namespace == namespace && topic.name == name) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
 /// Namespace and name.
 type TopicName = (String, String);
 
@@ -195,8 +202,7 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
     let stored = |info: &cluster::TopicInfo| -> u64 {
         info.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
     };
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for ((namespace, name), infos) in topics {
         for (group, info) in infos {
             let kind = topic_type::name(info.message_type);
@@ -209,7 +215,7 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
                 })).collect::<Vec<_>>(),
             }));
             rows.push(vec![
-                display_name(&namespace, &name),
+                names::resource_key(&namespace, &name),
                 kind.to_owned(),
                 info.queues.to_string(),
                 output::permission_name(info.permission),
@@ -218,14 +224,8 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
             ]);
         }
     }
-    if options.json {
-        return output::json(&json!(values));
-    }
-    output::table(&["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP"], rows)
-}
-
-pub(crate) fn display_name(namespace: &str, name: &str) -> String {
-    mq_protocol::names::resource_key(namespace, name)
+    let heading = ["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP"];
+    output::records(options, values, &heading, rows)
 }
 
 struct RouteRow {
@@ -250,7 +250,7 @@ pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliRes
                 message_type: group.message_type,
             })
             .collect(),
-        // No name server is given, or it has not heard of the topic yet: the brokers know their own topics.
+        // No name server is configured, or it does not know the topic yet, so ask the brokers.
         Err(AdminError::Invalid(_) | AdminError::NotFound(_)) => route_by_brokers(&admin, named).await?,
         Err(error) => return Err(error.into()),
     };
@@ -279,7 +279,7 @@ async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> CliResult<Vec<Ro
     let Some(found) = topics.remove(&(named.namespace.clone(), named.topic.clone())) else {
         return Err(CliError::not_found(format!(
             "topic {} does not exist",
-            display_name(&named.namespace, &named.topic)
+            names::resource_key(&named.namespace, &named.topic)
         )));
     };
     let leader_of = |name: &str| {
@@ -298,8 +298,8 @@ async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> CliResult<Vec<Ro
 }
 
 pub(crate) async fn delete(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
-    let name = display_name(&named.namespace, &named.topic);
-    deletion::in_every_group(options, ("topic", "topic"), &name, async |admin, group| {
+    let name = names::resource_key(&named.namespace, &named.topic);
+    resources::delete(options, resources::TOPIC, &name, async |admin, group| {
         let (namespace, name) = (named.namespace.clone(), named.topic.clone());
         admin.delete_topic(cluster::DeleteTopicRequest { group, namespace, name }).await
     })

@@ -1,20 +1,20 @@
-//! `listGivenUpTransactions`: transactions whose outcome nobody told, after all checks.
+//! `listGivenUpTransactions`: lists transactions that were still unresolved after the last transaction check.
 
 use clap::Args;
 use mq_protocol::cluster::ListGivenUpRequest;
 use serde_json::json;
 
-use crate::options::GlobalOptions;
 use crate::error::CliResult;
+use crate::options::GlobalOptions;
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListGivenUp {
-    /// Broker group; all of them by default
+    /// Broker group; all by default
     #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
-    /// Most transactions of a broker group; the oldest are shown
+    /// Maximum transactions per broker group, oldest first
     #[arg(long = "max", default_value_t = 32)]
     max: u32,
 }
@@ -22,8 +22,7 @@ pub(crate) struct ListGivenUp {
 pub(crate) async fn list_given_up(options: &GlobalOptions, arguments: ListGivenUp) -> CliResult {
     let admin = options.admin()?;
     let named: Vec<String> = arguments.broker_group.into_iter().collect();
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for group in broker_groups(&admin, &named).await? {
         let request = ListGivenUpRequest { group: group.clone(), max: arguments.max };
         for transaction in admin.list_given_up(request).await?.transactions {
@@ -42,8 +41,6 @@ pub(crate) async fn list_given_up(options: &GlobalOptions, arguments: ListGivenU
             ]);
         }
     }
-    if options.json {
-        return output::json(&json!(values));
-    }
-    output::table(&["BROKER GROUP", "TOPIC", "MESSAGE ID", "KEYS", "CHECKS", "LOG OFFSET"], rows)
+    let heading = ["BROKER GROUP", "TOPIC", "MESSAGE ID", "KEYS", "CHECKS", "LOG OFFSET"];
+    output::records(options, values, &heading, rows)
 }

@@ -1,18 +1,18 @@
-//! `transfer`: hands the leadership of a broker group to another member.
+//! `transfer`: transfers leadership of a broker group to another member.
 
 use clap::Args;
 use serde_json::json;
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct TransferArguments {
-    /// Broker group; the only one by default
+    /// Broker group; optional if there is only one
     #[arg(long = "broker-group", alias = "brokerName", default_value = "")]
     broker_group: String,
-    /// Name or id of the member that is to lead; any that is current by default
+    /// Name or id of the new leader; any caught-up member by default
     #[arg(long)]
     to: Option<String>,
 }
@@ -28,10 +28,15 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: TransferArguments) -
         (Some(_), Some(_)) => {
             let names = groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>().join(", ");
             return Err(CliError::usage(format!(
-                "several broker groups: name one of {names} with --broker-group"
+                "the cluster has several broker groups; specify one of {names} with --broker-group"
             )));
         }
-        (None, _) => return Err(CliError::not_found(format!("broker group {}", arguments.broker_group))),
+        (None, _) => {
+            return Err(CliError::not_found(format!(
+                "broker group {} does not exist",
+                arguments.broker_group
+            )));
+        }
     };
     let target = match &arguments.to {
         None => 0,
@@ -54,6 +59,6 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: TransferArguments) -
     if options.json {
         return output::json(&json!({ "broker_group": group.name, "target": target, "changed": changed }));
     }
-    let what = if changed { "leadership is handed over" } else { "it leads already" };
-    output::line(format!("{}: {what}", group.name))
+    let result = if changed { "leadership transferred" } else { "the member is already the leader" };
+    output::line(format!("{}: {result}", group.name))
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use crate::input::Lines;
 use crate::error::{CliError, CliResult};
+use crate::input::Lines;
 use crate::output;
 
 /// Columns that hold free text for human readers, like any column whose heading starts with `#`.

@@ -1,29 +1,29 @@
-//! `digest`: are the replicas of every group equal?
+//! `verify`: compares the replicas of every group.
 
 use clap::Args;
 use mq_client::admin::{AdminError, DigestReport};
 use serde_json::{Value, json};
 
-use crate::options::GlobalOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArguments {
-    /// Broker groups; all by default
+    /// Broker groups to verify; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     broker_groups: Vec<String>,
-    /// Leaves the name servers out
+    /// Skip the name servers
     #[arg(long)]
     no_name_servers: bool,
-    /// Of a broker group's log, only the segments from this physical offset on
+    /// Compare only the log segments from this physical offset on
     #[arg(long, value_name = "OFFSET", default_value_t = 0)]
     log_from: u64,
-    /// Of a broker group's log, only the segments below this physical offset
+    /// Compare only the log segments below this physical offset
     #[arg(long, value_name = "OFFSET")]
     log_to: Option<u64>,
-    /// Shows every part
+    /// Print the digest of every part
     #[arg(long)]
     parts: bool,
 }
@@ -31,7 +31,7 @@ pub(crate) struct VerifyArguments {
 pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> CliResult {
     if let Some(to) = arguments.log_to.filter(|to| *to <= arguments.log_from) {
         return Err(CliError::usage(format!(
-            "--log-to {to} is not above --log-from {}",
+            "--log-to {to} must be greater than --log-from {}",
             arguments.log_from
         )));
     }
@@ -40,7 +40,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> 
     if !arguments.no_name_servers && arguments.broker_groups.is_empty() {
         match admin.name_digest().await {
             Ok(report) => reports.push(report),
-            // Brokers are named directly: there is no name server to compare.
+            // No name server is configured.
             Err(AdminError::Invalid(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -71,7 +71,7 @@ fn check_reports(reports: &[DigestReport]) -> CliResult {
         let reasons: String = (reports.iter().flat_map(|report| &report.members))
             .filter_map(|member| Some(format!("; {}: {}", member.node, member.parts.as_ref().err()?)))
             .collect();
-        return Err(CliError::unavailable(format!("not all members answered: {incomplete}{reasons}")));
+        return Err(CliError::unavailable(format!("not all members responded: {incomplete}{reasons}")));
     }
     Ok(())
 }
@@ -102,10 +102,9 @@ fn show(report: &DigestReport, parts: bool) -> CliResult {
         }
     }
     if parts && let Some(Ok(parts)) = report.members.first().map(|member| &member.parts) {
-        let rows = parts.iter().map(|part| {
-            let hex: String = part.digest.iter().map(|byte| format!("{byte:02x}")).collect();
-            vec![part.name.clone(), part.count.to_string(), hex]
-        });
+        let rows = parts
+            .iter()
+            .map(|part| vec![part.name.clone(), part.count.to_string(), hex::encode(&part.digest)]);
         output::table(&["PART", "COUNT", "SHA-256"], rows.collect())?;
     }
     Ok(())
@@ -117,7 +116,7 @@ fn as_json(report: &DigestReport) -> Value {
             "node": member.node,
             "parts": parts.iter().map(|part| json!({
                 "name": part.name, "count": part.count,
-                "digest": part.digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
+                "digest": hex::encode(&part.digest),
             })).collect::<Vec<_>>(),
         }),
         Err(reason) => json!({ "node": member.node, "error": reason }),
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn different_is_1_and_incomplete_is_4() {
+    fn exit_code_is_1_if_different_and_4_if_incomplete() {
         assert_eq!(check_reports(&[report(None, Ok(Vec::new()))]), Ok(()));
         let difference = Difference {
             part: "p".into(),
@@ -159,7 +158,7 @@ mod tests {
         };
         let different = report(Some(difference), Ok(Vec::new()));
         assert_eq!(check_reports(&[different]).expect_err("different").exit_code(), 1);
-        let incomplete = report(None, Err("refused".into()));
+        let incomplete = report(None, Err("timed out".into()));
         assert_eq!(check_reports(&[incomplete]).expect_err("incomplete").exit_code(), 4);
     }
 }

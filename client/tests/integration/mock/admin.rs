@@ -1,4 +1,4 @@
-//! Administration of a stand-in node: topics and groups in a list.
+//! The mock broker's admin service.
 
 use mq_protocol::cluster;
 use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
@@ -16,7 +16,7 @@ fn result(code: i32, changed: bool) -> cluster::AdminResult {
 const OUTDATED_MARK: u64 = 4;
 
 impl Node {
-    /// The code that the script has for this change.
+    /// Returns the next scripted result code.
     fn code(&self) -> i32 {
         self.state.lock().admin.pop_front().unwrap_or(20_000)
     }
@@ -24,7 +24,10 @@ impl Node {
 
 #[tonic::async_trait]
 impl BrokerAdmin for Node {
-    async fn get_status(&self, _: Request<cluster::GetStatusRequest>) -> RpcResult<cluster::GetStatusResponse> {
+    async fn get_status(
+        &self,
+        _: Request<cluster::GetStatusRequest>,
+    ) -> RpcResult<cluster::GetStatusResponse> {
         let mut state = self.state.lock();
         state.status_queries += 1;
         let member = |(index, address): (usize, &String)| cluster::MemberStatus {
@@ -34,14 +37,14 @@ impl BrokerAdmin for Node {
             client_address: address.clone(),
             ..Default::default()
         };
-        let leads = state.leader == self.id;
+        let is_leader = state.leader == self.id;
         let group = cluster::GroupStatus {
             group: GROUP.to_owned(),
             node_id: self.id as u64 + 1,
-            state: if leads { "leader" } else { "follower" }.to_owned(),
+            state: if is_leader { "leader" } else { "follower" }.to_owned(),
             term: state.term,
             leader_id: state.leader as u64 + 1,
-            leader_ready: leads,
+            leader_ready: is_leader,
             members: state.addresses.iter().enumerate().map(member).collect(),
             ..Default::default()
         };
@@ -123,15 +126,18 @@ impl BrokerAdmin for Node {
         Ok(Response::new(cluster::ListSubscriptionGroupsResponse { result, groups }))
     }
 
-    async fn get_config(&self, _: Request<cluster::GetConfigRequest>) -> RpcResult<cluster::GetConfigResponse> {
-        Err(Status::unimplemented("a stand-in has no settings"))
+    async fn get_config(
+        &self,
+        _: Request<cluster::GetConfigRequest>,
+    ) -> RpcResult<cluster::GetConfigResponse> {
+        Err(Status::unimplemented("get_config"))
     }
 
     async fn delete_expired_commit_log(
         &self,
         _: Request<cluster::DeleteExpiredCommitLogRequest>,
     ) -> RpcResult<cluster::DeleteExpiredCommitLogResponse> {
-        Err(Status::unimplemented("a stand-in has no log"))
+        Err(Status::unimplemented("delete_expired_commit_log"))
     }
 
     async fn mark_digest(
@@ -154,7 +160,7 @@ impl BrokerAdmin for Node {
             OUTDATED_MARK => 42_800,
             _ => 40_400,
         };
-        let own = u8::from(self.state.lock().divergent_node == Some(self.id));
+        let diverges = u8::from(self.state.lock().divergent_node == Some(self.id));
         let part = |name: &str, byte: u8| cluster::DigestPart {
             name: name.to_owned(),
             count: 1,
@@ -165,7 +171,7 @@ impl BrokerAdmin for Node {
             result: Some(result(code, false)),
             node_id: self.id as u64 + 1,
             index: 5,
-            parts: vec![part("frames", 7), part("queue 1-0/0", own)],
+            parts: vec![part("frames", 7), part("queue 1-0/0", diverges)],
         }))
     }
 
@@ -226,7 +232,7 @@ impl BrokerAdmin for Node {
         Ok(Response::new(cluster::ResetOffsetResponse { result: Some(result(self.code(), true)), queues }))
     }
 
-    /// One client, that every node has a connection of, and none else.
+    /// Reports a single client that is connected to every node.
     async fn list_clients(
         &self,
         request: Request<cluster::ListClientsRequest>,
@@ -283,14 +289,14 @@ impl BrokerAdmin for Node {
         &self,
         _: Request<cluster::ConfirmDeliveriesRequest>,
     ) -> RpcResult<cluster::AdminResult> {
-        Err(Status::unimplemented("not asked for here"))
+        Err(Status::unimplemented("confirm_deliveries"))
     }
 
     async fn check_transaction(
         &self,
         _: Request<cluster::CheckTransactionRequest>,
     ) -> RpcResult<cluster::CheckTransactionResponse> {
-        Err(Status::unimplemented("not asked for here"))
+        Err(Status::unimplemented("check_transaction"))
     }
 
     async fn transfer_leadership(

@@ -1,4 +1,4 @@
-//! The services of a stand-in node.
+//! The mock broker's messaging service.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use tonic::{Request, Response, Status};
 
 use super::{GROUP, SendRecord, State, Step};
 
-/// What the leader does with the next receive.
+/// The leader's reaction to the next receive.
 #[derive(Debug, Clone)]
 pub enum ReceiveStep {
-    /// These bodies.
+    /// Delivers messages with these bodies.
     Messages(Vec<&'static str>),
-    /// A status without messages.
+    /// Responds with this code and no messages.
     Status(i32),
-    /// A status and one body, then the stream breaks.
+    /// Delivers one message, then fails the stream.
     DisconnectAfterOne(&'static str),
-    /// No answer.
+    /// Never responds.
     Hang,
 }
 
@@ -41,11 +41,11 @@ fn header<T>(request: &Request<T>, key: &str) -> String {
 
 async fn hang<T>() -> Result<T, Status> {
     tokio::time::sleep(Duration::from_secs(3_600)).await;
-    Err(Status::internal("an hour is over"))
+    Err(Status::internal("hung for an hour"))
 }
 
 impl Node {
-    /// An answer of a node that does not lead; `None` when this one does.
+    /// Returns a not-leader response, or `None` if this node is the leader.
     fn redirect<T>(&self, body: impl Fn(Option<v2::Status>) -> T) -> Option<Response<T>> {
         let state = self.state.lock();
         if state.leader == self.id {
@@ -54,7 +54,7 @@ impl Node {
         let mut response = Response::new(body(status(50_002)));
         let hinted = state.hint.unwrap_or(state.leader);
         if let Some(address) = state.addresses.get(hinted) {
-            let hint = format!("{},{},{address}", hinted + 1, state.term).parse().expect("header text");
+            let hint = format!("{},{},{address}", hinted + 1, state.term).parse().expect("valid header");
             response.metadata_mut().insert(headers::LEADER, hint);
         }
         Some(response)
@@ -95,7 +95,7 @@ impl Node {
             Some(Step::Reject(code, reason)) => {
                 let mut response = send_response(code, Vec::new());
                 if let Some(reason) = reason {
-                    response.metadata_mut().insert(headers::REASON, reason.parse().expect("header text"));
+                    response.metadata_mut().insert(headers::REASON, reason.parse().expect("valid header"));
                 }
                 Ok(response)
             }
@@ -115,13 +115,13 @@ impl Node {
             }
             Some(Step::StoreAndDisconnect) => {
                 self.store(&sends);
-                Err(Status::unavailable("the connection broke"))
+                Err(Status::unavailable("connection reset"))
             }
             Some(Step::StoreAndRespond(code)) => {
                 self.store(&sends);
                 Ok(send_response(code, Vec::new()))
             }
-            Some(Step::Disconnect) => Err(Status::unavailable("the connection broke")),
+            Some(Step::Disconnect) => Err(Status::unavailable("connection reset")),
             Some(Step::Hang) => hang().await,
         }
     }
@@ -150,7 +150,7 @@ fn delivered(topic: Option<v2::Resource>, body: &str) -> v2::Message {
     }
 }
 
-/// What an asynchronous method of a service returns: macros inside of its implementation have to say it.
+/// The return type that `async_trait` generates. It does not expand nested macros, so they must spell it out.
 type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
 macro_rules! unimplemented_rpcs {
@@ -211,7 +211,7 @@ impl MessagingService for Node {
         &self,
         request: Request<v2::SendMessageRequest>,
     ) -> Result<Response<v2::SendMessageResponse>, Status> {
-        let producer_header = header(&request, headers::PRODUCER).parse().expect("every send has its numbers");
+        let producer_header = header(&request, headers::PRODUCER).parse().expect("producer header");
         let no_forward = header(&request, headers::NO_FORWARD) == "1";
         let client_id = header(&request, headers::CLIENT_ID);
         let messages = request.into_inner().messages;
@@ -252,7 +252,7 @@ impl MessagingService for Node {
                 std::iter::once(status_part(20_000)).chain(bodies.into_iter().map(message)).collect()
             }
             ReceiveStep::DisconnectAfterOne(body) => {
-                vec![status_part(20_000), message(body), Err(Status::unavailable("the stream broke"))]
+                vec![status_part(20_000), message(body), Err(Status::unavailable("stream reset"))]
             }
             ReceiveStep::Hang => return hang().await,
         };

@@ -1,6 +1,6 @@
-//! Three nodes in this process that answer as brokers of one group do, and do what a test's script says.
+//! An in-process mock of one broker group, driven by a script.
 //!
-//! They store what they are told to store, recognise repeats by (producer, epoch, sequence), and record every call.
+//! The nodes share one log, deduplicate sends by producer id, epoch and sequence, and record every send.
 
 mod admin;
 pub mod messaging;
@@ -19,30 +19,30 @@ use tokio::runtime::Runtime;
 pub const GROUP: &str = "broker-a";
 pub const TOPIC: &str = "demo";
 
-/// What the leader does with the next send.
+/// The leader's reaction to the next send.
 #[derive(Debug, Clone)]
 pub enum Step {
-    /// Stores nothing, answers this code, with this reason.
+    /// Responds with this code and reason without storing.
     Reject(i32, Option<&'static str>),
-    /// Stores, then the call breaks.
+    /// Stores the messages, then fails with a transport error.
     StoreAndDisconnect,
-    /// Stores, then answers this code.
+    /// Stores the messages, then responds with this code.
     StoreAndRespond(i32),
-    /// Stores nothing, the call breaks.
+    /// Fails with a transport error without storing.
     Disconnect,
-    /// Stores nothing and never answers.
+    /// Never responds and stores nothing.
     Hang,
-    /// Answers a request of several messages with this code for its second one, the others stored.
+    /// Returns this code for the second message of a batch and stores the others.
     RejectSecond(i32),
-    /// Refuses with this code as long as the request has more than one message.
+    /// Rejects the request with this code if it has more than one message.
     RejectBatch(i32),
-    /// Takes this long, then stores.
+    /// Stores the messages after this delay.
     Slow(Duration),
     /// Waits for [`MockCluster::release`], then stores.
     Block,
 }
 
-/// A send as a node saw it.
+/// A send request received by a node.
 #[derive(Debug, Clone)]
 pub struct SendRecord {
     pub node: usize,
@@ -63,9 +63,9 @@ impl SendRecord {
 pub struct State {
     pub leader: usize,
     pub term: u64,
-    /// What a node that does not lead names; the leader by default.
+    /// The node that followers redirect to; the leader by default.
     pub hint: Option<usize>,
-    /// What routes name; the leader by default.
+    /// The node that routes point to; the leader by default.
     pub route: Option<usize>,
     pub script: VecDeque<Step>,
     pub released: bool,
@@ -77,10 +77,10 @@ pub struct State {
     results: HashMap<(u64, u32, u64), i64>,
     pub receive: VecDeque<messaging::ReceiveStep>,
     pub acks: VecDeque<i32>,
-    /// Codes of changes of the invisible time; 20000 when there is none.
+    /// Codes for the next changes of invisible duration; OK once exhausted.
     pub changes: VecDeque<i32>,
     pub acked: Vec<String>,
-    /// Codes of the next administrative changes; OK when there is none.
+    /// Codes for the next admin requests; OK once exhausted.
     pub admin: VecDeque<i32>,
     pub topics: Vec<mq_protocol::cluster::TopicInfo>,
     pub groups: Vec<mq_protocol::cluster::SubscriptionGroupInfo>,
@@ -109,7 +109,7 @@ pub struct MockCluster {
 }
 
 impl MockCluster {
-    /// Three nodes; the first one leads in term 1.
+    /// Starts three nodes, with node 0 as the leader in term 1.
     pub fn start() -> Self {
         Self::with_nodes(3)
     }
@@ -129,7 +129,7 @@ impl MockCluster {
     }
 
     pub fn client(&self) -> Client {
-        self.builder().build().expect("addresses are right")
+        self.builder().build().expect("valid addresses")
     }
 
     pub fn builder(&self) -> ClientBuilder {
@@ -146,14 +146,14 @@ impl MockCluster {
         (state.leader, state.term) = (node, term);
     }
 
-    /// Ends a node as SIGKILL does: its port is closed and its connections break.
+    /// Stops a node as SIGKILL would, closing its port and its connections.
     pub fn kill(&mut self, node: usize) {
         if let Some(runtime) = self.nodes[node].take() {
             runtime.shutdown_background();
         }
     }
 
-    /// Lets those go on that are [`Step::Block`].
+    /// Resumes the sends blocked by [`Step::Block`].
     pub fn release(&self) {
         self.state.lock().released = true;
     }
@@ -190,15 +190,15 @@ fn start_node(state: &Arc<Mutex<State>>, node: usize) -> Runtime {
         .expect("a runtime for a node");
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     state.lock().addresses.push(listener.local_addr().expect("bound").to_string());
-    listener.set_nonblocking(true).expect("a setting of every socket");
-    let messaging = messaging::Node { id: node, state: Arc::clone(state) };
+    listener.set_nonblocking(true).expect("set non-blocking");
+    let node = messaging::Node { id: node, state: Arc::clone(state) };
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).expect("a listening socket");
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-        let messaging = MessagingServiceServer::new(messaging.clone()).max_decoding_message_size(16 << 20);
+        let messaging = MessagingServiceServer::new(node.clone()).max_decoding_message_size(16 << 20);
         tonic::transport::Server::builder()
             .add_service(messaging)
-            .add_service(BrokerAdminServer::new(messaging))
+            .add_service(BrokerAdminServer::new(node))
             .serve_with_incoming(incoming)
             .await
     });

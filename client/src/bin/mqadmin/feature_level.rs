@@ -4,15 +4,15 @@ use clap::Subcommand;
 use mq_client::admin::{Admin, GroupView, MemberView};
 use serde_json::{Value, json};
 
-use crate::options::GlobalOptions;
 use crate::error::CliResult;
+use crate::options::GlobalOptions;
 use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows each group's level and the highest level each member supports
+    /// Show each group's level and the highest level each member supports
     Show,
-    /// Raises all groups if every node supports the level; rules out a rollback to a release that does not
+    /// Raise all groups if every node supports the level; rules out a rollback to a release that does not
     Raise {
         /// Target level; the latest by default
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -23,7 +23,7 @@ pub(crate) enum Command {
     },
 }
 
-pub(super) async fn run(options: &GlobalOptions, admin: &Admin, command: Command) -> CliResult {
+pub(crate) async fn run(options: &GlobalOptions, admin: &Admin, command: Command) -> CliResult {
     match command {
         Command::Show => show(options, admin).await,
         Command::Raise { to, name_servers } => {
