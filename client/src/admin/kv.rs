@@ -190,7 +190,7 @@ impl Admin {
         method: impl Fn(Channel, Request<Q>) -> R,
         classify: impl Fn(Result<T, RpcError>, &str) -> RetryDecision<O>,
     ) -> Result<O, AdminError> {
-        let servers = async || Ok(self.name_servers()?.to_vec());
+        let servers = || async { Ok(self.name_servers()?.to_vec()) };
         let send = |channel, _| method(channel, self.core.identity.request(body.clone(), timeout));
         self.retry(no_name_server(), servers, timeout, send, classify).await
     }

@@ -267,7 +267,7 @@ impl Admin {
             let request = self.core.identity.request(request, time);
             async move { RegistryAdminClient::new(channel).forget_broker_group(request).await }
         };
-        let servers = async || Ok(self.name_servers()?.to_vec());
+        let servers = || async { Ok(self.name_servers()?.to_vec()) };
         self.retry(no_name_server(), servers, WRITE_TIMEOUT, send, retry_if_unavailable).await.map(drop)
     }
 
@@ -289,7 +289,7 @@ impl Admin {
         let no_leader = AdminError::Unavailable(status_cause(code::NOT_LEADER, "the group has no leader"));
         // The most recent leader hint is tried first.
         let hint = Mutex::new(None::<String>);
-        let addresses = async || {
+        let addresses = || async {
             let mut addresses = self.member_addresses(group).await?;
             if let Some(leader) = hint.lock().take() {
                 addresses.retain(|address| *address != leader);

@@ -87,22 +87,15 @@ impl Admin {
     ) -> Result<T, AdminError> {
         let no_leader = AdminError::Unavailable(Cause::NoLeader { broker_group: group.to_owned() });
         let send = |channel, _| method(channel, self.core.identity.request(body.clone(), WRITE_TIMEOUT));
-        self.retry(
-            no_leader,
-            async || self.api_addresses(group).await,
-            WRITE_TIMEOUT,
-            send,
-            retry_if_unavailable,
-        )
-        .await
+        self.retry(no_leader, || self.api_addresses(group), WRITE_TIMEOUT, send, retry_if_unavailable).await
     }
 
     /// Tries each address until `classify` returns a final result, looking the addresses up again for every round. At
     /// the deadline, returns the last error, or `default_error` if there was no address to try.
-    pub(super) async fn retry<T, O, R: RpcFuture<T>>(
+    pub(super) async fn retry<T, O, R: RpcFuture<T>, A: Future<Output = Result<Vec<String>, AdminError>>>(
         &self,
         default_error: AdminError,
-        mut addresses: impl AsyncFnMut() -> Result<Vec<String>, AdminError>,
+        addresses: impl Fn() -> A,
         timeout: Duration,
         rpc: impl Fn(Channel, Duration) -> R,
         classify: impl Fn(Result<T, RpcError>, &str) -> RetryDecision<O>,

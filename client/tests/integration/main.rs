@@ -1,5 +1,6 @@
 //! Tests the client library and `mqadmin` against mock brokers.
 
+mod api;
 mod batching;
 #[cfg(feature = "cli")]
 mod cli;
