@@ -1,6 +1,5 @@
-//! What every part of a client shares: connections, identity, addresses, routes.
+//! State shared by all handles of a client, and the RPCs used for cluster discovery.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,28 +12,40 @@ use mq_protocol::{cluster, v2};
 use mq_runtime::addresses::Addresses;
 use tonic::transport::Channel;
 
+use crate::broker_group::{Leader, LeaderProbe, Member};
 use crate::connection::Pool;
 use crate::error::Cause;
-use crate::group::{Leader, Member, Sighting};
 use crate::identity::Identity;
-use crate::outcome::{code, status_of};
-use crate::pursuit::{MessagingClient, status_text};
+use crate::leader_request::{MessagingClient, status_text};
+use crate::response::{code, status_of};
 use crate::route::Routes;
 
-/// Longest message that is accepted from a server: a body, its properties and room to spare.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The next address is asked after this long without an answer from the one before.
-const STAGGER: Duration = Duration::from_millis(150);
+/// Maximum size of a response: a message body, its properties and headroom.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// How long to wait for one address before also trying the next.
+const HEDGE_DELAY: Duration = Duration::from_millis(150);
+
+/// Expands `Client::method` to a closure that invokes that gRPC method with a channel and a request.
+macro_rules! method {
+    ($client:ident::$method:ident) => {
+        |channel, request| async move { $client::new(channel).$method(request).await }
+    };
+}
+pub(crate) use method;
+
+/// The future of a gRPC method that responds with a `T`.
+pub(crate) trait RpcFuture<T>: Future<Output = Result<tonic::Response<T>, tonic::Status>> {}
+impl<T, F: Future<Output = Result<tonic::Response<T>, tonic::Status>>> RpcFuture<T> for F {}
 
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) identity: Identity,
     pub(crate) pool: Pool,
-    /// They may be added and replaced while a client runs.
+    /// Updated at runtime as name servers are added or replaced.
     name_servers: Addresses,
     pub(crate) brokers: Vec<String>,
     pub(crate) routes: Routes,
-    /// Which address answered last.
+    /// Index of the address that responded most recently.
     preferred: AtomicUsize,
 }
 
@@ -55,179 +66,179 @@ impl Core {
         }
     }
 
-    /// Where name servers are.
     pub(crate) fn name_servers(&self) -> Arc<Vec<String>> {
         self.name_servers.all()
     }
 
-    /// Takes over what a name server says of all of them.
-    pub(crate) fn learn(&self, named: &[String]) {
-        self.name_servers.learn(named);
+    /// Adopts the name server addresses reported by a name server.
+    pub(crate) fn update_name_servers(&self, addresses: &[String]) {
+        self.name_servers.learn(addresses);
     }
 
     pub(crate) fn messaging(&self, channel: Channel) -> MessagingClient {
-        MessagingClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        MessagingClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// A call to one address. An error says whether the request can have left.
-    pub(crate) async fn call<T, F, R>(
+    /// Sends `body` with the standard headers to one address, without retrying.
+    pub(crate) async fn unary<Q, T, R: RpcFuture<T>>(
         &self,
         address: &str,
         timeout: Duration,
-        call: F,
-    ) -> Result<T, CallError>
-    where
-        F: FnOnce(Channel) -> R,
-        R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
+        body: Q,
+        method: impl FnOnce(Channel, tonic::Request<Q>) -> R,
+    ) -> Result<T, RpcError> {
+        let request = self.identity.request(body, timeout);
+        self.rpc(address, timeout, |channel| method(channel, request)).await
+    }
+
+    /// Runs one RPC against one address. The error tells whether the request may have been sent.
+    pub(crate) async fn rpc<T, R: RpcFuture<T>>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        rpc: impl FnOnce(Channel) -> R,
+    ) -> Result<T, RpcError> {
         let started = tokio::time::Instant::now();
         let lease = match tokio::time::timeout(timeout, self.pool.lease(address)).await {
-            Ok(lease) => lease.map_err(CallError::NeverSent)?,
-            Err(_) => return Err(CallError::NeverSent(Cause::Deadline { after: timeout })),
+            Ok(lease) => lease.map_err(RpcError::NotSent)?,
+            Err(_) => return Err(RpcError::NotSent(Cause::Deadline { after: timeout })),
         };
-        match tokio::time::timeout_at(started + timeout, call(lease.channel.clone())).await {
+        match tokio::time::timeout_at(started + timeout, rpc(lease.channel.clone())).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(CallError::NotServed),
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(RpcError::Unimplemented),
             Ok(Err(status)) => {
                 lease.discard();
-                Err(CallError::Lost(Cause::Transport {
+                Err(RpcError::NoResponse(Cause::Transport {
                     address: address.to_owned(),
                     reason: status_text(&status),
                 }))
             }
             Err(_) => {
                 lease.discard();
-                Err(CallError::Lost(Cause::Deadline { after: timeout }))
+                Err(RpcError::NoResponse(Cause::Deadline { after: timeout }))
             }
         }
     }
 
-    /// Asks addresses one after the other, the next one early when an answer is slow; the first answer counts.
-    pub(crate) async fn first_of<'a, T, F, R>(&self, addresses: &'a [String], call: F) -> Result<T, CallError>
+    /// Tries the addresses in turn, hedging when one is slow, and returns the first success.
+    pub(crate) async fn first_success<'a, T, F, R>(
+        &self,
+        addresses: &'a [String],
+        rpc: F,
+    ) -> Result<T, RpcError>
     where
         F: Fn(&'a str) -> R,
-        R: Future<Output = Result<T, CallError>>,
+        R: Future<Output = Result<T, RpcError>>,
     {
         let start = self.preferred.load(Ordering::Relaxed);
         let mut order = (0..addresses.len()).map(|i| (start + i) % addresses.len());
         let mut running = FuturesUnordered::new();
-        let mut last = CallError::NeverSent(Cause::Closed);
-        let begin = |index: usize| {
-            let call = call(&addresses[index]);
-            async move { (index, call.await) }
+        let mut last_error = RpcError::NotSent(Cause::Closed);
+        let start_request = |index: usize| {
+            let rpc = rpc(&addresses[index]);
+            async move { (index, rpc.await) }
         };
         if let Some(index) = order.next() {
-            running.push(begin(index));
+            running.push(start_request(index));
         }
         while !running.is_empty() {
             let next = tokio::select! {
-                answer = running.next() => match answer {
-                    Some((index, Ok(answer))) => {
+                response = running.next() => match response {
+                    Some((index, Ok(response))) => {
                         self.preferred.store(index, Ordering::Relaxed);
-                        return Ok(answer);
+                        return Ok(response);
                     }
-                    Some((_, Err(error))) => { last = last.or_rather(error); order.next() }
+                    Some((_, Err(error))) => { last_error = last_error.most_informative(error); order.next() }
                     None => None,
                 },
-                () = tokio::time::sleep(STAGGER), if order.len() > 0 => order.next(),
+                () = tokio::time::sleep(HEDGE_DELAY), if order.len() > 0 => order.next(),
             };
             if let Some(index) = next {
-                running.push(begin(index));
+                running.push(start_request(index));
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    /// What one broker says about a broker group.
+    /// Asks one broker for the leader and members of a broker group.
     pub(crate) async fn group_status(
         &self,
         api_address: &str,
         group: &str,
         timeout: Duration,
-    ) -> Result<Sighting, CallError> {
+    ) -> Result<LeaderProbe, RpcError> {
         let request = cluster::GetStatusRequest { group: group.to_owned() };
-        let request = self.identity.request(request, timeout);
-        let status = self
-            .call(api_address, timeout, |channel| async move {
-                BrokerAdminClient::new(channel).get_status(request).await
-            })
-            .await?;
-        let found = status.groups.iter().find(|status| status.group == group);
-        Ok(found.map_or(Sighting { leader: None, is_itself: false, members: Vec::new() }, sighting))
+        let response =
+            self.unary(api_address, timeout, request, method!(BrokerAdminClient::get_status)).await?;
+        Ok(response.groups.iter().find(|status| status.group == group).map(probe).unwrap_or_default())
     }
 
-    /// All broker groups that the cluster's name servers, or the brokers given, know of.
-    pub(crate) async fn cluster(&self, timeout: Duration) -> Vec<(String, Sighting)> {
+    /// Lists the broker groups known to the name servers, falling back to the configured brokers.
+    pub(crate) async fn cluster(&self, timeout: Duration) -> Vec<(String, LeaderProbe)> {
         let name_servers = self.name_servers();
         if !name_servers.is_empty() {
-            let answer = self.first_of(&name_servers, |address| self.registered(address, timeout)).await;
-            if let Ok(groups) = answer {
+            let response = self
+                .first_success(&name_servers, |address| self.groups_from_name_server(address, timeout))
+                .await;
+            if let Ok(groups) = response {
                 return groups;
             }
         }
-        let answers = self.brokers.iter().map(|address| self.hosted(address, timeout));
-        futures::future::join_all(answers).await.into_iter().flatten().flatten().collect()
+        let responses = self.brokers.iter().map(|address| self.groups_from_broker(address, timeout));
+        futures::future::join_all(responses).await.into_iter().flatten().flatten().collect()
     }
 
-    async fn registered(
+    async fn groups_from_name_server(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<Vec<(String, Sighting)>, CallError> {
-        let request = self.identity.request(cluster::GetClusterRequest {}, timeout);
-        let answer = self
-            .call(address, timeout, |channel| async move {
-                RegistryClient::new(channel).get_cluster(request).await
-            })
-            .await?;
-        self.learn(&answer.name_servers);
-        let groups = answer.groups.into_iter();
+    ) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
+        let request = cluster::GetClusterRequest {};
+        let response = self.unary(address, timeout, request, method!(RegistryClient::get_cluster)).await?;
+        self.update_name_servers(&response.name_servers);
+        let groups = response.groups.into_iter();
         Ok(groups
             .map(|group| {
                 let leader = leader_of(group.leader_id, group.term, &group.members);
                 let members = group.members.iter().filter_map(Member::from_status).collect();
-                (group.broker_group, Sighting { leader, is_itself: false, members })
+                (group.broker_group, LeaderProbe { leader, from_leader: false, members })
             })
             .collect())
     }
 
-    async fn hosted(&self, address: &str, timeout: Duration) -> Result<Vec<(String, Sighting)>, CallError> {
-        let request = self.identity.request(cluster::GetStatusRequest { group: String::new() }, timeout);
-        let answer = self
-            .call(address, timeout, |channel| async move {
-                BrokerAdminClient::new(channel).get_status(request).await
-            })
-            .await?;
-        Ok(answer.groups.iter().map(|group| (group.group.clone(), sighting(group))).collect())
+    async fn groups_from_broker(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<Vec<(String, LeaderProbe)>, RpcError> {
+        let request = cluster::GetStatusRequest::default();
+        let response = self.unary(address, timeout, request, method!(BrokerAdminClient::get_status)).await?;
+        Ok(response.groups.iter().map(|group| (group.group.clone(), probe(group))).collect())
     }
 
-    /// Queues of a topic by one node, or the node's refusal.
+    /// Asks one node for the queues of a topic. The inner error is a definitive rejection.
     pub(crate) async fn query_route(
         &self,
         address: &str,
         topic: &v2::Resource,
         timeout: Duration,
-    ) -> Result<Result<Vec<v2::MessageQueue>, Cause>, CallError> {
+    ) -> Result<Result<Vec<v2::MessageQueue>, Cause>, RpcError> {
         let request =
             v2::QueryRouteRequest { topic: Some(topic.clone()), endpoints: Some(endpoints(address)) };
-        let request = self.identity.request(request, timeout);
-        let answer =
-            self.call(address, timeout, |channel| async move {
-                self.messaging(channel).query_route(request).await
-            })
-            .await?;
-        let (status, message) = status_of(answer.status.as_ref());
+        let query = |channel, request| async move { self.messaging(channel).query_route(request).await };
+        let response = self.unary(address, timeout, request, query).await?;
+        let (status, message) = status_of(response.status.as_ref());
         match status {
-            code::OK => Ok(Ok(answer.message_queues)),
-            // The node itself cannot tell now: another one may.
+            code::OK => Ok(Ok(response.message_queues)),
+            // A server-side error: another node may succeed.
             50_000.. | ..=19_999 => {
-                Err(CallError::Lost(Cause::Status { code: status, message, reason: None }))
+                Err(RpcError::NoResponse(Cause::Status { code: status, message, reason: None }))
             }
             status => Ok(Err(Cause::Status { code: status, message, reason: None })),
         }
     }
 
-    /// Who leads a broker group by a route answer of one of its nodes.
+    /// Returns the leader of a broker group according to the route served by one of its members.
     pub(crate) async fn leader_by_route(
         &self,
         address: &str,
@@ -244,41 +255,41 @@ impl Core {
     }
 }
 
-/// Why a call to one address gave nothing.
+/// Why an RPC to one address failed.
 #[derive(Debug, Clone)]
-pub(crate) enum CallError {
-    /// Nothing left this client.
-    NeverSent(Cause),
-    /// The node does not offer this call.
-    NotServed,
-    /// The request left, and no answer came.
-    Lost(Cause),
+pub(crate) enum RpcError {
+    /// The request was not sent.
+    NotSent(Cause),
+    /// The node does not implement the method.
+    Unimplemented,
+    /// The request was sent, but no usable response arrived.
+    NoResponse(Cause),
 }
 
-impl CallError {
+impl RpcError {
     pub(crate) fn cause(self, address: &str) -> Cause {
         match self {
-            Self::NeverSent(cause) | Self::Lost(cause) => cause,
-            Self::NotServed => Cause::Transport {
+            Self::NotSent(cause) | Self::NoResponse(cause) => cause,
+            Self::Unimplemented => Cause::Transport {
                 address: address.to_owned(),
-                reason: "it does not offer this call; administration is at a name server's 9876 and a broker's 10911".into(),
+                reason: "method not available on this port; admin requests go to a name server (9876) or a broker's API port (10911)".into(),
             },
         }
     }
 
-    /// The one of two errors that says more: an unanswered call over an unopened connection.
-    fn or_rather(self, other: Self) -> Self {
+    /// Returns the newer error, unless that would replace a missing response with a connect failure.
+    fn most_informative(self, other: Self) -> Self {
         match (&self, &other) {
-            (Self::Lost(_), Self::NeverSent(_)) => self,
+            (Self::NoResponse(_), Self::NotSent(_)) => self,
             _ => other,
         }
     }
 }
 
-fn sighting(status: &cluster::GroupStatus) -> Sighting {
-    Sighting {
+fn probe(status: &cluster::GroupStatus) -> LeaderProbe {
+    LeaderProbe {
         leader: leader_of(status.leader_id, status.term, &status.members),
-        is_itself: status.leader_id != 0 && status.leader_id == status.node_id && status.state == "leader",
+        from_leader: status.leader_id != 0 && status.leader_id == status.node_id && status.state == "leader",
         members: status.members.iter().filter_map(Member::from_status).collect(),
     }
 }
@@ -292,7 +303,7 @@ pub(crate) fn address_of(broker: &v2::Broker) -> Option<String> {
     let address = broker.endpoints.as_ref()?.addresses.first()?;
     let host = if address.host.contains(':') { format!("[{}]", address.host) } else { address.host.clone() };
     let text = format!("{host}:{}", address.port);
-    crate::address::check_address(&text).ok().map(|()| text)
+    crate::connection::check_address(&text).ok().map(|()| text)
 }
 
 fn endpoints(address: &str) -> v2::Endpoints {

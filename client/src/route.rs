@@ -1,7 +1,7 @@
-//! Which broker groups hold a topic: a cache in front of the name servers.
+//! Caches topic routes: the broker groups and queues of each topic.
 //!
-//! A route is used until it is [`ROUTE_AGE`] old and refreshed beside the calls after that; a leader's change needs
-//! no new route (see `group.rs`), a topic's move does.
+//! A route older than [`ROUTE_TTL`] is refreshed in the background. Leader changes do not invalidate routes,
+//! because [`BrokerGroup`] tracks the leader; moving a topic does.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,52 +12,56 @@ use mq_protocol::{placement, v2};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::core::{Core, address_of};
+use crate::broker_group::{BrokerGroup, Leader, Member};
+use crate::core::{Core, RpcError, address_of};
 use crate::error::Cause;
-use crate::group::{BrokerGroup, Leader, Member};
-use crate::outcome::code;
+use crate::response::code;
 
 /// A route older than this is refreshed when it is used.
-const ROUTE_AGE: Duration = Duration::from_secs(30);
-/// Time for one node's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before all addresses are asked again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Topics kept; beyond that the cache starts anew.
+const ROUTE_TTL: Duration = Duration::from_secs(30);
+/// Timeout of a query to one node.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between rounds over all addresses.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of cached routes. The cache is cleared when it is full.
 const TOPICS_MAX: usize = 10_000;
-/// Broker groups kept.
+/// Maximum number of cached broker groups.
 const GROUPS_MAX: usize = 1_024;
 
-/// Broker groups of one topic, in the order of the route.
+/// The broker groups of one topic, in the order returned by the server.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) groups: Vec<RouteGroup>,
     fetched: Instant,
-    /// Spreads calls over the groups.
-    turn: AtomicUsize,
+    /// Round-robin counter.
+    cursor: AtomicUsize,
     refreshing: AtomicBool,
 }
 
 #[derive(Debug)]
 pub(crate) struct RouteGroup {
     pub(crate) group: Arc<BrokerGroup>,
-    /// Queues that take messages.
+    /// Ids of the writable queues.
     pub(crate) writable: Vec<i32>,
     pub(crate) readable: bool,
 }
 
 impl Route {
-    /// The next queue that takes messages, in turn over the groups and over each group's queues.
+    fn new(groups: Vec<RouteGroup>) -> Self {
+        Self { groups, fetched: Instant::now(), cursor: 0.into(), refreshing: false.into() }
+    }
+
+    /// Selects a writable queue, round-robin over the broker groups and then over their queues.
     pub(crate) fn next_writable(&self) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable: Vec<_> = self.groups.iter().filter(|group| !group.writable.is_empty()).collect();
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let group = writable.get(turn.checked_rem(writable.len())?)?;
-        let queue = group.writable.get((turn / writable.len()) % group.writable.len())?;
+        let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
+        let group = writable.get(cursor.checked_rem(writable.len())?)?;
+        let queue = group.writable.get((cursor / writable.len()) % group.writable.len())?;
         Some((&group.group, *queue))
     }
 
-    /// The queue of a message group, as brokers choose it.
-    pub(crate) fn of_message_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
+    /// Selects the queue for a message group, using the same hash as the brokers.
+    pub(crate) fn queue_for_group(&self, message_group: &str) -> Option<(&Arc<BrokerGroup>, i32)> {
         let writable = self.groups.iter().filter(|group| !group.writable.is_empty());
         let group = writable.max_by_key(|group| placement::rank(&group.group.name, message_group))?;
         let queue = placement::queue_of_message_group(message_group, group.writable.len().try_into().ok()?);
@@ -75,8 +79,8 @@ type TopicKey = (String, String);
 pub(crate) struct Routes {
     topics: Mutex<HashMap<TopicKey, Arc<Route>>>,
     groups: Mutex<HashMap<String, Arc<BrokerGroup>>>,
-    /// Held while asking: one question serves everybody who waits.
-    asking: tokio::sync::Mutex<()>,
+    /// Locked while fetching, so that all waiters share one query.
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 impl Routes {
@@ -112,42 +116,42 @@ fn key(topic: &v2::Resource) -> TopicKey {
 }
 
 impl Core {
-    /// The route of a topic, from the cache or from the servers until the deadline.
+    /// Returns a topic's route from the cache, or queries the servers until the deadline.
     pub(crate) async fn route(
         self: &Arc<Self>,
         topic: &v2::Resource,
         deadline: Instant,
     ) -> Result<Arc<Route>, Cause> {
         if let Some(route) = self.routes.cached(topic) {
-            if route.fetched.elapsed() >= ROUTE_AGE && !route.refreshing.swap(true, Ordering::Relaxed) {
+            if route.fetched.elapsed() >= ROUTE_TTL && !route.refreshing.swap(true, Ordering::Relaxed) {
                 let (core, topic) = (Arc::clone(self), topic.clone());
                 crate::spawn("route-refresh", async move { core.refresh_route(&topic).await });
             }
             return Ok(route);
         }
-        let mut last = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
+        let mut last_error = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
         while Instant::now() < deadline {
-            let asked = async {
-                let _one = self.routes.asking.lock().await;
+            let fetch = async {
+                let _guard = self.routes.fetch_lock.lock().await;
                 match self.routes.cached(topic) {
                     Some(route) => Ok(Ok(route)),
                     None => self.fetch(topic).await,
                 }
             };
-            match tokio::time::timeout_at(deadline, asked).await {
-                Ok(Ok(answer)) => return answer,
-                Ok(Err(cause)) => last = cause,
+            match tokio::time::timeout_at(deadline, fetch).await {
+                Ok(Ok(response)) => return response,
+                Ok(Err(cause)) => last_error = cause,
                 Err(_) => break,
             }
-            tokio::time::sleep_until(deadline.min(Instant::now() + PAUSE)).await;
+            tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
         }
-        Err(Cause::NoRoute { topic: topic.name.clone(), reason: last.to_string() })
+        Err(Cause::NoRoute { topic: topic.name.clone(), reason: last_error.to_string() })
     }
 
-    /// Asks for a route again, unless somebody does already; what is known stays when nobody answers.
+    /// Refreshes a route unless a fetch is already running.
     pub(crate) async fn refresh_route(&self, topic: &v2::Resource) {
-        if let Ok(_one) = self.routes.asking.try_lock() {
-            // Nobody answers or the topic is refused: the next call finds out; the old route serves until then.
+        if let Ok(_guard) = self.routes.fetch_lock.try_lock() {
+            // On failure, the old route stays in use; the next request reports any error.
             let _ = self.fetch(topic).await;
         }
         if let Some(route) = self.routes.cached(topic) {
@@ -155,44 +159,45 @@ impl Core {
         }
     }
 
-    /// One round over the addresses. The outer error is worth another round, the inner one is a verdict.
+    /// Queries each address at most once. The outer error is retryable; the inner one is a rejection.
     async fn fetch(&self, topic: &v2::Resource) -> Result<Result<Arc<Route>, Cause>, Cause> {
         let addresses: Vec<String> = self.name_servers().iter().chain(&self.brokers).cloned().collect();
-        let ask = |address| self.query_route(address, topic, ANSWER_TIMEOUT);
-        let (queues, cluster) = tokio::join!(self.first_of(&addresses, ask), self.cluster(ANSWER_TIMEOUT));
-        for (name, sighting) in cluster {
+        let query = |address| self.query_route(address, topic, READ_TIMEOUT);
+        let (queues, cluster) =
+            tokio::join!(self.first_success(&addresses, query), self.cluster(READ_TIMEOUT));
+        for (name, probe) in cluster {
             let group = self.routes.group(&name);
-            group.set_members(sighting.members);
-            if let Some(leader) = sighting.leader {
-                group.learn(&leader, sighting.is_itself);
+            group.set_members(probe.members);
+            if let Some(leader) = probe.leader {
+                group.update_leader(&leader, probe.from_leader);
             }
         }
         let first = addresses.first().map_or("", String::as_str);
-        let verdict = match queues.map_err(|error| error.cause(first))? {
-            // A topic made just now is known to its brokers before the name servers hear of it.
+        let result = match queues.map_err(|error| error.cause(first))? {
+            // Brokers know a new topic before the name servers do.
             Err(cause) if cause.code() == Some(code::TOPIC_NOT_FOUND) => {
                 let members = self.routes.members();
-                match self.first_of(&members, |address| self.found_route(address, topic)).await {
+                match self.first_success(&members, |address| self.require_route(address, topic)).await {
                     Ok(queues) => Ok(queues),
                     Err(_) => Err(cause),
                 }
             }
-            verdict => verdict,
+            result => result,
         };
-        Ok(verdict.map(|queues| self.adopt(topic, &queues)))
+        Ok(result.map(|queues| self.cache_route(topic, &queues)))
     }
 
-    /// A route, or an error when this node has none.
-    async fn found_route(
+    /// Like [`Self::query_route`], but treats a rejection as a reason to try the next node.
+    async fn require_route(
         &self,
         address: &str,
         topic: &v2::Resource,
-    ) -> Result<Vec<v2::MessageQueue>, crate::core::CallError> {
-        let verdict = self.query_route(address, topic, ANSWER_TIMEOUT).await?;
-        verdict.map_err(crate::core::CallError::Lost)
+    ) -> Result<Vec<v2::MessageQueue>, RpcError> {
+        let result = self.query_route(address, topic, READ_TIMEOUT).await?;
+        result.map_err(RpcError::NoResponse)
     }
 
-    fn adopt(&self, topic: &v2::Resource, queues: &[v2::MessageQueue]) -> Arc<Route> {
+    fn cache_route(&self, topic: &v2::Resource, queues: &[v2::MessageQueue]) -> Arc<Route> {
         let mut groups: Vec<RouteGroup> = Vec::new();
         for queue in queues {
             let Some(broker) = &queue.broker else { continue };
@@ -202,7 +207,7 @@ impl Core {
             if !groups.iter().any(|known| known.group.name == broker.name) {
                 let group = self.routes.group(&broker.name);
                 group.set_topic(topic.clone());
-                self.adopt_leader(&group, broker);
+                self.seed_leader(&group, broker);
                 groups.push(RouteGroup { group, writable: Vec::new(), readable: false });
             }
             let known = groups.iter_mut().find(|known| known.group.name == broker.name);
@@ -213,12 +218,7 @@ impl Core {
                 }
             }
         }
-        let route = Arc::new(Route {
-            groups,
-            fetched: Instant::now(),
-            turn: AtomicUsize::new(0),
-            refreshing: AtomicBool::new(false),
-        });
+        let route = Arc::new(Route::new(groups));
         let mut topics = self.routes.topics.lock();
         if topics.len() >= TOPICS_MAX {
             topics.clear();
@@ -227,7 +227,7 @@ impl Core {
         route
     }
 
-    fn adopt_leader(&self, group: &BrokerGroup, broker: &v2::Broker) {
+    fn seed_leader(&self, group: &BrokerGroup, broker: &v2::Broker) {
         let Some(address) = address_of(broker) else { return };
         if group.members().is_empty() {
             let mut known: Vec<&String> = self.brokers.iter().collect();
@@ -238,9 +238,9 @@ impl Core {
                 |address: &&String| Member { client_address: (*address).clone(), api_address: String::new() };
             group.set_members(known.iter().map(member).collect());
         }
-        // A route has no term: it fills a gap, it does not overrule what a member said.
+        // A route carries no term, so it must not override a leader reported by a member.
         if group.leader().is_none() {
-            group.learn(&Leader { address, term: 0 }, false);
+            group.update_leader(&Leader { address, term: 0 }, false);
         }
     }
 }
@@ -255,22 +255,17 @@ mod tests {
             writable: writable.to_vec(),
             readable: true,
         };
-        Route {
-            groups: groups.iter().map(group).collect(),
-            fetched: Instant::now(),
-            turn: AtomicUsize::new(0),
-            refreshing: AtomicBool::new(false),
-        }
+        Route::new(groups.iter().map(group).collect())
     }
 
     #[test]
-    fn every_writable_queue_of_every_group_gets_its_turn() {
+    fn writable_queues_are_selected_round_robin() {
         let route = route(&[("a", &[0, 1]), ("read-only", &[]), ("b", &[0, 1, 2])]);
         let next =
             || route.next_writable().map(|(group, queue)| (group.name.clone(), queue)).expect("writable");
-        let turns: Vec<_> = (0..12).map(|_| next()).collect();
+        let picks: Vec<_> = (0..12).map(|_| next()).collect();
         for (name, queues) in [("a", 2), ("b", 3)] {
-            let times = |queue| turns.iter().filter(|turn| **turn == (name.to_owned(), queue)).count();
+            let times = |queue| picks.iter().filter(|cursor| **cursor == (name.to_owned(), queue)).count();
             assert!((0..queues).all(|queue| times(queue) == 6 / usize::try_from(queues).expect("small")));
         }
     }

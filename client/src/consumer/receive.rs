@@ -1,4 +1,4 @@
-//! One receive: where to ask, how long, and what the stream brought.
+//! Long-polls the leader of one broker group for messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::{Shared, direct, duration};
+use super::{Shared, duration, leader_only_request};
+use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, ReceiveError};
-use crate::group::BrokerGroup;
+use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::message::{FilterExpression, MessageView};
-use crate::outcome::{Beside, Verdict, cause, code, status_of};
-use crate::pursuit::{Attempt, MessagingClient, Patience, Pursuit};
+use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
 
-const DOUBT_AFTER: Duration = Duration::from_secs(1);
+const PROBE_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) type Source = (v2::Resource, FilterExpression, Arc<BrokerGroup>);
 
@@ -32,7 +32,7 @@ struct Received {
 }
 
 impl Shared {
-    /// Every broker group of every subscribed topic.
+    /// Returns every readable broker group of every subscribed topic.
     pub(super) async fn sources(&self, deadline: Instant) -> Result<Vec<Source>, ReceiveError> {
         let mut sources = Vec::new();
         for (topic, filter) in &self.subscriptions {
@@ -44,7 +44,7 @@ impl Shared {
         }
         if sources.is_empty() {
             let topic = self.subscriptions.first().map_or("", |(topic, _)| &topic.name).to_owned();
-            let reason = "no queue of it can be read".to_owned();
+            let reason = "the topic has no readable queue".to_owned();
             return Err(ReceiveError::Refused(Cause::NoRoute { topic, reason }));
         }
         Ok(sources)
@@ -56,41 +56,41 @@ impl Shared {
         poll_end: Instant,
         deadline: Instant,
     ) -> Result<Vec<MessageView>, ReceiveError> {
-        let mut pursuit = Pursuit::new(&self.core, receive.group, receive.topic);
-        let mut last = Cause::NoLeader { broker_group: receive.group.name.clone() };
+        let mut leader_request = LeaderRequest::new(&self.core, receive.group, receive.topic);
+        let mut last_error = Cause::NoLeader { broker_group: receive.group.name.clone() };
         while Instant::now() < deadline {
-            let patience = Patience { attempt: deadline - Instant::now(), doubt_after: DOUBT_AFTER };
-            let call = |client: MessagingClient, time: Duration| {
+            let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: PROBE_AFTER };
+            let rpc = |client: MessagingClient, time: Duration| {
                 let poll = poll_end.saturating_duration_since(Instant::now());
-                let request = direct(&self.core, self.receive_request(receive, poll), time);
+                let request = leader_only_request(&self.core, self.receive_request(receive, poll), time);
                 collect(client, request, receive.max)
             };
-            let response = match pursuit.attempt(deadline, patience, call).await {
-                Attempt::Answer(response) => response,
-                Attempt::NeverSent(cause) | Attempt::Lost(cause) => {
-                    pursuit.again(deadline, &cause).await;
-                    last = cause;
+            let response = match leader_request.attempt(deadline, policy, rpc).await {
+                Attempt::Response(response) => response,
+                Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
+                    leader_request.before_retry(deadline, &cause).await;
+                    last_error = cause;
                     continue;
                 }
             };
-            let beside = Beside::read(response.metadata());
+            let metadata = ResponseMetadata::parse(response.metadata());
             let received = response.into_inner();
             let (code, text) = status_of(received.status.as_ref());
             if !received.messages.is_empty() || code == code::OK || code == code::MESSAGE_NOT_FOUND {
                 let view = |message| MessageView::new(message, &receive.group.name);
                 return Ok(received.messages.into_iter().map(view).collect());
             }
-            last = cause(code, &text, &beside);
-            match Verdict::of(code) {
-                Verdict::Refused => {
+            last_error = cause(code, &text, &metadata);
+            match StatusClass::from_code(code) {
+                StatusClass::Rejected => {
                     self.core.routes.forget(receive.topic);
-                    return Err(ReceiveError::Refused(last));
+                    return Err(ReceiveError::Refused(last_error));
                 }
-                Verdict::NotLeader if pursuit.not_leader(beside.leader.as_ref()) => {}
-                _ => pursuit.pause(deadline).await,
+                StatusClass::NotLeader if leader_request.not_leader(metadata.leader.as_ref()) => {}
+                _ => leader_request.backoff(deadline).await,
             }
         }
-        Err(ReceiveError::Unavailable(last))
+        Err(ReceiveError::Unavailable(last_error))
     }
 
     fn receive_request(&self, receive: &Receive<'_>, poll: Duration) -> v2::ReceiveMessageRequest {
@@ -116,7 +116,7 @@ impl Shared {
     }
 }
 
-/// Reads a receive's stream to its end. What arrived before a break counts: those messages are delivered.
+/// Reads a response stream to its end. If the stream fails, messages that already arrived are still returned.
 async fn collect(
     mut client: MessagingClient,
     request: tonic::Request<v2::ReceiveMessageRequest>,

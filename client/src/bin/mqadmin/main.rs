@@ -1,153 +1,153 @@
-//! `mqadmin`: administration, sending, receiving and measuring from the command line.
+//! `mqadmin`: the command-line tool for administering a cluster and sending and receiving messages.
 
-mod arguments;
 mod bench;
 mod clients;
-mod compatible;
-mod creation;
-mod deletion;
-mod digest;
 mod dump;
-mod find;
+mod error;
+mod feature_level;
 mod groups;
 mod input;
 mod kv;
-mod leadership;
-mod lookup;
 mod members;
-mod outcome;
+mod options;
 mod output;
+mod query;
+mod queues;
 mod receive;
 mod reset;
+mod resources;
 mod retention;
+mod rocketmq;
 mod send;
 mod status;
-mod table;
 mod time;
 mod topics;
 mod transactions;
+mod transfer;
+mod tsv;
+mod verify;
 
 use std::process::ExitCode;
 
-use arguments::Connection;
 use clap::{CommandFactory, Parser, Subcommand};
-use outcome::Outcome;
+use error::CliResult;
+use options::GlobalOptions;
 
-/// Administration of a RaftMQ cluster.
+/// Administer a RaftMQ cluster.
 ///
-/// Exit codes: 0 done, 1 failed, 2 wrong use, 3 not found, 4 no leader or unavailable, 5 refused,
-/// 10 answered but unhealthy.
+/// Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 unavailable or no leader, 5 rejected, 10
+/// reachable but unhealthy.
 #[derive(Debug, Parser)]
 #[command(name = "mqadmin", version, propagate_version = true)]
 struct Cli {
     #[command(flatten)]
-    connection: Connection,
+    options: GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// State of all groups: leaders, terms, indexes, lag of each member; exit code 10 when something is wrong
+    /// Show the role, term, log indexes and lag of every node; exits with 10 if the cluster is unhealthy
     #[command(visible_aliases = ["cluster", "clusterList"])]
     Status,
-    /// Topics
+    /// Manage topics
     #[command(subcommand)]
     Topic(topics::TopicCommand),
-    /// Subscription groups
+    /// Manage consumer groups
     #[command(subcommand)]
     Group(groups::GroupCommand),
-    /// Settings that the name servers keep
+    /// Manage key-value settings stored on the name servers
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Sends each line of files or of the standard input as a message
+    /// Send each line of files or standard input as a message
     Send(send::SendArguments),
-    /// Receives messages and acknowledges them
+    /// Receive, print and acknowledge messages
     #[command(visible_alias = "recv")]
     Receive(receive::ReceiveArguments),
-    /// Compares the replicas of every group; exit code 1 when they differ
+    /// Verify that the replicas of every group are identical; exits with 1 if they differ
     #[command(name = "verify", visible_alias = "digest")]
-    Digest(digest::DigestArguments),
-    /// Shows a stopped node's data folder: identity, frames and what they hold, state; changes nothing in it
+    Verify(verify::VerifyArguments),
+    /// Print the identity, log and state in a stopped node's data directory (read-only)
     Dump(dump::DumpArguments),
-    /// Hands the leadership of a broker group to another member
-    Transfer(leadership::TransferArguments),
-    /// Measures confirmed sends in a closed loop
+    /// Transfer leadership of a broker group to another member
+    Transfer(transfer::TransferArguments),
+    /// Measure send throughput and latency
     Bench(bench::BenchArguments),
     #[command(flatten)]
     Member(members::MemberCommand),
     #[command(flatten)]
-    Compatible(compatible::CompatibleCommand),
+    RocketMq(rocketmq::RocketMqCommand),
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let outcome = arguments::check_repeated_options(Cli::command()).and_then(|()| run(cli));
+    let outcome = options::check_repeated_options(Cli::command()).and_then(|()| run(cli));
     if let Err(failure) = &outcome {
-        eprintln!("{}: {failure}", failure.heading());
+        eprintln!("{}: {failure}", failure.prefix());
     }
     outcome.map_or_else(|failure| ExitCode::from(failure.exit_code()), |()| ExitCode::SUCCESS)
 }
 
-fn run(cli: Cli) -> Outcome {
-    // Administration is one call after the other; only sending and measuring have use for more threads.
-    let busy = matches!(cli.command, Command::Bench(_) | Command::Send(_) | Command::Receive(_));
-    let mut runtime = if busy {
+fn run(cli: Cli) -> CliResult {
+    // Admin commands are sequential; only the data commands benefit from multiple threads.
+    let multi_threaded = matches!(cli.command, Command::Bench(_) | Command::Send(_) | Command::Receive(_));
+    let mut runtime = if multi_threaded {
         tokio::runtime::Builder::new_multi_thread()
     } else {
         tokio::runtime::Builder::new_current_thread()
     };
-    let runtime = runtime.enable_all().build().map_err(outcome::Failure::failed)?;
-    let done = runtime.block_on(dispatch(cli));
-    // Background refreshes may be under way: nobody waits for them.
+    let runtime = runtime.enable_all().build().map_err(error::CliError::failed)?;
+    let result = runtime.block_on(dispatch(cli));
+    // Do not wait for background route refreshes.
     runtime.shutdown_background();
-    done
+    result
 }
 
 /// Decides which servers a command talks to, and checks that they belong to the intended cluster.
-async fn select_servers(mut connection: Connection, command: &Command) -> Outcome<Connection> {
+async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliResult<GlobalOptions> {
     let brokers_take_precedence = match command {
-        Command::Dump(_) => return Ok(connection),
-        Command::Compatible(command) => {
+        Command::Dump(_) => return Ok(options),
+        Command::RocketMq(command) => {
             if let Some(address) = command.broker_address()
-                && let Some(overridden) = connection.broker.replace(address.to_owned())
+                && let Some(overridden) = options.broker.replace(address.to_owned())
             {
                 let broker = Some(format!("{overridden},{address}"));
-                Connection { broker, ..connection.clone() }.compare_cluster_names().await?;
+                GlobalOptions { broker, ..options.clone() }.compare_cluster_names().await?;
             }
             !command.needs_name_servers()
         }
         Command::Topic(_) | Command::Group(_) | Command::Transfer(_) => true,
         _ => false,
     };
-    connection.check_cluster().await?;
-    if connection.broker.is_some() && connection.namesrv.is_some() {
+    options.check_cluster().await?;
+    if options.broker.is_some() && options.namesrv.is_some() {
         if brokers_take_precedence {
-            connection.namesrv = None;
+            options.namesrv = None;
             // The first check may have reached only the name servers.
-            connection.check_cluster().await?;
+            options.check_cluster().await?;
         } else {
             output::warning("--namesrv takes precedence over --broker for this command");
         }
     }
-    Ok(connection)
+    Ok(options)
 }
 
-async fn dispatch(cli: Cli) -> Outcome {
-    let connection = select_servers(cli.connection, &cli.command).await?;
+async fn dispatch(cli: Cli) -> CliResult {
+    let options = select_servers(cli.options, &cli.command).await?;
     match cli.command {
-        Command::Status => status::run(&connection).await,
-        Command::Topic(command) => topics::run(&connection, command).await,
-        Command::Group(command) => groups::run(&connection, command).await,
-        Command::Kv(command) => kv::run(&connection, command).await,
-        Command::Send(arguments) => send::run(&connection, arguments).await,
-        Command::Receive(arguments) => receive::run(&connection, arguments).await,
-        Command::Digest(arguments) => digest::run(&connection, arguments).await,
-        Command::Dump(arguments) => dump::run(&connection, &arguments),
-        Command::Transfer(arguments) => leadership::run(&connection, arguments).await,
-        Command::Bench(arguments) => bench::run(&connection, arguments).await,
-        Command::Member(command) => members::run(&connection, command).await,
-        Command::Compatible(command) => compatible::run(connection, command).await,
+        Command::Status => status::run(&options).await,
+        Command::Topic(command) => topics::run(&options, command).await,
+        Command::Group(command) => groups::run(&options, command).await,
+        Command::Kv(command) => kv::run(&options, command).await,
+        Command::Send(arguments) => send::run(&options, arguments).await,
+        Command::Receive(arguments) => receive::run(&options, arguments).await,
+        Command::Verify(arguments) => verify::run(&options, arguments).await,
+        Command::Dump(arguments) => dump::run(&options, &arguments),
+        Command::Transfer(arguments) => transfer::run(&options, arguments).await,
+        Command::Bench(arguments) => bench::run(&options, arguments).await,
+        Command::Member(command) => members::run(&options, command).await,
+        Command::RocketMq(command) => rocketmq::run(options, command).await,
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

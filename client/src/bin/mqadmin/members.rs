@@ -1,8 +1,4 @@
-//! Members of a group: `memberList`, `addMember`, `promoteMember`, `demoteMember`, `removeMember`, `replaceMember`,
-//! `updateMemberAddress`, `acceptDataLoss`, `transferLeader`.
-
-mod feature_level;
-
+//! Membership commands for broker groups and the name server group.
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,43 +6,45 @@ use mq_client::admin::{Admin, MemberGroup, Replacement};
 use mq_protocol::cluster::{GroupStatus, MemberStatus};
 use serde_json::{Value, json};
 
-use crate::arguments::Connection;
-use crate::outcome::{Failure, Outcome};
-use crate::output;
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::{feature_level, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// Members of a broker group, or of the name servers' group, by its leader's word
+    /// List the members of a broker group or the name server group, as seen by its leader
     #[command(name = "memberList")]
-    List(GroupChoice),
-    /// Adds a node that was started with --join; it receives the log without a vote
+    List(GroupSelector),
+    /// Add a node started with --join as a learner
     #[command(name = "addMember")]
     Add(AddMember),
-    /// Gives a member a vote; refused while it lacks entries
+    /// Promote a learner to voter; rejected until it has caught up
     #[command(name = "promoteMember")]
-    Promote(ChosenMember),
-    /// Takes a member's vote away; it goes on receiving the log
+    Promote(MemberSelector),
+    /// Demote a voter to learner; it keeps replicating the log
     #[command(name = "demoteMember")]
-    Demote(ChosenMember),
-    /// Takes a member out of its group
+    Demote(MemberSelector),
+    /// Remove a member from its group
     #[command(name = "removeMember")]
-    Remove(ChosenMember),
-    /// Adds a node that was started with --join, waits for it, gives it the vote of another member and takes that one out
+    Remove(MemberSelector),
+    /// Replace a member with a node started with --join: add it, wait for it to catch up, promote it and
+    /// remove the old member
     #[command(name = "replaceMember")]
     Replace(ReplaceMember),
-    /// A member is reached at another address from now on; it must answer there as itself
+    /// Change a member's Raft address; the member must already be reachable there
     #[command(name = "updateMemberAddress")]
     UpdateAddress(UpdateAddress),
-    /// Lets a member with a truncated log vote again; acknowledged messages that no running member has are lost permanently
+    /// Let a member with a truncated log vote again; acknowledged messages that no running member has are
+    /// lost permanently
     #[command(name = "acceptDataLoss")]
-    AcceptDataLoss(ChosenMember),
-    /// Hands leadership to a member
+    AcceptDataLoss(MemberSelector),
+    /// Transfer leadership to another member
     #[command(name = "transferLeader")]
     TransferLeader(TransferLeader),
-    /// Shows or raises the feature level of the name servers and all broker groups
+    /// Show or raise the feature level of the name servers and all broker groups
     #[command(subcommand)]
     FeatureLevel(feature_level::Command),
-    /// Deletes a broker group's registration and routes from the name servers; a running group registers again
+    /// Delete a broker group's registration and routes from the name servers; a running group registers again
     #[command(name = "forgetBrokerGroup")]
     ForgetBrokerGroup {
         /// Broker group that was retired, re-created or restored from a backup
@@ -56,16 +54,16 @@ pub(crate) enum MemberCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct GroupChoice {
-    /// Broker group; the only one by default
+pub(crate) struct GroupSelector {
+    /// Broker group; optional if there is only one
     #[arg(short = 'b', long = "brokerName", default_value = "", conflicts_with = "name_servers")]
     broker_group: String,
-    /// The group of the name servers instead of a broker group
+    /// Select the name server group instead of a broker group
     #[arg(long = "nameServers")]
     name_servers: bool,
 }
 
-impl GroupChoice {
+impl GroupSelector {
     fn group(&self) -> MemberGroup {
         if self.name_servers { MemberGroup::Name } else { MemberGroup::Broker(self.broker_group.clone()) }
     }
@@ -74,19 +72,19 @@ impl GroupChoice {
 #[derive(Debug, Args)]
 pub(crate) struct AddMember {
     #[command(flatten)]
-    group: GroupChoice,
-    /// Name of the node
+    group: GroupSelector,
+    /// Name of the new node
     #[arg(long)]
     node: String,
-    /// host:port of its Raft listener, as the other members reach it
+    /// host:port at which the other members reach its Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ChosenMember {
+pub(crate) struct MemberSelector {
     #[command(flatten)]
-    group: GroupChoice,
+    group: GroupSelector,
     /// Name or id of the member
     #[arg(short = 'm', long)]
     member: String,
@@ -95,17 +93,17 @@ pub(crate) struct ChosenMember {
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceMember {
     #[command(flatten)]
-    group: GroupChoice,
-    /// Name or id of the member that goes
+    group: GroupSelector,
+    /// Name or id of the member to remove
     #[arg(long)]
     old: String,
-    /// Name of the node that comes
+    /// Name of the new node
     #[arg(long)]
     node: String,
-    /// host:port of its Raft listener, as the other members reach it
+    /// host:port at which the other members reach its Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
-    /// All of it may take this long; it can be called again and goes on then
+    /// Timeout of the whole replacement; run the command again to resume
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     within: Duration,
 }
@@ -113,8 +111,8 @@ pub(crate) struct ReplaceMember {
 #[derive(Debug, Args)]
 pub(crate) struct UpdateAddress {
     #[command(flatten)]
-    chosen: ChosenMember,
-    /// host:port of its Raft listener from now on
+    selector: MemberSelector,
+    /// New host:port of the member's Raft listener
     #[arg(long = "raftAddr")]
     raft_address: String,
 }
@@ -122,63 +120,68 @@ pub(crate) struct UpdateAddress {
 #[derive(Debug, Args)]
 pub(crate) struct TransferLeader {
     #[command(flatten)]
-    group: GroupChoice,
-    /// Name or id of the member that is to lead; any that is current by default
+    group: GroupSelector,
+    /// Name or id of the new leader; any caught-up member by default
     #[arg(short = 'm', long)]
     member: Option<String>,
 }
 
-pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliResult {
+    let admin = options.admin()?;
     match command {
-        MemberCommand::List(choice) => {
-            let group = admin.members(&choice.group()).await?;
-            list(connection, &group)?;
+        MemberCommand::List(selector) => {
+            let group = admin.members(&selector.group()).await?;
+            list(options, &group)?;
             if group.unavailable.is_empty() {
                 return Ok(());
             }
-            Err(Failure::unhealthy(format!("{}: {}", group.group, group.unavailable)))
+            Err(CliError::unhealthy(format!("{}: {}", group.group, group.unavailable)))
         }
-        MemberCommand::FeatureLevel(command) => feature_level::run(connection, &admin, command).await,
+        MemberCommand::FeatureLevel(command) => feature_level::run(options, &admin, command).await,
         MemberCommand::ForgetBrokerGroup { broker_group } => {
             admin.forget_broker_group(&broker_group).await?;
-            if connection.json {
+            if options.json {
                 return output::json(&json!({ "forgotten": broker_group }));
             }
-            output::line(format!("the name servers have forgotten {broker_group}"))
+            output::line(format!("deleted the registration of {broker_group} from the name servers"))
         }
         MemberCommand::Add(add) => {
             let id = admin.add_member(&add.group.group(), &add.node, &add.raft_address).await?;
-            done(connection, id, "is added as a learner")
+            report(options, id, "was added as a learner", "is added as a learner")
         }
-        MemberCommand::Promote(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Promote(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.promote_member(&group, id).await?;
-            done(connection, id, "has a vote")
+            report(options, id, "is now a voter", "has a vote")
         }
-        MemberCommand::Demote(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Demote(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.demote_member(&group, id).await?;
-            done(connection, id, "has no vote any more")
+            report(options, id, "is now a learner", "has no vote any more")
         }
-        MemberCommand::Remove(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Remove(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.remove_member(&group, id).await?;
-            done(connection, id, "is no member any more")
+            report(options, id, "was removed", "is no member any more")
         }
-        MemberCommand::AcceptDataLoss(chosen) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::AcceptDataLoss(selector) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.accept_data_loss(&group, id).await?;
             eprintln!(
                 "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
             );
-            done(connection, id, "votes with its truncated log")
+            report(options, id, "now votes with its truncated log", "votes with its truncated log")
         }
-        MemberCommand::Replace(replace) => self::replace(connection, &admin, replace).await,
-        MemberCommand::UpdateAddress(UpdateAddress { chosen, raft_address }) => {
-            let (group, id) = chosen.resolve(&admin).await?;
+        MemberCommand::Replace(replace) => self::replace(options, &admin, replace).await,
+        MemberCommand::UpdateAddress(UpdateAddress { selector, raft_address }) => {
+            let (group, id) = selector.resolve(&admin).await?;
             admin.update_member_address(&group, id, &raft_address).await?;
-            done(connection, id, &format!("is reached at {raft_address}"))
+            report(
+                options,
+                id,
+                &format!("now has address {raft_address}"),
+                &format!("is reached at {raft_address}"),
+            )
         }
         MemberCommand::TransferLeader(transfer) => {
             let group = transfer.group.group();
@@ -187,37 +190,36 @@ pub(crate) async fn run(connection: &Connection, command: MemberCommand) -> Outc
                 Some(member) => find(&admin.members(&group).await?, member)?,
             };
             let leader = admin.transfer_leader(&group, target).await?;
-            done(connection, leader, "leads")
+            report(options, leader, "is the leader", "leads")
         }
     }
 }
 
-impl ChosenMember {
-    async fn resolve(&self, admin: &Admin) -> Outcome<(MemberGroup, u64)> {
+impl MemberSelector {
+    async fn resolve(&self, admin: &Admin) -> CliResult<(MemberGroup, u64)> {
         let group = self.group.group();
         let id = find(&admin.members(&group).await?, &self.member)?;
         Ok((group, id))
     }
 }
 
-/// The id of the member with that id or name.
-fn find(group: &GroupStatus, member: &str) -> Outcome<u64> {
+/// Resolves a member's id or name to its id.
+fn find(group: &GroupStatus, member: &str) -> CliResult<u64> {
     let by_id = group.members.iter().find(|known| known.node_id.to_string() == member);
     let named: Vec<_> = group.members.iter().filter(|known| known.node == member).collect();
     match (by_id, named.as_slice()) {
         (Some(found), _) => Ok(found.node_id),
         (None, [found]) => Ok(found.node_id),
-        (None, []) => Err(Failure::not_found(format!("{} has no member {member}", group.group))),
+        (None, []) => Err(CliError::not_found(format!("{} has no member {member}", group.group))),
         (None, several) => {
             let ids: Vec<_> = several.iter().map(|known| known.node_id.to_string()).collect();
-            let text =
-                format!("{member} is the name of several members, name one by its id: {}", ids.join(", "));
-            Err(Failure::wrong_use(text))
+            let text = format!("several members are named {member}; specify one by id: {}", ids.join(", "));
+            Err(CliError::usage(text))
         }
     }
 }
 
-async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember) -> Outcome {
+async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember) -> CliResult {
     let ReplaceMember { group, old, node, raft_address, within } = replace;
     let group = group.group();
     // An id is accepted even if it is not a member: an earlier, interrupted run may have removed it.
@@ -226,7 +228,7 @@ async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember)
         Err(_) => (find(&admin.members(&group).await?, &old)?, false),
     };
     let replacement = Replacement { old, node, raft_address, within };
-    let json = connection.json;
+    let json = options.json;
     let id = admin
         .replace_member(&group, &replacement, |text| {
             if !json {
@@ -243,27 +245,28 @@ async fn replace(connection: &Connection, admin: &Admin, replace: ReplaceMember)
     if absent {
         return output::line(format!("node {id} is a voter"));
     }
-    output::line(format!("node {id} has taken the place of node {old}"))
+    output::line(format!("node {id} replaced node {old}"))
 }
 
-fn done(connection: &Connection, id: u64, what: &str) -> Outcome {
-    if connection.json {
-        return output::json(&json!({ "member": id, "result": what }));
+/// Prints the result of a change. Scripts may compare `json_result`, so its values must not change.
+fn report(options: &GlobalOptions, id: u64, text: &str, json_result: &str) -> CliResult {
+    if options.json {
+        return output::json(&json!({ "member": id, "result": json_result }));
     }
-    output::line(format!("node {id} {what}"))
+    output::line(format!("node {id} {text}"))
 }
 
-fn list(connection: &Connection, group: &GroupStatus) -> Outcome {
-    if connection.json {
+fn list(options: &GlobalOptions, group: &GroupStatus) -> CliResult {
+    if options.json {
         let members: Vec<_> = group.members.iter().map(|member| as_json(group, member)).collect();
         return output::json(&json!({ "group": group.group, "term": group.term, "members": members }));
     }
-    let heading = ["ID", "NODE", "VOTE", "LEADS", "LACKS", "RAFT", "API", "CLIENTS"];
+    let heading = ["ID", "NODE", "VOTER", "LEADER", "LAG", "RAFT", "API", "CLIENTS"];
     output::table(&heading, group.members.iter().map(|member| row(group, member)).collect())
 }
 
-/// Entries that a member lacks; only a leader knows.
-fn lacks(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
+/// Returns a member's replication lag in entries, which only the leader knows.
+fn lag(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
     if member.node_id == group.leader_id {
         return Some(0);
     }
@@ -274,14 +277,14 @@ fn lacks(group: &GroupStatus, member: &MemberStatus) -> Option<u64> {
 }
 
 fn row(group: &GroupStatus, member: &MemberStatus) -> Vec<String> {
-    let word = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
+    let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     let MemberStatus { node_id, node, raft_address, api_address, client_address, voter, .. } = member;
     vec![
         node_id.to_string(),
         node.clone(),
-        word(*voter),
-        word(*node_id == group.leader_id),
-        lacks(group, member).map_or_else(|| "?".to_owned(), |lacks| lacks.to_string()),
+        yes_no(*voter),
+        yes_no(*node_id == group.leader_id),
+        lag(group, member).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
         raft_address.clone(),
         api_address.clone(),
         if client_address.is_empty() { "-".to_owned() } else { client_address.clone() },
@@ -295,7 +298,7 @@ fn as_json(group: &GroupStatus, member: &MemberStatus) -> Value {
         "role": member.role,
         "voter": member.voter,
         "leads": member.node_id == group.leader_id,
-        "lacks": lacks(group, member),
+        "lacks": lag(group, member),
         "raft_address": member.raft_address,
         "api_address": member.api_address,
         "client_address": member.client_address,
@@ -307,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_two_members_have_is_no_choice() {
+    fn ambiguous_member_name_is_rejected() {
         let member =
             |node_id, node: &str| MemberStatus { node_id, node: node.into(), ..MemberStatus::default() };
         let members = vec![member(1, "b1"), member(3, "b3"), member(1007, "b3")];

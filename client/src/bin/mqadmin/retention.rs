@@ -1,60 +1,62 @@
-//! `deleteExpiredCommitLog`: what is old enough goes now, not at its hour. `getBrokerConfig`: by which settings.
+//! `deleteExpiredCommitLog` and `getBrokerConfig`.
 
 use clap::Args;
 use mq_protocol::cluster::DeleteExpiredCommitLogRequest;
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::compatible::Target;
-use crate::outcome::{Failure, Outcome};
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
 use crate::output;
+use crate::rocketmq::Target;
 use crate::topics::broker_groups;
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteExpired {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Broker group; all of them by default
+    /// Broker group; all by default
     #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
-    /// Also what a member that is behind still needs: it gets a snapshot when it comes back
+    /// Also purge segments that a lagging member still needs; it then catches up from a snapshot
     #[arg(long = "past-members")]
     past_members: bool,
 }
 
-pub(crate) async fn delete_expired(connection: &Connection, arguments: DeleteExpired) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExpired) -> CliResult {
+    let admin = options.admin()?;
     let named: Vec<String> = arguments.broker_group.into_iter().collect();
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for group in broker_groups(&admin, &named).await? {
         let request =
             DeleteExpiredCommitLogRequest { group: group.clone(), past_members: arguments.past_members };
-        let done = admin.delete_expired_commit_log(request).await?;
+        let response = admin.delete_expired_commit_log(request).await?;
         values.push(json!({
-            "broker_group": group, "segments": done.segments, "log_start": done.offset, "last_index": done.index,
+            "broker_group": group, "segments": response.segments, "log_start": response.offset, "last_index": response.index,
         }));
-        rows.push(vec![group, done.segments.to_string(), done.offset.to_string(), done.index.to_string()]);
+        rows.push(vec![
+            group,
+            response.segments.to_string(),
+            response.offset.to_string(),
+            response.index.to_string(),
+        ]);
     }
-    if connection.json {
-        return output::json(&json!(values));
-    }
-    output::table(&["BROKER GROUP", "FILES GIVEN UP", "LOG BEGINS AT", "LAST INDEX BELOW"], rows)
+    let heading = ["BROKER GROUP", "SEGMENTS PURGED", "LOG START", "LAST PURGED INDEX"];
+    output::records(options, values, &heading, rows)
 }
 
-pub(crate) async fn broker_configs(connection: &Connection, target: &Target) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn broker_configs(options: &GlobalOptions, target: &Target) -> CliResult {
+    let admin = options.admin()?;
     let mut all = admin.broker_configs().await?;
     if let Some(nodes) = target.nodes(&admin).await? {
         all.retain(|(node, _)| nodes.contains(node));
         if let Some(missing) = nodes.iter().find(|wanted| all.iter().all(|(node, _)| node != *wanted)) {
-            return Err(Failure::unavailable(format!(
+            return Err(CliError::unavailable(format!(
                 "{missing} does not respond at its address in the member list"
             )));
         }
     }
-    let silent = all.iter().find_map(|(_, settings)| settings.as_ref().err().cloned());
-    if connection.json {
+    let first_error = all.iter().find_map(|(_, settings)| settings.as_ref().err().cloned());
+    if options.json {
         let nodes = all.iter().map(|(node, settings)| match settings {
             Ok(toml) => json!({ "node": node, "toml": toml }),
             Err(error) => json!({ "node": node, "error": error.to_string() }),
@@ -62,9 +64,10 @@ pub(crate) async fn broker_configs(connection: &Connection, target: &Target) -> 
         output::json(&json!(nodes.collect::<Vec<_>>()))?;
     } else {
         for (node, settings) in &all {
-            let text = settings.as_ref().map_or_else(|error| format!("# no answer: {error}\n"), Clone::clone);
+            let text =
+                settings.as_ref().map_or_else(|error| format!("# no response: {error}\n"), Clone::clone);
             output::line(format!("# {node}\n{text}"))?;
         }
     }
-    silent.map_or(Ok(()), |error| Err(error.into()))
+    first_error.map_or(Ok(()), |error| Err(error.into()))
 }

@@ -1,4 +1,4 @@
-//! `topic`: create, list, route, delete.
+//! `topic`: creates, lists and deletes topics, and shows their routes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,69 +8,66 @@ use mq_client::admin::{Admin, AdminError};
 use mq_protocol::{cluster, names, topic_type, v2};
 use serde_json::json;
 
-use crate::arguments::Connection;
-use crate::creation;
-use crate::deletion;
-use crate::outcome::{Failure, Outcome};
-use crate::output;
-use crate::table;
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::{output, resources, tsv};
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
 const QUEUES_MAX: u32 = 1_024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {
-    /// Creates a topic, or changes what is named of one
+    /// Create a topic, or update the given settings of an existing one
     Create(CreateTopic),
-    /// Lists the topics of all broker groups
+    /// List the topics of all broker groups
     List,
-    /// Shows who serves a topic
+    /// Show the broker groups and leaders that serve a topic
     Route(NamedTopic),
-    /// Deletes a topic with its messages
+    /// Delete a topic and its messages
     Delete(NamedTopic),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NamedTopic {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic")]
     pub(crate) topic: String,
-    /// Its namespace
+    /// Namespace of the topic
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateTopic {
-    /// Name of the topic
+    /// Topic name
     #[arg(short = 't', long = "topic", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) topic: Option<String>,
-    /// A file with the columns name, type and queues, separated by tabs; the other options fill empty cells
+    /// Tab-separated file with the columns name, type and queues; other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
-    /// Number of queues; 8 for a new topic
+    /// Number of queues; a new topic has 8 by default
     #[arg(long, value_parser = queue_count)]
     pub(crate) queues: Option<u32>,
-    /// NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
+    /// Message type: NORMAL, FIFO, DELAY, TRANSACTION, LITE, PRIORITY, or MIXED (the first four)
     #[arg(long = "type", value_parser = message_type)]
     pub(crate) message_type: Option<u32>,
-    /// 2 = write, 4 = read, 6 = both
+    /// Permission: 2 = write, 4 = read, 6 = both
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=7))]
     pub(crate) perm: Option<u32>,
-    /// Its namespace
+    /// Namespace of the topic
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
-    /// Broker groups that get it; all by default
+    /// Broker groups to create it in; all by default
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     pub(crate) broker_groups: Vec<String>,
-    /// Fails when it exists
+    /// Fail if the topic already exists
     #[arg(long)]
     pub(crate) create_only: bool,
-    /// Changes the queues of a FIFO topic although message groups then move to other queues and may lose their order
+    /// Allow changing the queue count of a FIFO topic, which moves message groups and can reorder messages
     #[arg(long)]
     pub(crate) allow_reorder: bool,
-    /// Makes a FIFO topic in several broker groups although clients of different languages then send one message group to
-    /// different ones
+    /// Allow a FIFO topic in several broker groups, although clients in different languages may then route
+    /// one message group differently
     #[arg(long)]
     pub(crate) allow_several_broker_groups: bool,
 }
@@ -81,42 +78,43 @@ pub(crate) fn message_type(name: &str) -> Result<u32, String> {
     })
 }
 
-pub(crate) async fn run(connection: &Connection, command: TopicCommand) -> Outcome {
+pub(crate) async fn run(options: &GlobalOptions, command: TopicCommand) -> CliResult {
     match command {
-        TopicCommand::Create(create) => run_create(connection, create).await,
-        TopicCommand::List => list(connection).await,
-        TopicCommand::Route(named) => route(connection, &named).await,
-        TopicCommand::Delete(named) => delete(connection, &named).await,
+        TopicCommand::Create(create) => run_create(options, create).await,
+        TopicCommand::List => list(options).await,
+        TopicCommand::Route(named) => route(options, &named).await,
+        TopicCommand::Delete(named) => delete(options, &named).await,
     }
 }
 
-pub(crate) async fn run_create(connection: &Connection, create: CreateTopic) -> Outcome {
-    let wanted = wanted(&create)?;
-    let admin = connection.admin()?;
+pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> CliResult {
+    let put_requests = put_requests(&create)?;
+    let admin = options.admin()?;
     let groups = broker_groups(&admin, &create.broker_groups).await?;
     let ordered = |topic: &cluster::PutTopicRequest| topic.message_type.is_some_and(topic_type::takes_fifo);
     if groups.len() > 1
         && !create.allow_several_broker_groups
-        && let Some(topic) = wanted.iter().find(|topic| ordered(topic))
+        && let Some(topic) = put_requests.iter().find(|topic| ordered(topic))
     {
-        let text = "a FIFO topic lives in one broker group: name it by --broker-group, or --allow-several-broker-groups";
-        return Err(Failure::wrong_use(format!("topic {}: {text}", topic.name)));
+        let text = "a FIFO topic should be in a single broker group; select one with --broker-group, or pass --allow-several-broker-groups";
+        return Err(CliError::usage(format!("topic {}: {text}", topic.name)));
     }
-    for topic in wanted.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32)) {
+    for topic in put_requests.iter().filter(|topic| topic.message_type == Some(v2::MessageType::Lite as u32))
+    {
         output::warning(format!(
             "topic {}: LITE messages are not supported; every send will be rejected",
             topic.name
         ));
     }
-    let requests = wanted.iter().map(|request| (request.name.as_str(), request));
-    creation::in_groups(connection, ("topic", "topic"), requests, &groups, async |request, group| {
+    let requests = put_requests.iter().map(|request| (request.name.as_str(), request));
+    resources::create(options, resources::TOPIC, requests, &groups, async |request, group| {
         admin.put_topic(cluster::PutTopicRequest { group, ..request.clone() }).await
     })
     .await
 }
 
 fn queue_count(text: &str) -> Result<u32, String> {
-    table::number(text, 1..=QUEUES_MAX)
+    tsv::number(text, 1..=QUEUES_MAX)
 }
 
 fn check_name(name: &str) -> Result<(), String> {
@@ -126,7 +124,7 @@ fn check_name(name: &str) -> Result<(), String> {
     names::topic(name).map_err(|error| error.to_string())
 }
 
-fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
+fn put_requests(create: &CreateTopic) -> CliResult<Vec<cluster::PutTopicRequest>> {
     let base = cluster::PutTopicRequest {
         group: String::new(),
         namespace: create.namespace.clone(),
@@ -139,7 +137,7 @@ fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
         allow_several_broker_groups: create.allow_several_broker_groups,
     };
     let Some(path) = &create.from else { return Ok(vec![base]) };
-    table::read(path, &["name", "type", "queues"], |row| {
+    tsv::read(path, &["name", "type", "queues"], |row| {
         row.parse("name", check_name)?;
         Ok(cluster::PutTopicRequest {
             name: row.name()?.to_owned(),
@@ -150,38 +148,47 @@ fn wanted(create: &CreateTopic) -> Outcome<Vec<cluster::PutTopicRequest>> {
     })
 }
 
-/// The named broker groups, or all there are.
-pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> Outcome<Vec<String>> {
+/// Returns the named broker groups, or all of them if `named` is empty.
+pub(crate) async fn broker_groups(admin: &Admin, named: &[String]) -> CliResult<Vec<String>> {
     // A single name is checked by the request that uses it; a list must be checked before its first entry is used.
     if named.len() == 1 {
         return Ok(named.to_vec());
     }
     let groups: Vec<_> = admin.broker_groups().await?.into_iter().map(|group| group.name).collect();
     if let Some(unknown) = named.iter().find(|name| !groups.contains(name)) {
-        Err(Failure::not_found(format!("unknown broker group {unknown:?}; found: {}", groups.join(", "))))
+        Err(CliError::not_found(format!("unknown broker group {unknown:?}; found: {}", groups.join(", "))))
     } else if !named.is_empty() {
         Ok(named.to_vec())
     } else if groups.is_empty() {
-        Err(Failure::unavailable("no broker group is registered yet"))
+        Err(CliError::unavailable("no broker group is registered yet"))
     } else {
         Ok(groups)
     }
 }
 
+pub(crate) async fn topic_exists(admin: &Admin, namespace: &str, name: &str) -> CliResult<bool> {
+    for broker_group in broker_groups(admin, &[]).await? {
+        let known = admin.topics(&broker_group, false).await?;
+        if known.iter().any(|topic| topic.namespace == namespace && topic.name == name) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
 /// Namespace and name.
 type TopicName = (String, String);
 
-async fn topics_of_all(
+async fn all_topics(
     admin: &Admin,
     with_queues: bool,
-) -> Outcome<BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>>> {
+) -> CliResult<BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>>> {
     let groups = broker_groups(admin, &[]).await?;
-    let asked =
+    let requests =
         groups.iter().map(|group| async move { Ok((group, admin.topics(group, with_queues).await?)) });
-    let answers: Vec<(&String, Vec<cluster::TopicInfo>)> =
-        futures::future::join_all(asked).await.into_iter().collect::<Result<_, AdminError>>()?;
+    let responses: Vec<(&String, Vec<cluster::TopicInfo>)> =
+        futures::future::join_all(requests).await.into_iter().collect::<Result<_, AdminError>>()?;
     let mut topics: BTreeMap<TopicName, Vec<(String, cluster::TopicInfo)>> = BTreeMap::new();
-    for (group, infos) in answers {
+    for (group, infos) in responses {
         for info in infos {
             let name = (info.namespace.clone(), info.name.clone());
             topics.entry(name).or_default().push((group.clone(), info));
@@ -190,13 +197,12 @@ async fn topics_of_all(
     Ok(topics)
 }
 
-pub(crate) async fn list(connection: &Connection) -> Outcome {
-    let topics = topics_of_all(&connection.admin()?, true).await?;
+pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
+    let topics = all_topics(&options.admin()?, true).await?;
     let stored = |info: &cluster::TopicInfo| -> u64 {
         info.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
     };
-    let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
     for ((namespace, name), infos) in topics {
         for (group, info) in infos {
             let kind = topic_type::name(info.message_type);
@@ -209,7 +215,7 @@ pub(crate) async fn list(connection: &Connection) -> Outcome {
                 })).collect::<Vec<_>>(),
             }));
             rows.push(vec![
-                shown(&namespace, &name),
+                names::resource_key(&namespace, &name),
                 kind.to_owned(),
                 info.queues.to_string(),
                 output::permission_name(info.permission),
@@ -218,14 +224,8 @@ pub(crate) async fn list(connection: &Connection) -> Outcome {
             ]);
         }
     }
-    if connection.json {
-        return output::json(&json!(values));
-    }
-    output::table(&["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP"], rows)
-}
-
-pub(crate) fn shown(namespace: &str, name: &str) -> String {
-    mq_protocol::names::resource_key(namespace, name)
+    let heading = ["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP"];
+    output::records(options, values, &heading, rows)
 }
 
 struct RouteRow {
@@ -236,8 +236,8 @@ struct RouteRow {
     message_type: u32,
 }
 
-pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcome {
-    let admin = connection.admin()?;
+pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
+    let admin = options.admin()?;
     let rows = match admin.topic_route(&named.namespace, &named.topic).await {
         Ok(route) => route
             .groups
@@ -250,11 +250,11 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
                 message_type: group.message_type,
             })
             .collect(),
-        // No name server is given, or it has not heard of the topic yet: the brokers know their own topics.
+        // No name server is configured, or it does not know the topic yet, so ask the brokers.
         Err(AdminError::Invalid(_) | AdminError::NotFound(_)) => route_by_brokers(&admin, named).await?,
         Err(error) => return Err(error.into()),
     };
-    if connection.json {
+    if options.json {
         let groups = rows.iter().map(|row| {
             json!({
                 "broker_group": row.broker_group, "leader": row.leader, "queues": row.queues,
@@ -273,13 +273,13 @@ pub(crate) async fn route(connection: &Connection, named: &NamedTopic) -> Outcom
     output::table(&["BROKER GROUP", "LEADER", "QUEUES", "PERM", "TYPE"], rows.collect())
 }
 
-async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> Outcome<Vec<RouteRow>> {
-    let (topics, groups) = tokio::join!(topics_of_all(admin, false), admin.broker_groups());
+async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> CliResult<Vec<RouteRow>> {
+    let (topics, groups) = tokio::join!(all_topics(admin, false), admin.broker_groups());
     let (mut topics, groups) = (topics?, groups?);
     let Some(found) = topics.remove(&(named.namespace.clone(), named.topic.clone())) else {
-        return Err(Failure::not_found(format!(
+        return Err(CliError::not_found(format!(
             "topic {} does not exist",
-            shown(&named.namespace, &named.topic)
+            names::resource_key(&named.namespace, &named.topic)
         )));
     };
     let leader_of = |name: &str| {
@@ -297,9 +297,9 @@ async fn route_by_brokers(admin: &Admin, named: &NamedTopic) -> Outcome<Vec<Rout
     Ok(found.into_iter().map(row).collect())
 }
 
-pub(crate) async fn delete(connection: &Connection, named: &NamedTopic) -> Outcome {
-    let name = shown(&named.namespace, &named.topic);
-    deletion::in_every_group(connection, ("topic", "topic"), &name, async |admin, group| {
+pub(crate) async fn delete(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
+    let name = names::resource_key(&named.namespace, &named.topic);
+    resources::delete(options, resources::TOPIC, &name, async |admin, group| {
         let (namespace, name) = (named.namespace.clone(), named.topic.clone());
         admin.delete_topic(cluster::DeleteTopicRequest { group, namespace, name }).await
     })

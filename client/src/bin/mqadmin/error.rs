@@ -1,0 +1,137 @@
+//! Command errors and their exit codes, which scripts rely on.
+
+use std::fmt;
+
+use mq_client::admin::AdminError;
+use mq_client::{ConfigError, NotStored, ReceiveError, SendError};
+
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct CliError {
+    kind: Kind,
+    text: String,
+}
+
+/// The discriminant is the exit code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Failed = 1,
+    Usage = 2,
+    NotFound = 3,
+    Unavailable = 4,
+    Rejected = 5,
+    Unhealthy = 10,
+}
+
+impl CliError {
+    pub(crate) fn failed(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Failed, text: text.to_string() }
+    }
+
+    pub(crate) fn usage(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Usage, text: text.to_string() }
+    }
+
+    pub(crate) fn not_found(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::NotFound, text: text.to_string() }
+    }
+
+    pub(crate) fn unavailable(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Unavailable, text: text.to_string() }
+    }
+
+    pub(crate) fn unhealthy(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Unhealthy, text: text.to_string() }
+    }
+
+    /// Appends to the message and keeps the exit code.
+    pub(crate) fn with_note(self, note: &str) -> Self {
+        Self { text: format!("{}; {note}", self.text), ..self }
+    }
+
+    pub(crate) fn exit_code(&self) -> u8 {
+        self.kind as u8
+    }
+
+    /// Returns the label printed before the message.
+    pub(crate) fn prefix(&self) -> &'static str {
+        if self.kind == Kind::Unhealthy { "unhealthy" } else { "error" }
+    }
+
+    fn from_code(code: Option<i32>, text: &impl fmt::Display) -> Self {
+        let kind = match code {
+            Some(40_400..=40_499) => Kind::NotFound,
+            Some(40_100..=40_399) => Kind::Rejected,
+            _ => Kind::Failed,
+        };
+        Self { kind, text: text.to_string() }
+    }
+}
+
+impl From<ConfigError> for CliError {
+    fn from(error: ConfigError) -> Self {
+        Self::usage(error)
+    }
+}
+
+impl From<AdminError> for CliError {
+    fn from(error: AdminError) -> Self {
+        let kind = match &error {
+            AdminError::Invalid(_) => Kind::Usage,
+            AdminError::NotFound(_) => Kind::NotFound,
+            AdminError::Refused(_) => Kind::Rejected,
+            AdminError::Unavailable(_) => Kind::Unavailable,
+            AdminError::Failed(_) => Kind::Failed,
+        };
+        Self { kind, text: error.to_string() }
+    }
+}
+
+impl From<SendError> for CliError {
+    fn from(error: SendError) -> Self {
+        match &error {
+            SendError::NotStored { why: NotStored::Invalid(_), .. } => Self::usage(error),
+            SendError::NotStored { why: NotStored::Unavailable(_), .. } => Self::unavailable(error),
+            SendError::NotStored { why: NotStored::Refused(cause), .. } => {
+                Self::from_code(cause.code(), &error)
+            }
+            SendError::Unknown { .. } => Self::failed(error),
+        }
+    }
+}
+
+impl From<ReceiveError> for CliError {
+    fn from(error: ReceiveError) -> Self {
+        match &error {
+            ReceiveError::Invalid(_) => Self::usage(error),
+            ReceiveError::Refused(cause) => Self::from_code(cause.code(), &error),
+            ReceiveError::Unavailable(_) => Self::unavailable(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mq_client::Cause;
+
+    use super::*;
+
+    fn status(code: i32) -> Cause {
+        Cause::Status { code, message: String::new(), reason: None }
+    }
+
+    #[test]
+    fn exit_codes_match_the_documentation() {
+        assert_eq!(CliError::failed("").exit_code(), 1);
+        assert_eq!(CliError::from(ConfigError::NoAddress).exit_code(), 2);
+        assert_eq!(CliError::from(AdminError::NotFound(status(40_402))).exit_code(), 3);
+        assert_eq!(CliError::from(AdminError::Unavailable(Cause::Closed)).exit_code(), 4);
+        assert_eq!(CliError::from(AdminError::Refused(status(40_300))).exit_code(), 5);
+        assert_eq!(CliError::unhealthy("").exit_code(), 10);
+        assert_eq!(CliError::from(ReceiveError::Refused(status(40_403))).exit_code(), 3);
+        let unknown = SendError::Unknown { message_id: String::new(), cause: status(50_400) };
+        assert_eq!(CliError::from(unknown).exit_code(), 1);
+    }
+}

@@ -1,0 +1,153 @@
+//! Options that all commands share.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use clap::{Arg, Args, Command};
+use mq_client::Client;
+use mq_client::admin::Admin;
+use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
+
+use crate::error::{CliError, CliResult};
+
+/// Long enough for the round trips of the `wan` timer profile.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCAL_NAME_SERVER: &str = "127.0.0.1:9876";
+const LOCAL_BROKER: &str = "127.0.0.1:10911";
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
+/// Server selection and output format.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GlobalOptions {
+    /// Name servers as host:port, separated by `,` or `;` [env: NAMESRV_ADDR] [default: a local name server,
+    /// or else a local broker]
+    #[arg(short = 'n', long, alias = "namesrvAddr", global = true, value_name = "ADDRESSES", value_parser = address_list)]
+    pub(crate) namesrv: Option<String>,
+    /// Brokers to contact instead of name servers, by API address (port 10911)
+    #[arg(long, global = true, value_name = "ADDRESSES", value_parser = address_list)]
+    pub(crate) broker: Option<String>,
+    /// Run the command only if the servers belong to this cluster
+    #[arg(short = 'c', long = "clusterName", alias = "cluster", global = true, value_name = "NAME")]
+    pub(crate) cluster_name: Option<String>,
+    /// Print JSON, one value per line
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// Request timeout, including retries [default: 5s; 10s for sends and acks]
+    #[arg(long, global = true, value_name = "TIME", value_parser = time_limit)]
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl GlobalOptions {
+    pub(crate) fn client(&self) -> CliResult<Client> {
+        let mut name_servers = split(self.namesrv.as_deref());
+        let mut brokers = split(self.broker.as_deref());
+        if name_servers.is_empty() && brokers.is_empty() {
+            name_servers = name_servers_from_environment()?;
+        }
+        if name_servers.is_empty() && brokers.is_empty() {
+            if is_listening(LOCAL_NAME_SERVER) {
+                name_servers.push(LOCAL_NAME_SERVER.to_owned());
+            } else {
+                brokers.push(LOCAL_BROKER.to_owned());
+            }
+        }
+        Ok(Client::builder()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .name_servers(name_servers)
+            .brokers(brokers)
+            .build()?)
+    }
+
+    pub(crate) fn admin(&self) -> CliResult<Admin> {
+        Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
+    }
+
+    /// Returns the timeout of a send or an ack.
+    pub(crate) fn message_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(10))
+    }
+
+    /// Fails if `-c` is given, or both name servers and brokers are, and they do not agree on the cluster.
+    pub(crate) async fn check_cluster(&self) -> CliResult {
+        if self.cluster_name.is_none() && (self.namesrv.is_none() || self.broker.is_none()) {
+            return Ok(());
+        }
+        self.compare_cluster_names().await
+    }
+
+    /// Fails if the servers that respond belong to different clusters, or to another one than `-c` names.
+    pub(crate) async fn compare_cluster_names(&self) -> CliResult {
+        let reported = match self.admin()?.cluster_names().await {
+            Ok(reported) => reported,
+            Err(error) if self.cluster_name.is_some() => return Err(error.into()),
+            // There is nothing to compare; the command reports unreachable servers itself.
+            Err(_) => return Ok(()),
+        };
+        let (expected, source) = match (&self.cluster_name, reported.first()) {
+            (Some(name), _) => (name, "-c specifies".to_owned()),
+            (None, Some((address, name))) => (name, format!("{address} belongs to")),
+            (None, None) => return Ok(()),
+        };
+        match reported.iter().find(|(_, name)| name != expected) {
+            None => Ok(()),
+            Some((address, name)) => Err(CliError::usage(format!(
+                "{source} cluster {expected:?}, but {address} belongs to cluster {name:?}; nothing was changed"
+            ))),
+        }
+    }
+}
+
+/// Fails if a global option has different values before and after a subcommand. clap would keep only the last one, which
+/// defeats a shell alias that pins `-c`.
+pub(crate) fn check_repeated_options(command: Command) -> CliResult {
+    fn declare_everywhere(command: Command, options: &[Arg]) -> Command {
+        command.mut_subcommands(|subcommand| declare_everywhere(subcommand.args(options), options))
+    }
+    let local = |option: &Arg| option.clone().global(false);
+    let options: Vec<_> =
+        command.get_arguments().filter(|option| option.is_global_set()).map(local).collect();
+    let matches = declare_everywhere(command.mut_args(|option| option.global(false)), &options).get_matches();
+    for option in options.iter().filter(|option| option.get_action().takes_values()) {
+        let levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
+        let mut values = levels.filter_map(|level| level.get_raw(option.get_id().as_str())).flatten();
+        if let Some(first) = values.next()
+            && let Some(other) = values.find(|value| *value != first)
+        {
+            let name = option.get_long().unwrap_or_default();
+            return Err(CliError::usage(format!("--{name} is given twice, as {first:?} and {other:?}")));
+        }
+    }
+    Ok(())
+}
+
+/// Validates a list of addresses. An empty one, typically an unset shell variable, must not select the default servers.
+pub(crate) fn address_list(list: &str) -> Result<String, String> {
+    let addresses = host_port::split_list(list);
+    if addresses.is_empty() {
+        return Err("expected at least one host:port".to_owned());
+    }
+    addresses.iter().try_for_each(|address| host_port::check(address))?;
+    Ok(list.to_owned())
+}
+
+/// Parses a duration from 1 ms to 24 h.
+pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+    let limit = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let in_range = (Duration::from_millis(1)..=TIMEOUT_MAX).contains(&limit);
+    in_range.then_some(limit).ok_or_else(|| "must be between 1ms and 24h".to_owned())
+}
+
+fn name_servers_from_environment() -> CliResult<Vec<String>> {
+    let list = std::env::var_os(NAME_SERVER_VARIABLE).filter(|list| !list.is_empty());
+    let list = list.map(|list| address_list(&list.to_string_lossy())).transpose();
+    Ok(split(list.map_err(|reason| CliError::usage(format!("{NAME_SERVER_VARIABLE}: {reason}")))?.as_deref()))
+}
+
+fn split(addresses: Option<&str>) -> Vec<String> {
+    host_port::split_list(addresses.unwrap_or(""))
+}
+
+fn is_listening(address: &str) -> bool {
+    let address: Result<SocketAddr, _> = address.parse();
+    address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_ok())
+}

@@ -1,0 +1,195 @@
+//! `queryMsgByKey` and `queryMsgById`: message lookup.
+
+use clap::Args;
+use mq_client::admin::{Admin, AdminError};
+use mq_protocol::cluster::find_messages_request::By;
+use mq_protocol::cluster::{FindMessagesRequest, FoundMessage, QueueRecord};
+use mq_protocol::message::id::offset_of_message_id;
+use serde_json::json;
+
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::time::TimeArgument;
+use crate::topics::broker_groups;
+use crate::{output, queues};
+
+/// The brokers to search.
+#[derive(Debug, Args)]
+pub(crate) struct Scope {
+    /// Broker group; all by default
+    #[arg(long = "brokerName", alias = "broker-group", default_value = "")]
+    broker_group: String,
+    /// Search the local state of the member with this API address, instead of asking the leader
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) local: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct QueryByKey {
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+    /// Namespace of the topic
+    #[arg(long, default_value = "")]
+    namespace: String,
+    /// Message key
+    #[arg(short = 'k', long = "msgKey")]
+    key: String,
+    /// Earliest store time, inclusive; same formats as `resetOffsetByTime -s`
+    #[arg(short = 'b', long = "beginTimestamp", value_parser = TimeArgument::parse_past)]
+    begin: Option<TimeArgument>,
+    /// Latest store time, inclusive; unlimited by default or if 0
+    #[arg(short = 'e', long = "endTimestamp", value_parser = TimeArgument::parse)]
+    end: Option<TimeArgument>,
+    /// Maximum number of messages, 1 to 64
+    #[arg(short = 'm', long = "maxNum", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=64))]
+    max: u32,
+    #[command(flatten)]
+    pub(crate) scope: Scope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct QueryById {
+    /// Message id or offset id
+    #[arg(short = 'i', long = "msgId")]
+    id: String,
+    /// Topic name; required unless the id is an offset id
+    #[arg(short = 't', long = "topic")]
+    topic: Option<String>,
+    /// Namespace of the topic
+    #[arg(long, default_value = "")]
+    namespace: String,
+    #[command(flatten)]
+    pub(crate) scope: Scope,
+}
+
+/// A message with its broker group.
+type Located = (String, FoundMessage);
+
+/// Searches each broker group. Returns the matches, newest first, and whether there are more.
+async fn find(admin: &Admin, scope: &Scope, request: FindMessagesRequest) -> CliResult<(Vec<Located>, bool)> {
+    let named: Vec<String> =
+        Some(scope.broker_group.clone()).filter(|name| !name.is_empty()).into_iter().collect();
+    let groups = match &scope.local {
+        Some(address) if named.is_empty() => {
+            admin.broker_status(address, "").await?.groups.into_iter().map(|status| status.group).collect()
+        }
+        _ => broker_groups(admin, &named).await?,
+    };
+    let (mut found, mut more, mut topic_exists) = (Vec::new(), false, false);
+    for group in groups {
+        let request = FindMessagesRequest { group: group.clone(), ..request.clone() };
+        let response = match &scope.local {
+            Some(address) => admin.find_messages_at(address, request).await,
+            None => admin.find_messages(request).await,
+        };
+        match response {
+            Ok(response) => {
+                topic_exists = true;
+                more |= response.more;
+                found.extend(response.messages.into_iter().map(|message| (group.clone(), message)));
+            }
+            // Another broker group may have the topic.
+            Err(AdminError::NotFound(_)) if named.is_empty() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if !topic_exists {
+        return Err(CliError::not_found(format!("topic {} does not exist", request.topic)));
+    }
+    found.sort_by_key(|(_, message)| std::cmp::Reverse(store_time(message)));
+    Ok((found, more))
+}
+
+fn store_time(message: &FoundMessage) -> u64 {
+    message.record.as_ref().map_or(0, |record| record.store_time)
+}
+
+fn as_json((group, message): &Located) -> serde_json::Value {
+    let mut value =
+        queues::as_json(&message.topic, message.queue, &message.record.clone().unwrap_or_default());
+    value["broker_group"] = json!(group);
+    value
+}
+pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> CliResult {
+    let begin = arguments.begin.unwrap_or(TimeArgument::Millis(0));
+    let end = arguments.end.filter(|end| end.as_millis() != 0).unwrap_or(TimeArgument::Now);
+    if begin.as_millis() > end.as_millis() {
+        return Err(CliError::usage(format!("-b {begin} is after -e {end}")));
+    }
+    if arguments.begin.is_some() || arguments.end.is_some() {
+        eprintln!("searching from {begin} to {end}");
+    }
+    let request = FindMessagesRequest {
+        namespace: arguments.namespace,
+        topic: arguments.topic,
+        by: Some(By::Key(arguments.key)),
+        begin_ms: begin.as_millis(),
+        end_ms: arguments.end.map_or(0, TimeArgument::as_millis),
+        max: arguments.max,
+        ..FindMessagesRequest::default()
+    };
+    let (mut found, more) = find(&options.admin()?, &arguments.scope, request).await?;
+    let more = more || found.len() > arguments.max as usize;
+    found.truncate(arguments.max as usize);
+    if options.json {
+        return output::json(
+            &json!({ "messages": found.iter().map(as_json).collect::<Vec<_>>(), "more": more }),
+        );
+    }
+    let rows = found.iter().map(|(group, message)| {
+        let QueueRecord { offset, log_offset, store_time, message_id, .. } =
+            message.record.clone().unwrap_or_default();
+        let numbers = [u64::from(message.queue), offset, log_offset, store_time];
+        [message_id, group.clone()].into_iter().chain(numbers.map(|number| number.to_string())).collect()
+    });
+    let heading = ["MESSAGE ID", "BROKER GROUP", "QUEUE", "OFFSET", "LOG OFFSET", "STORED (MS)"];
+    output::table(&heading, rows.collect())?;
+    if more {
+        output::line(format!("Showing the newest {} matches; more exist.", found.len()))?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliResult {
+    if arguments.topic.is_none() && !arguments.namespace.is_empty() {
+        output::warning("--namespace has no effect without --topic");
+    }
+    let offset = offset_of_message_id(&arguments.id);
+    let by = match (&arguments.topic, offset) {
+        (Some(_), _) => By::MessageId(arguments.id.clone()),
+        (None, Some(offset)) => By::LogOffset(offset),
+        (None, None) => {
+            let text =
+                "not an offset id (32 or 56 hexadecimal digits); specify --topic to search by message id";
+            return Err(CliError::usage(format!("message id {}: {text}", arguments.id)));
+        }
+    };
+    let request = FindMessagesRequest {
+        namespace: arguments.namespace,
+        topic: arguments.topic.clone().unwrap_or_default(),
+        by: Some(by),
+        ..FindMessagesRequest::default()
+    };
+    let admin = options.admin()?;
+    let (mut found, _) = find(&admin, &arguments.scope, request.clone()).await?;
+    // RocketMQ requires the topic for an offset id too.
+    if found.is_empty()
+        && let (Some(topic), Some(offset)) = (&arguments.topic, offset)
+    {
+        let by_offset = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..request.clone() };
+        (found, _) = find(&admin, &arguments.scope, by_offset).await?;
+        found.retain(|(_, message)| message.topic == *topic && message.namespace == request.namespace);
+    }
+    if found.is_empty() {
+        return Err(CliError::not_found(format!("message {} not found", arguments.id)));
+    }
+    if options.json {
+        return output::json(&found.iter().map(as_json).collect());
+    }
+    for (group, message) in &found {
+        output::line(format!("broker group {group}"))?;
+        queues::show(options, &message.topic, message.queue, &message.record.clone().unwrap_or_default())?;
+    }
+    Ok(())
+}

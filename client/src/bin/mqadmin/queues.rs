@@ -1,0 +1,137 @@
+//! `topicStatus` and `queryMsgByOffset`: inspect the queues of a topic.
+
+use clap::Args;
+use mq_client::admin::{Admin, AdminError};
+use mq_protocol::cluster::{QueueOffsetsRequest, QueueRecord, ReadQueueRequest};
+use serde_json::{Value, json};
+
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::output;
+use crate::topics::broker_groups;
+
+#[derive(Debug, Args)]
+pub(crate) struct TopicStatus {
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+    /// Namespace of the topic
+    #[arg(long, default_value = "")]
+    namespace: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct QueryByOffset {
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+    /// Namespace of the topic
+    #[arg(long, default_value = "")]
+    namespace: String,
+    /// Broker group; optional if there is only one
+    #[arg(short = 'b', long = "brokerName", alias = "broker-group", default_value = "")]
+    broker_group: String,
+    /// Queue id
+    #[arg(short = 'i', long = "queueId")]
+    queue: u32,
+    /// Queue offset
+    #[arg(short = 'o', long = "offset")]
+    offset: u64,
+}
+
+/// Prints the offsets of each queue of a topic, across all broker groups.
+pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus) -> CliResult {
+    let admin = options.admin()?;
+    let mut found = Vec::new();
+    for group in broker_groups(&admin, &[]).await? {
+        let request = QueueOffsetsRequest {
+            group: group.clone(),
+            namespace: arguments.namespace.clone(),
+            topic: arguments.topic.clone(),
+            local: false,
+        };
+        match admin.queue_offsets(request).await {
+            Ok(response) => found.push((group, response)),
+            Err(AdminError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if found.is_empty() {
+        return Err(CliError::not_found(format!("topic {} does not exist", arguments.topic)));
+    }
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    for (group, response) in &found {
+        let queues = response.topic.iter().flat_map(|topic| &topic.queue_info);
+        for (queue, stored) in queues.zip(&response.last_store_times) {
+            values.push(json!({
+                "broker_group": group, "queue": queue.queue, "min": queue.min_offset, "max": queue.max_offset,
+                "last_stored_ms": stored,
+            }));
+            let numbers = [u64::from(queue.queue), queue.min_offset, queue.max_offset, *stored];
+            rows.push(std::iter::once(group.clone()).chain(numbers.iter().map(u64::to_string)).collect());
+        }
+    }
+    output::records(options, values, &["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows)
+}
+
+pub(crate) async fn by_offset(options: &GlobalOptions, arguments: QueryByOffset) -> CliResult {
+    let record = message_at(&options.admin()?, &arguments).await?;
+    show(options, &arguments.topic, arguments.queue, &record)
+}
+
+pub(crate) fn as_json(topic: &str, queue: u32, record: &QueueRecord) -> Value {
+    json!({
+        "topic": topic,
+        "queue": queue,
+        "offset": record.offset,
+        "log_offset": record.log_offset,
+        "stored_ms": record.store_time,
+        "message_id": record.message_id,
+        "body": String::from_utf8_lossy(&record.body),
+        "body_bytes": record.body.len(),
+        "properties": record.properties,
+    })
+}
+
+/// Prints a message with all its stored fields.
+pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &QueueRecord) -> CliResult {
+    if options.json {
+        return output::json(&as_json(topic, queue, record));
+    }
+    output::line(format!("message id   {}", record.message_id))?;
+    output::line(format!("topic        {topic}"))?;
+    output::line(format!("queue        {queue}"))?;
+    output::line(format!("offset       {}", record.offset))?;
+    output::line(format!("log offset   {}", record.log_offset))?;
+    output::line(format!("stored (ms)  {}", record.store_time))?;
+    let mut properties: Vec<_> = record.properties.iter().collect();
+    properties.sort();
+    for (key, value) in properties {
+        output::line(format!("property     {key}={value}"))?;
+    }
+    output::line(format!("body         {} bytes", record.body.len()))?;
+    output::line(&record.body)
+}
+
+async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> CliResult<QueueRecord> {
+    let request = ReadQueueRequest {
+        group: arguments.broker_group.clone(),
+        namespace: arguments.namespace.clone(),
+        topic: arguments.topic.clone(),
+        queue: arguments.queue,
+        from: arguments.offset,
+        max: 1,
+        local: false,
+        raw: false,
+    };
+    let response = admin.read_queue(request).await?;
+    // A read below the first offset starts at the first offset instead.
+    let found = response.records.into_iter().find(|record| record.offset == arguments.offset);
+    found.ok_or_else(|| {
+        let (min, max) = (response.min_offset, response.max_offset);
+        CliError::not_found(format!(
+            "offset {} is outside the range of queue {}: {min} to {max} (exclusive)",
+            arguments.offset, arguments.queue
+        ))
+    })
+}

@@ -1,0 +1,322 @@
+//! Commands with the names and options of RocketMQ's `mqadmin`.
+
+use clap::{Args, Subcommand};
+use mq_client::admin::Admin;
+use mq_protocol::topic_type;
+
+use crate::clients::{self, ConsumerConnection, ProducerConnection};
+use crate::error::{CliError, CliResult};
+use crate::groups::{self, CreateGroup, NamedGroup};
+use crate::kv::{self, DeleteKv, PutKv};
+use crate::options::{GlobalOptions, address_list};
+use crate::output;
+use crate::query::{self, QueryById, QueryByKey};
+use crate::queues::{self, QueryByOffset, TopicStatus};
+use crate::reset::{self, ResetOffset};
+use crate::retention::{self, DeleteExpired};
+use crate::topics::{self, CreateTopic, NamedTopic};
+use crate::transactions::{self, ListGivenUp};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RocketMqCommand {
+    /// RocketMQ-style equivalent of `topic create`
+    #[command(name = "updateTopic")]
+    UpdateTopic(UpdateTopic),
+    /// RocketMQ-style equivalent of `topic list`
+    #[command(name = "topicList")]
+    TopicList(Target),
+    /// RocketMQ-style equivalent of `topic route`
+    #[command(name = "topicRoute")]
+    TopicRoute(TopicTarget),
+    /// Show the first and next offset of each queue of a topic
+    #[command(name = "topicStatus")]
+    TopicStatus(TopicStatus),
+    /// Show the message at a queue offset
+    #[command(name = "queryMsgByOffset")]
+    QueryMsgByOffset(QueryByOffset),
+    /// Find messages by key and store time, newest first
+    #[command(name = "queryMsgByKey")]
+    QueryMsgByKey(QueryByKey),
+    /// Find a message by its message id (requires --topic) or its offset id
+    #[command(name = "queryMsgById", visible_alias = "queryMsgByUniqueKey")]
+    QueryMsgById(QueryById),
+    /// RocketMQ-style equivalent of `topic delete`
+    #[command(name = "deleteTopic")]
+    DeleteTopic(TopicTarget),
+    /// RocketMQ-style equivalent of `group create`
+    #[command(name = "updateSubGroup")]
+    UpdateSubGroup(UpdateSubGroup),
+    /// RocketMQ-style equivalent of `group delete`
+    #[command(name = "deleteSubGroup")]
+    DeleteSubGroup(GroupTarget),
+    /// List the connected consumers of a consumer group and their subscriptions
+    #[command(name = "consumerConnection")]
+    ConsumerConnection(ConsumerConnection),
+    /// List the connected producers of a topic
+    #[command(name = "producerConnection")]
+    ProducerConnection(ProducerConnection),
+    /// Reset a consumer group to a store time or an offset; its consumers may keep running
+    #[command(name = "resetOffsetByTime")]
+    ResetOffsetByTime(ResetOffset),
+    /// Show the effective configuration of every broker
+    #[command(name = "getBrokerConfig")]
+    GetBrokerConfig(Target),
+    /// Purge expired CommitLog segments now, instead of at the scheduled hour
+    #[command(name = "deleteExpiredCommitLog")]
+    DeleteExpiredCommitLog(DeleteExpired),
+    /// List transactions that expired without a commit or rollback
+    #[command(name = "listGivenUpTransactions")]
+    ListGivenUpTransactions(ListGivenUp),
+    /// RocketMQ-style equivalent of `kv put`
+    #[command(name = "updateKvConfig")]
+    UpdateKvConfig(PutKv),
+    /// RocketMQ-style equivalent of `kv delete`
+    #[command(name = "deleteKvConfig")]
+    DeleteKvConfig(DeleteKv),
+}
+
+/// RocketMQ's `-b` option.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Select only this broker and its broker groups, by API address (port 10911); overrides --broker
+    #[arg(short = 'b', long = "brokerAddr", value_parser = address_list)]
+    broker_addr: Option<String>,
+}
+
+impl Target {
+    /// Returns the node names of the brokers given with `-b`, or `None` to select all brokers.
+    pub(crate) async fn nodes(&self, admin: &Admin) -> CliResult<Option<Vec<String>>> {
+        let Some(list) = &self.broker_addr else { return Ok(None) };
+        let mut nodes = Vec::new();
+        for address in mq_runtime::host_port::split_list(list) {
+            nodes.push(admin.broker_status(&address, "").await?.node);
+        }
+        Ok(Some(nodes))
+    }
+}
+
+impl RocketMqCommand {
+    /// Returns the broker selected by the command's own option, `-b` or `--local`.
+    pub(crate) fn broker_address(&self) -> Option<&str> {
+        match self {
+            Self::UpdateTopic(UpdateTopic { target, .. })
+            | Self::TopicList(target)
+            | Self::TopicRoute(TopicTarget { target, .. })
+            | Self::DeleteTopic(TopicTarget { target, .. })
+            | Self::UpdateSubGroup(UpdateSubGroup { target, .. })
+            | Self::DeleteSubGroup(GroupTarget { target, .. })
+            | Self::ConsumerConnection(ConsumerConnection { target, .. })
+            | Self::ResetOffsetByTime(ResetOffset { target, .. })
+            | Self::GetBrokerConfig(target)
+            | Self::DeleteExpiredCommitLog(DeleteExpired { target, .. }) => target.broker_addr.as_deref(),
+            Self::QueryMsgByKey(QueryByKey { scope, .. }) | Self::QueryMsgById(QueryById { scope, .. }) => {
+                scope.local.as_deref()
+            }
+            Self::TopicStatus(_)
+            | Self::QueryMsgByOffset(_)
+            | Self::ProducerConnection(_)
+            | Self::ListGivenUpTransactions(_)
+            | Self::UpdateKvConfig(_)
+            | Self::DeleteKvConfig(_) => None,
+        }
+    }
+
+    pub(crate) fn needs_name_servers(&self) -> bool {
+        matches!(self, Self::UpdateKvConfig(_) | Self::DeleteKvConfig(_))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpdateTopic {
+    #[command(flatten)]
+    target: Target,
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+    /// Number of read queues
+    #[arg(short = 'r', long = "readQueueNums")]
+    read_queues: Option<u32>,
+    /// Number of write queues; must equal the number of read queues
+    #[arg(short = 'w', long = "writeQueueNums")]
+    write_queues: Option<u32>,
+    /// Permission: 2 = write, 4 = read, 6 = both
+    #[arg(short = 'p', long = "perm")]
+    perm: Option<u32>,
+    /// Topic attributes, such as +message.type=FIFO
+    #[arg(short = 'a', long = "attributes", allow_hyphen_values = true)]
+    attributes: Option<String>,
+    /// `true` is shorthand for -a +message.type=FIFO
+    #[arg(short = 'o', long = "order")]
+    order: Option<bool>,
+    /// Broker groups to create the topic in; all by default
+    #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
+    broker_groups: Vec<String>,
+    /// Allow changing the queue count of a FIFO topic, which can reorder messages
+    #[arg(long)]
+    allow_reorder: bool,
+    /// Allow a FIFO topic in several broker groups, which can reorder messages across client languages
+    #[arg(long)]
+    allow_several_broker_groups: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TopicTarget {
+    #[command(flatten)]
+    target: Target,
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GroupTarget {
+    #[command(flatten)]
+    target: Target,
+    /// Consumer group name
+    #[arg(short = 'g', long = "groupName")]
+    group: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpdateSubGroup {
+    #[command(flatten)]
+    target: Target,
+    /// Consumer group name
+    #[arg(short = 'g', long = "groupName")]
+    group: String,
+    /// Maximum redeliveries of a message, excluding the first delivery
+    #[arg(short = 'r', long = "retryMaxTimes")]
+    retry_max_times: Option<u32>,
+    /// Deliver messages in order
+    #[arg(short = 'o', long = "consumeMessageOrderly")]
+    orderly: Option<bool>,
+    /// Enable or disable consumption
+    #[arg(short = 's', long = "consumeEnable")]
+    consume_enable: Option<bool>,
+    /// Allow broadcast consumers, which track their own offsets
+    #[arg(short = 'd', long = "consumeBroadcastEnable")]
+    broadcast_enable: Option<bool>,
+}
+
+pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> CliResult {
+    use RocketMqCommand as Command;
+    match command {
+        Command::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
+        Command::TopicList(_) => topics::list(&options).await,
+        Command::TopicRoute(named) => {
+            topics::route(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
+        }
+        Command::TopicStatus(status) => queues::topic_status(&options, status).await,
+        Command::QueryMsgByOffset(query) => queues::by_offset(&options, query).await,
+        Command::QueryMsgByKey(query) => query::by_key(&options, query).await,
+        Command::QueryMsgById(query) => query::by_id(&options, query).await,
+        Command::DeleteTopic(named) => {
+            topics::delete(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
+        }
+        Command::UpdateSubGroup(update) => groups::run_create(&options, update.translate()).await,
+        Command::ConsumerConnection(arguments) => clients::consumers(&options, arguments).await,
+        Command::ProducerConnection(arguments) => clients::producers(&options, arguments).await,
+        Command::ResetOffsetByTime(arguments) => reset::run(&options, arguments).await,
+        Command::GetBrokerConfig(target) => retention::broker_configs(&options, &target).await,
+        Command::DeleteExpiredCommitLog(expired) => retention::delete_expired(&options, expired).await,
+        Command::ListGivenUpTransactions(list) => transactions::list_given_up(&options, list).await,
+        Command::UpdateKvConfig(put) => kv::put(&options, &put).await,
+        Command::DeleteKvConfig(delete) => kv::delete(&options, &delete).await,
+        Command::DeleteSubGroup(named) => {
+            groups::delete(&options, &NamedGroup { group: named.group, namespace: String::new() }).await
+        }
+    }
+}
+
+impl UpdateTopic {
+    fn translate(self) -> CliResult<CreateTopic> {
+        if let (Some(read), Some(write)) = (self.read_queues, self.write_queues)
+            && read != write
+        {
+            let text = "the numbers of read and write queues must be equal";
+            return Err(CliError::usage(format!("-r {read} -w {write}: {text}")));
+        }
+        let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
+        match (self.order, message_type) {
+            (Some(true), Some(kind)) if !topic_type::takes_fifo(kind) => {
+                let name = topic_type::name(kind);
+                return Err(CliError::usage(format!(
+                    "-o true means FIFO and contradicts +message.type={name}"
+                )));
+            }
+            (Some(false), None) => {
+                output::warning(
+                    "-o false does not change an existing topic's type; -a +message.type=NORMAL does",
+                );
+            }
+            _ => {}
+        }
+        let ordered = (self.order == Some(true)).then_some(mq_protocol::v2::MessageType::Fifo as i32);
+        Ok(CreateTopic {
+            topic: Some(self.topic),
+            from: None,
+            queues: self.write_queues.or(self.read_queues),
+            message_type: message_type.or(ordered.and_then(|ordered| u32::try_from(ordered).ok())),
+            perm: self.perm,
+            namespace: String::new(),
+            broker_groups: self.broker_groups,
+            create_only: false,
+            allow_reorder: self.allow_reorder,
+            allow_several_broker_groups: self.allow_several_broker_groups,
+        })
+    }
+}
+
+/// Parses `+message.type=FIFO` and rejects any other attribute.
+fn message_type(attributes: &str) -> CliResult<Option<u32>> {
+    let mut found = None;
+    for attribute in attributes.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
+        match attribute.strip_prefix('+').and_then(|attribute| attribute.split_once('=')) {
+            Some(("message.type", name)) => {
+                let kind = topics::message_type(name).map_err(CliError::usage)?;
+                if found.replace(kind).is_some_and(|previous| previous != kind) {
+                    return Err(CliError::usage("+message.type is given twice with different values"));
+                }
+            }
+            _ => {
+                return Err(CliError::usage(format!(
+                    "unsupported attribute `{attribute}`; only +message.type=... is supported"
+                )));
+            }
+        }
+    }
+    Ok(found)
+}
+
+impl UpdateSubGroup {
+    fn translate(self) -> CreateGroup {
+        CreateGroup {
+            group: Some(self.group),
+            from: None,
+            ordered: self.orderly,
+            max_attempts: self.retry_max_times.map(|times| times.saturating_add(1)),
+            retry_pauses: Vec::new(),
+            exponential_pauses: None,
+            from_latest: false,
+            consume_enabled: self.consume_enable,
+            broadcast: self.broadcast_enable,
+            namespace: String::new(),
+            broker_groups: Vec::new(),
+            create_only: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_type_is_parsed_from_attributes() {
+        assert_eq!(message_type("+message.type=FIFO"), Ok(Some(2)));
+        assert_eq!(message_type(""), Ok(None));
+        assert!(message_type("+message.type=X").is_err());
+        assert!(message_type("-message.type").is_err());
+        assert!(message_type("+else=1").is_err());
+    }
+}

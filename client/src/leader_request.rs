@@ -1,0 +1,211 @@
+//! Sends a request to the leader of a broker group, following redirects and abandoning dead or hung nodes.
+//!
+//! ```text
+//!  leader known? ── no ──> probe members ── no leader ──> refresh route, back off (10-200 ms), retry
+//!       │ yes                   │ found
+//!       v                       v
+//!  connect ── failed ──> nothing was sent; probe members
+//!       │
+//!  request ── slow ──> probe members concurrently ── new leader ──> abandon (outcome unknown)
+//!       │
+//!  response 50002 ──> nothing was proposed; follow `x-mq-leader`
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
+use mq_runtime::random;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+
+use crate::broker_group::{BrokerGroup, Leader};
+use crate::connection::error_chain;
+use crate::core::{Core, RpcFuture};
+use crate::error::Cause;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// Retries allowed without a backoff, so that two nodes redirecting to each other cannot cause a busy loop.
+const IMMEDIATE_RETRIES_MAX: u32 = 4;
+/// Interval between leader probes while a response is overdue.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// The route is refreshed after this long without a leader.
+const LEADERLESS_ROUTE_REFRESH: Duration = Duration::from_millis(500);
+
+pub(crate) type MessagingClient = MessagingServiceClient<Channel>;
+
+/// The result of one attempt.
+#[derive(Debug)]
+pub(crate) enum Attempt<T> {
+    Response(tonic::Response<T>),
+    NotSent(Cause),
+    /// The request was sent and may have been applied.
+    NoResponse(Cause),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RetryPolicy {
+    /// Timeout of one attempt.
+    pub(crate) attempt: Duration,
+    /// How long to wait for a response before probing for a new leader.
+    pub(crate) probe_after: Duration,
+}
+
+impl RetryPolicy {
+    /// The policy for sends, acks and changes of invisible duration.
+    pub(crate) const WRITE: Self =
+        Self { attempt: Duration::from_secs(3), probe_after: Duration::from_millis(300) };
+}
+
+/// Retry state of one request to the leader.
+pub(crate) struct LeaderRequest<'a> {
+    core: &'a Arc<Core>,
+    group: &'a Arc<BrokerGroup>,
+    topic: &'a mq_protocol::v2::Resource,
+    backoff: Duration,
+    immediate_retries: u32,
+    without_leader_since: Option<Instant>,
+    /// Target of the last attempt.
+    address: String,
+}
+
+impl<'a> LeaderRequest<'a> {
+    pub(crate) fn new(
+        core: &'a Arc<Core>,
+        group: &'a Arc<BrokerGroup>,
+        topic: &'a mq_protocol::v2::Resource,
+    ) -> Self {
+        Self {
+            core,
+            group,
+            topic,
+            backoff: BACKOFF_MIN,
+            immediate_retries: 0,
+            without_leader_since: None,
+            address: String::new(),
+        }
+    }
+
+    /// Finds the leader and makes one attempt. `rpc` receives the timeout to pass to the server.
+    pub(crate) async fn attempt<T, R: RpcFuture<T>>(
+        &mut self,
+        deadline: Instant,
+        policy: RetryPolicy,
+        rpc: impl FnOnce(MessagingClient, Duration) -> R,
+    ) -> Attempt<T> {
+        let leader = match tokio::time::timeout_at(deadline, self.leader()).await {
+            Ok(Some(leader)) => leader,
+            Ok(None) | Err(_) => {
+                return Attempt::NotSent(Cause::NoLeader { broker_group: self.group.name.clone() });
+            }
+        };
+        self.address.clone_from(&leader.address);
+        let lease = match tokio::time::timeout_at(deadline, self.core.pool.lease(&leader.address)).await {
+            Ok(Ok(lease)) => lease,
+            Ok(Err(cause)) => {
+                self.group.suspect(&leader.address);
+                return Attempt::NotSent(cause);
+            }
+            Err(_) => {
+                let reason = "deadline exceeded".to_owned();
+                return Attempt::NotSent(Cause::Connect { address: leader.address, reason });
+            }
+        };
+        let started = Instant::now();
+        let until = deadline.min(started + policy.attempt);
+        let rpc = rpc(self.core.messaging(lease.channel.clone()), until - started);
+        tokio::select! {
+            response = tokio::time::timeout_at(until, rpc) => match response {
+                Ok(Ok(response)) => Attempt::Response(response),
+                Ok(Err(status)) => {
+                    lease.discard();
+                    // A server that reports a timeout is alive; any other error may mean that it is down.
+                    if !matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
+                        self.group.suspect(&leader.address);
+                    }
+                    Attempt::NoResponse(Cause::Transport { address: leader.address, reason: status_text(&status) })
+                }
+                Err(_) => {
+                    lease.discard();
+                    Attempt::NoResponse(Cause::Deadline { after: started.elapsed() })
+                }
+            },
+            () = self.wait_for_new_leader(&leader.address, policy.probe_after) => {
+                lease.discard();
+                let reason = "the leader changed".to_owned();
+                Attempt::NoResponse(Cause::Transport { address: leader.address, reason })
+            }
+        }
+    }
+
+    /// Handles a not-leader response by following its hint. Returns whether to retry without a backoff.
+    pub(crate) fn not_leader(&mut self, hint: Option<&Leader>) -> bool {
+        // The node's own denial overrides the cached leader.
+        self.group.suspect(&self.address);
+        let Some(hint) = hint.filter(|hint| hint.address != self.address) else { return false };
+        self.immediate_retries += 1;
+        self.group.update_leader(hint, false) && self.immediate_retries <= IMMEDIATE_RETRIES_MAX
+    }
+
+    /// Backs off after a failed attempt if no leader is known or the immediate retries are used up.
+    pub(crate) async fn before_retry(&mut self, deadline: Instant, cause: &Cause) {
+        self.immediate_retries += 1;
+        if matches!(cause, Cause::NoLeader { .. }) || self.immediate_retries > IMMEDIATE_RETRIES_MAX {
+            self.backoff(deadline).await;
+        }
+    }
+
+    /// Sleeps with exponential backoff and jitter, at most until the deadline.
+    pub(crate) async fn backoff(&mut self, deadline: Instant) {
+        let jitter = Duration::from_micros(random::u64() % 5_000);
+        tokio::time::sleep_until(deadline.min(Instant::now() + self.backoff + jitter)).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.immediate_retries = 0;
+    }
+
+    async fn leader(&mut self) -> Option<Leader> {
+        if let Some(leader) = self.group.leader() {
+            self.without_leader_since = None;
+            return Some(leader);
+        }
+        if self.group.find_leader(self.core).await {
+            self.without_leader_since = None;
+            return self.group.leader();
+        }
+        let since = *self.without_leader_since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= LEADERLESS_ROUTE_REFRESH {
+            self.without_leader_since = None;
+            tokio::select! {
+                () = self.core.refresh_route(self.topic) => {}
+                () = self.group.leader_changed_from("") => {}
+            }
+        }
+        self.group.leader()
+    }
+
+    /// Resolves once a node other than `address` is known to be the leader. Starts probing after `delay`.
+    async fn wait_for_new_leader(&self, address: &str, delay: Duration) {
+        let changed = self.group.leader_changed_from(address);
+        let probe = async {
+            tokio::time::sleep(delay).await;
+            loop {
+                self.group.find_leader(self.core).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            () = probe => {}
+        }
+    }
+}
+
+pub(crate) fn status_text(status: &tonic::Status) -> String {
+    let detail = std::error::Error::source(status).map(error_chain).unwrap_or_default();
+    match (status.message().is_empty(), detail.is_empty()) {
+        (false, true) => format!("{:?}: {}", status.code(), status.message()),
+        (false, false) => format!("{:?}: {} ({detail})", status.code(), status.message()),
+        (true, _) => format!("{:?} {detail}", status.code()),
+    }
+}

@@ -1,0 +1,213 @@
+//! Queues and batches the messages of one topic for one broker group, limiting the requests in flight.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use mq_protocol::v2;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
+
+use super::sender::send_batch;
+use super::window::Window;
+use super::{SendReceipt, Shared};
+use crate::broker_group::BrokerGroup;
+use crate::error::{Cause, NotStored, SendError};
+
+/// Maximum messages per request.
+const REQUEST_MESSAGES_MAX: usize = 256;
+/// Maximum bytes per request. A larger message is sent alone.
+const REQUEST_BYTES_MAX: usize = 256 * 1024;
+
+/// Resolves the race between the sender task sending a message and its caller timing out.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Claim(Arc<AtomicBool>);
+
+impl Claim {
+    /// Returns `true` for the first caller only.
+    pub(crate) fn take(&self) -> bool {
+        !self.0.swap(true, Ordering::AcqRel)
+    }
+}
+
+/// A message whose caller is waiting for the result.
+#[derive(Debug)]
+pub(crate) struct PendingSend {
+    pub(crate) wire: v2::Message,
+    pub(crate) bytes: usize,
+    pub(crate) deadline: Instant,
+    pub(crate) attempts: u32,
+    /// Set once any attempt ends with an unknown outcome.
+    pub(crate) maybe_stored: bool,
+    claim: Claim,
+    reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl PendingSend {
+    pub(crate) fn new(
+        wire: v2::Message,
+        bytes: usize,
+        deadline: Instant,
+        claim: Claim,
+        reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        Self { wire, bytes, deadline, attempts: 0, maybe_stored: false, claim, reply, _permit: permit }
+    }
+
+    fn message_id(&self) -> String {
+        self.wire.system_properties.as_ref().map(|system| system.message_id.clone()).unwrap_or_default()
+    }
+
+    /// Claims the message for sending. Returns `false` if its deadline has passed or its caller timed out.
+    pub(crate) fn take(&self, now: Instant) -> bool {
+        self.deadline > now && self.claim.take()
+    }
+
+    pub(crate) fn complete(self, broker_group: &str, offset: i64) {
+        let queue =
+            self.wire.system_properties.as_ref().and_then(|system| u32::try_from(system.queue_id).ok());
+        let receipt = SendReceipt {
+            topic: self.wire.topic.as_ref().map(|topic| topic.name.clone()).unwrap_or_default(),
+            broker_group: broker_group.to_owned(),
+            queue,
+            offset: u64::try_from(offset).unwrap_or(0),
+            message_id: self.message_id(),
+            attempts: self.attempts,
+        };
+        // The caller may have stopped waiting.
+        let _ = self.reply.send(Ok(receipt));
+    }
+
+    /// Fails the send. The error is `Unknown` if any attempt may have stored the message.
+    pub(crate) fn fail(self, why: NotStored) {
+        let message_id = self.message_id();
+        let error = if self.maybe_stored {
+            let cause = match why {
+                NotStored::Refused(cause) | NotStored::Unavailable(cause) => cause,
+                NotStored::Invalid(invalid) => {
+                    Cause::Status { code: 0, message: invalid.to_string(), reason: None }
+                }
+            };
+            SendError::Unknown { message_id, cause }
+        } else {
+            SendError::NotStored { why, message_id }
+        };
+        let _ = self.reply.send(Err(error));
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct BatchQueue {
+    pub(crate) producer: Weak<Shared>,
+    pub(crate) topic: v2::Resource,
+    pub(crate) group: Arc<BrokerGroup>,
+    pub(crate) window: Arc<Window>,
+    /// Its messages must be stored in the order in which they were queued.
+    pub(crate) ordered: bool,
+    in_flight_max: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Bounded by the producer's permits.
+    pending: VecDeque<PendingSend>,
+    in_flight: usize,
+}
+
+impl BatchQueue {
+    pub(crate) fn new(
+        producer: &Arc<Shared>,
+        topic: v2::Resource,
+        group: Arc<BrokerGroup>,
+        window: Arc<Window>,
+        ordered: bool,
+    ) -> Self {
+        let in_flight_max = if ordered { 1 } else { producer.requests_in_flight };
+        Self {
+            producer: Arc::downgrade(producer),
+            topic,
+            group,
+            window,
+            ordered,
+            in_flight_max,
+            state: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        let state = self.state.lock();
+        state.in_flight == 0 && state.pending.is_empty()
+    }
+
+    /// Queues a message and starts a sender task if a request slot is free.
+    pub(crate) fn push(self: &Arc<Self>, pending: PendingSend) {
+        let mut state = self.state.lock();
+        state.pending.push_back(pending);
+        if state.in_flight >= self.in_flight_max {
+            return;
+        }
+        state.in_flight += 1;
+        drop(state);
+        let slot = Slot { queue: Arc::clone(self), released: false };
+        crate::spawn("send", async move { slot.run().await });
+    }
+
+    /// Returns unsent messages to the front, preserving their order.
+    pub(crate) fn requeue(&self, rest: Vec<PendingSend>) {
+        let mut state = self.state.lock();
+        for pending in rest.into_iter().rev() {
+            state.pending.push_front(pending);
+        }
+    }
+
+    /// Takes the next batch. Releases the caller's request slot and returns `None` if the queue is empty.
+    fn next_request(&self) -> Option<Vec<PendingSend>> {
+        let mut state = self.state.lock();
+        let mut request = Vec::new();
+        let mut bytes = 0;
+        while let Some(next) = state.pending.front() {
+            let full = request.len() >= REQUEST_MESSAGES_MAX || bytes + next.bytes > REQUEST_BYTES_MAX;
+            if full && !request.is_empty() {
+                break;
+            }
+            let Some(next) = state.pending.pop_front() else { break };
+            bytes += next.bytes;
+            request.push(next);
+        }
+        if request.is_empty() {
+            state.in_flight -= 1;
+            return None;
+        }
+        Some(request)
+    }
+}
+
+/// An occupied request slot, released on drop.
+struct Slot {
+    queue: Arc<BatchQueue>,
+    released: bool,
+}
+
+impl Slot {
+    async fn run(mut self) {
+        while let Some(request) = self.queue.next_request() {
+            // The producer is dropped only after all callers have stopped waiting.
+            if let Some(producer) = self.queue.producer.upgrade() {
+                send_batch(&producer, &self.queue, request).await;
+            }
+        }
+        self.released = true;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if !self.released {
+            self.queue.state.lock().in_flight -= 1;
+        }
+    }
+}

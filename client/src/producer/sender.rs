@@ -1,0 +1,246 @@
+//! Sends a batch and retries until every message has a result.
+//!
+//! Invariants:
+//! - A message keeps its sequence and its broker group across retries.
+//! - Its sequence pins the window's floor until its result is final.
+//! - It is reported as not stored only if every attempt definitely failed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::{headers, v2};
+use tokio::time::Instant;
+
+use super::Shared;
+use super::batch_queue::{BatchQueue, PendingSend};
+use crate::error::{Cause, NotStored};
+use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy};
+use crate::response::{ResponseMetadata, StatusClass, cause, code, is_message_error, status_of};
+
+/// Reasons that rule out a retry: the broker has forgotten the sequence, or the producer is fenced.
+const FINAL_REASONS: [&str; 2] = [headers::REASON_BELOW_FLOOR, headers::REASON_OLDER_EPOCH];
+
+/// The action before the next attempt.
+enum Next {
+    Now,
+    Backoff,
+    Redirect(ResponseMetadata),
+}
+
+/// Sends a batch. Messages that do not fit into the window return to the queue.
+pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, request: Vec<PendingSend>) {
+    let (first, granted) = queue.window.take(request.len()).await;
+    let mut sender = BatchSender {
+        producer,
+        queue,
+        outstanding: VecDeque::with_capacity(granted),
+        abandoned: Vec::new(),
+        request_max: usize::MAX,
+        last_error: Cause::Deadline { after: producer.timeout },
+    };
+    sender.assign_sequences(first, granted, request);
+    sender.run().await;
+}
+
+struct BatchSender<'a> {
+    producer: &'a Arc<Shared>,
+    queue: &'a BatchQueue,
+    /// In ascending sequence order.
+    outstanding: VecDeque<(u64, PendingSend)>,
+    /// Sequences of an ordered queue that ended with an unknown outcome.
+    abandoned: Vec<u64>,
+    /// Maximum messages per request. Drops to 1 after a rejection that may concern only one message.
+    request_max: usize,
+    last_error: Cause,
+}
+
+impl BatchSender<'_> {
+    /// Assigns sequences to the messages whose callers are still waiting.
+    fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>) {
+        let now = Instant::now();
+        let mut messages = request.into_iter();
+        while self.outstanding.len() < granted {
+            let Some(pending) = messages.next() else { break };
+            if pending.take(now) {
+                self.outstanding.push_back((first + self.outstanding.len() as u64, pending));
+            }
+        }
+        for unused in self.outstanding.len()..granted {
+            self.queue.window.settle(first + unused as u64);
+        }
+        self.queue.requeue(messages.collect());
+    }
+
+    async fn run(mut self) {
+        let core = &self.producer.core;
+        let mut leader_request = LeaderRequest::new(core, &self.queue.group, &self.queue.topic);
+        loop {
+            self.expire();
+            while self.fence_abandoned().await {
+                self.expire();
+            }
+            let mut request = self.next_request();
+            let Some(deadline) = request.iter().map(|(_, pending)| pending.deadline).min() else { return };
+            let body = v2::SendMessageRequest {
+                messages: request.iter().map(|(_, pending)| pending.wire.clone()).collect(),
+            };
+            let header = self.header(request.first().map_or(0, |(sequence, _)| *sequence));
+            let rpc = |mut client: MessagingClient, time: Duration| {
+                let mut request = core.identity.request(body, time);
+                crate::identity::put(request.metadata_mut(), headers::NO_FORWARD, "1");
+                crate::identity::put(request.metadata_mut(), headers::PRODUCER, &header.to_string());
+                crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.queue.group.name);
+                async move { client.send_message(request).await }
+            };
+            match leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await {
+                Attempt::Response(response) => {
+                    count_attempt(&mut request);
+                    let metadata = ResponseMetadata::parse(response.metadata());
+                    match self.apply_response(request, response.into_inner(), metadata) {
+                        Next::Now => {}
+                        Next::Backoff => leader_request.backoff(deadline).await,
+                        Next::Redirect(metadata) => {
+                            if !leader_request.not_leader(metadata.leader.as_ref()) {
+                                leader_request.backoff(deadline).await;
+                            }
+                        }
+                    }
+                }
+                Attempt::NotSent(cause) => {
+                    self.requeue(request);
+                    leader_request.before_retry(deadline, &cause).await;
+                    self.last_error = cause;
+                }
+                Attempt::NoResponse(cause) => {
+                    count_attempt(&mut request);
+                    request.iter_mut().for_each(|(_, pending)| pending.maybe_stored = true);
+                    self.requeue(request);
+                    leader_request.before_retry(deadline, &cause).await;
+                    self.last_error = cause;
+                }
+            }
+        }
+    }
+
+    fn header(&self, first_sequence: u64) -> ProducerNumbers {
+        ProducerNumbers {
+            producer_id: self.producer.id,
+            epoch: self.producer.epoch,
+            floor: self.queue.window.floor(),
+            first_sequence,
+        }
+    }
+
+    /// Takes the leading run of consecutive sequences.
+    fn next_request(&mut self) -> Vec<(u64, PendingSend)> {
+        let adjacent = self.outstanding.iter().zip(self.outstanding.iter().skip(1));
+        let run = 1 + adjacent.take_while(|((one, _), (next, _))| one + 1 == *next).count();
+        let count = run.min(self.request_max).min(self.outstanding.len());
+        self.outstanding.drain(..count).collect()
+    }
+
+    /// Returns messages to the front, preserving their order.
+    fn requeue(&mut self, request: Vec<(u64, PendingSend)>) {
+        for entry in request.into_iter().rev() {
+            self.outstanding.push_front(entry);
+        }
+    }
+
+    fn expire(&mut self) {
+        let now = Instant::now();
+        let (expired, rest): (VecDeque<_>, _) =
+            self.outstanding.drain(..).partition(|(_, pending)| pending.deadline <= now);
+        self.outstanding = rest;
+        for (sequence, pending) in expired {
+            self.fail(sequence, pending, NotStored::Unavailable(self.last_error.clone()));
+        }
+    }
+
+    /// Waits for the floor to pass any abandoned sequences, and returns whether there were any. An abandoned
+    /// message may still be in flight; sending its successors with a higher floor ensures that it is stored
+    /// before them or never.
+    async fn fence_abandoned(&mut self) -> bool {
+        let next = self.outstanding.front().map_or(u64::MAX, |(sequence, _)| *sequence);
+        let Some(last_error) = self.abandoned.extract_if(.., |sequence| *sequence < next).max() else {
+            return false;
+        };
+        self.queue.window.wait_for_floor_above(last_error).await;
+        true
+    }
+
+    fn fail(&mut self, sequence: u64, pending: PendingSend, reason: NotStored) {
+        if self.queue.ordered && pending.maybe_stored {
+            self.abandoned.push(sequence);
+        }
+        self.queue.window.settle(sequence);
+        pending.fail(reason);
+    }
+
+    /// Completes the messages that have a final result and requeues the rest.
+    fn apply_response(
+        &mut self,
+        request: Vec<(u64, PendingSend)>,
+        response: v2::SendMessageResponse,
+        metadata: ResponseMetadata,
+    ) -> Next {
+        let (mut overall, mut text) = status_of(response.status.as_ref());
+        let per_message = response.entries.len() == request.len();
+        if !per_message && matches!(overall, code::OK | code::MULTIPLE_RESULTS) {
+            text = format!("response has {} results for {} messages", response.entries.len(), request.len());
+            overall = 0;
+        }
+        if !per_message && request.len() > 1 && is_message_error(overall) {
+            // The response does not identify the invalid message, so retry them individually.
+            self.request_max = 1;
+            self.requeue(request);
+            return Next::Now;
+        }
+        let mut next = Next::Now;
+        let mut kept = Vec::new();
+        for (index, (sequence, mut pending)) in request.into_iter().enumerate() {
+            let entry = if per_message { response.entries.get(index) } else { None };
+            let (code, text) = match entry {
+                Some(entry) => status_of(entry.status.as_ref().or(response.status.as_ref())),
+                None => (overall, text.clone()),
+            };
+            let cause = cause(code, &text, &metadata);
+            match StatusClass::from_code(code) {
+                StatusClass::Ok => {
+                    self.queue.window.settle(sequence);
+                    let offset = entry.map_or(0, |entry| entry.offset);
+                    pending.complete(&self.queue.group.name, offset);
+                    continue;
+                }
+                StatusClass::Rejected => {
+                    if code == code::TOPIC_NOT_FOUND {
+                        self.producer.core.routes.forget(&self.queue.topic);
+                    }
+                    self.fail(sequence, pending, NotStored::Refused(cause));
+                    continue;
+                }
+                StatusClass::NotLeader => next = Next::Redirect(metadata.clone()),
+                StatusClass::Busy => next = Next::Backoff,
+                StatusClass::Unknown => {
+                    pending.maybe_stored = true;
+                    if metadata.reason.as_deref().is_some_and(|reason| FINAL_REASONS.contains(&reason)) {
+                        self.fail(sequence, pending, NotStored::Refused(cause));
+                        continue;
+                    }
+                    next = Next::Backoff;
+                }
+            }
+            self.last_error = cause;
+            kept.push((sequence, pending));
+        }
+        self.requeue(kept);
+        next
+    }
+}
+
+fn count_attempt(request: &mut [(u64, PendingSend)]) {
+    for (_, pending) in request {
+        pending.attempts += 1;
+    }
+}

@@ -1,0 +1,328 @@
+//! The mock broker's messaging service.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_protocol::v2::messaging_service_server::MessagingService;
+use mq_protocol::{headers, v2};
+use parking_lot::Mutex;
+use tonic::{Request, Response, Status};
+
+use super::{GROUP, SendRecord, State, Step};
+
+/// The leader's reaction to the next receive.
+#[derive(Debug, Clone)]
+pub enum ReceiveStep {
+    /// Delivers messages with these bodies.
+    Messages(Vec<&'static str>),
+    /// Responds with this code and no messages.
+    Status(i32),
+    /// Delivers one message, then fails the stream.
+    DisconnectAfterOne(&'static str),
+    /// Never responds.
+    Hang,
+}
+
+#[derive(Debug, Clone)]
+pub struct Node {
+    pub id: usize,
+    pub state: Arc<Mutex<State>>,
+}
+
+fn status(code: i32) -> Option<v2::Status> {
+    Some(v2::Status { code, message: format!("code {code}") })
+}
+
+fn header<T>(request: &Request<T>, key: &str) -> String {
+    let value = request.metadata().get(key).and_then(|value| value.to_str().ok());
+    value.unwrap_or_default().to_owned()
+}
+
+async fn hang<T>() -> Result<T, Status> {
+    tokio::time::sleep(Duration::from_secs(3_600)).await;
+    Err(Status::internal("hung for an hour"))
+}
+
+impl Node {
+    /// Returns a not-leader response, or `None` if this node is the leader.
+    fn redirect<T>(&self, body: impl Fn(Option<v2::Status>) -> T) -> Option<Response<T>> {
+        let state = self.state.lock();
+        if state.leader == self.id {
+            return None;
+        }
+        let mut response = Response::new(body(status(50_002)));
+        let hinted = state.hint.unwrap_or(state.leader);
+        if let Some(address) = state.addresses.get(hinted) {
+            let hint = format!("{},{},{address}", hinted + 1, state.term).parse().expect("valid header");
+            response.metadata_mut().insert(headers::LEADER, hint);
+        }
+        Some(response)
+    }
+
+    fn store(&self, sends: &SendRecord) -> Vec<v2::SendResultEntry> {
+        let mut state = self.state.lock();
+        let stored = sends.sequences().zip(&sends.bodies);
+        stored
+            .map(|(sequence, body)| v2::SendResultEntry {
+                status: status(20_000),
+                offset: state.store(sends.producer_header, sequence, body.clone()),
+                ..Default::default()
+            })
+            .collect()
+    }
+}
+
+fn send_response(code: i32, entries: Vec<v2::SendResultEntry>) -> Response<v2::SendMessageResponse> {
+    Response::new(v2::SendMessageResponse { status: status(code), entries })
+}
+
+impl Node {
+    async fn scripted(&self, sends: SendRecord) -> Result<Response<v2::SendMessageResponse>, Status> {
+        let step = self.state.lock().script.pop_front();
+        match step {
+            None => Ok(send_response(20_000, self.store(&sends))),
+            Some(Step::Slow(time)) => {
+                tokio::time::sleep(time).await;
+                Ok(send_response(20_000, self.store(&sends)))
+            }
+            Some(Step::Block) => {
+                while !self.state.lock().released {
+                    tokio::time::sleep(Duration::from_millis(2)).await;
+                }
+                Ok(send_response(20_000, self.store(&sends)))
+            }
+            Some(Step::Reject(code, reason)) => {
+                let mut response = send_response(code, Vec::new());
+                if let Some(reason) = reason {
+                    response.metadata_mut().insert(headers::REASON, reason.parse().expect("valid header"));
+                }
+                Ok(response)
+            }
+            Some(Step::RejectBatch(code)) if sends.bodies.len() > 1 => Ok(send_response(code, Vec::new())),
+            Some(Step::RejectBatch(_)) => Ok(send_response(20_000, self.store(&sends))),
+            Some(Step::RejectSecond(code)) => {
+                let first = SendRecord { bodies: vec![sends.bodies[0].clone()], ..sends.clone() };
+                let mut entries = self.store(&first);
+                if sends.bodies.len() > 1 {
+                    entries.push(v2::SendResultEntry { status: status(code), ..Default::default() });
+                    let mut rest = sends.clone();
+                    rest.bodies.drain(..2);
+                    rest.producer_header.first_sequence += 2;
+                    entries.extend(self.store(&rest));
+                }
+                Ok(send_response(30_000, entries))
+            }
+            Some(Step::StoreAndDisconnect) => {
+                self.store(&sends);
+                Err(Status::unavailable("connection reset"))
+            }
+            Some(Step::StoreAndRespond(code)) => {
+                self.store(&sends);
+                Ok(send_response(code, Vec::new()))
+            }
+            Some(Step::Disconnect) => Err(Status::unavailable("connection reset")),
+            Some(Step::Hang) => hang().await,
+        }
+    }
+}
+
+type ReceiveStream = Pin<Box<dyn futures::Stream<Item = Result<v2::ReceiveMessageResponse, Status>> + Send>>;
+
+fn stream(parts: Vec<Result<v2::ReceiveMessageResponse, Status>>) -> ReceiveStream {
+    Box::pin(futures::stream::iter(parts))
+}
+
+fn part(content: v2::receive_message_response::Content) -> Result<v2::ReceiveMessageResponse, Status> {
+    Ok(v2::ReceiveMessageResponse { content: Some(content) })
+}
+
+fn delivered(topic: Option<v2::Resource>, body: &str) -> v2::Message {
+    v2::Message {
+        topic,
+        body: body.to_owned().into(),
+        system_properties: Some(v2::SystemProperties {
+            receipt_handle: Some(format!("handle of {body}")),
+            delivery_attempt: Some(1),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// The return type that `async_trait` generates. It does not expand nested macros, so they must spell it out.
+type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+
+macro_rules! unimplemented_rpcs {
+    ($($name:ident: $request:ident -> $response:ident),*) => {
+        $(fn $name<'a, 'async_trait>(&'a self, _: Request<v2::$request>) -> RpcFuture<'async_trait, v2::$response>
+        where
+            'a: 'async_trait,
+            Self: 'async_trait,
+        {
+            Box::pin(async { Err(Status::unimplemented(stringify!($name))) })
+        })*
+    };
+}
+
+#[tonic::async_trait]
+impl MessagingService for Node {
+    type ReceiveMessageStream = ReceiveStream;
+    type PullMessageStream =
+        Pin<Box<dyn futures::Stream<Item = Result<v2::PullMessageResponse, Status>> + Send>>;
+    type TelemetryStream = Pin<Box<dyn futures::Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
+
+    async fn query_route(
+        &self,
+        request: Request<v2::QueryRouteRequest>,
+    ) -> Result<Response<v2::QueryRouteResponse>, Status> {
+        let topic = request.into_inner().topic;
+        let mut state = self.state.lock();
+        state.route_queries += 1;
+        if topic.as_ref().is_none_or(|topic| topic.name == "unknown") {
+            return Ok(Response::new(v2::QueryRouteResponse {
+                status: status(40_402),
+                ..Default::default()
+            }));
+        }
+        let (host, port) =
+            state.addresses[state.route.unwrap_or(state.leader)].rsplit_once(':').expect("host:port");
+        let address = v2::Address { host: host.to_owned(), port: port.parse().expect("a port") };
+        let broker = v2::Broker {
+            name: GROUP.to_owned(),
+            id: 0,
+            endpoints: Some(v2::Endpoints {
+                scheme: v2::AddressScheme::IPv4.into(),
+                addresses: vec![address],
+            }),
+        };
+        let queue = |id| v2::MessageQueue {
+            topic: topic.clone(),
+            id,
+            permission: v2::Permission::ReadWrite.into(),
+            broker: Some(broker.clone()),
+            accept_message_types: vec![v2::MessageType::Normal.into()],
+        };
+        let message_queues = (0..4).map(queue).collect();
+        Ok(Response::new(v2::QueryRouteResponse { status: status(20_000), message_queues }))
+    }
+
+    async fn send_message(
+        &self,
+        request: Request<v2::SendMessageRequest>,
+    ) -> Result<Response<v2::SendMessageResponse>, Status> {
+        let producer_header = header(&request, headers::PRODUCER).parse().expect("producer header");
+        let no_forward = header(&request, headers::NO_FORWARD) == "1";
+        let client_id = header(&request, headers::CLIENT_ID);
+        let messages = request.into_inner().messages;
+        let bodies =
+            messages.iter().map(|message| String::from_utf8_lossy(&message.body).into_owned()).collect();
+        let queue = |message: &v2::Message| message.system_properties.as_ref().expect("set").queue_id;
+        let queues = messages.iter().map(queue).collect();
+        let sends = SendRecord { node: self.id, producer_header, no_forward, client_id, bodies, queues };
+        self.state.lock().sends.push(sends.clone());
+        if let Some(response) =
+            self.redirect(|status| v2::SendMessageResponse { status, entries: Vec::new() })
+        {
+            return Ok(response);
+        }
+        self.scripted(sends).await
+    }
+
+    async fn receive_message(
+        &self,
+        request: Request<v2::ReceiveMessageRequest>,
+    ) -> Result<Response<ReceiveStream>, Status> {
+        use v2::receive_message_response::Content;
+        let redirect = self.redirect(|status| status).map(|response| {
+            let (metadata, status, extensions) = response.into_parts();
+            let parts = vec![part(Content::Status(status.expect("set")))];
+            Response::from_parts(metadata, stream(parts), extensions)
+        });
+        if let Some(response) = redirect {
+            return Ok(response);
+        }
+        let topic = request.into_inner().message_queue.and_then(|queue| queue.topic);
+        let step = self.state.lock().receive.pop_front().unwrap_or(ReceiveStep::Status(40_401));
+        let status_part = |code| part(Content::Status(v2::Status { code, message: String::new() }));
+        let message = |body: &str| part(Content::Message(delivered(topic.clone(), body)));
+        let parts = match step {
+            ReceiveStep::Status(code) => vec![status_part(code)],
+            ReceiveStep::Messages(bodies) => {
+                std::iter::once(status_part(20_000)).chain(bodies.into_iter().map(message)).collect()
+            }
+            ReceiveStep::DisconnectAfterOne(body) => {
+                vec![status_part(20_000), message(body), Err(Status::unavailable("stream reset"))]
+            }
+            ReceiveStep::Hang => return hang().await,
+        };
+        Ok(Response::new(stream(parts)))
+    }
+
+    async fn ack_message(
+        &self,
+        request: Request<v2::AckMessageRequest>,
+    ) -> Result<Response<v2::AckMessageResponse>, Status> {
+        if let Some(response) = self.redirect(|status| v2::AckMessageResponse { status, entries: Vec::new() })
+        {
+            return Ok(response);
+        }
+        let mut state = self.state.lock();
+        let entry = |entry: v2::AckMessageEntry| {
+            let code = state.acks.pop_front().unwrap_or(20_000);
+            if code == 20_000 {
+                state.acked.push(entry.receipt_handle.clone());
+            }
+            v2::AckMessageResultEntry { status: status(code), ..Default::default() }
+        };
+        let entries: Vec<_> = request.into_inner().entries.into_iter().map(entry).collect();
+        Ok(Response::new(v2::AckMessageResponse { status: status(20_000), entries }))
+    }
+
+    async fn change_invisible_duration(
+        &self,
+        request: Request<v2::ChangeInvisibleDurationRequest>,
+    ) -> Result<Response<v2::ChangeInvisibleDurationResponse>, Status> {
+        let none = |status| v2::ChangeInvisibleDurationResponse { status, receipt_handle: String::new() };
+        if let Some(response) = self.redirect(none) {
+            return Ok(response);
+        }
+        let code = self.state.lock().changes.pop_front().unwrap_or(20_000);
+        let receipt_handle = format!("changed {}", request.into_inner().receipt_handle);
+        Ok(Response::new(v2::ChangeInvisibleDurationResponse { status: status(code), receipt_handle }))
+    }
+
+    async fn notify_client_termination(
+        &self,
+        _: Request<v2::NotifyClientTerminationRequest>,
+    ) -> Result<Response<v2::NotifyClientTerminationResponse>, Status> {
+        Ok(Response::new(v2::NotifyClientTerminationResponse { status: status(20_000) }))
+    }
+
+    async fn pull_message(
+        &self,
+        _: Request<v2::PullMessageRequest>,
+    ) -> Result<Response<Self::PullMessageStream>, Status> {
+        Err(Status::unimplemented("pull"))
+    }
+
+    async fn telemetry(
+        &self,
+        _: Request<tonic::Streaming<v2::TelemetryCommand>>,
+    ) -> Result<Response<Self::TelemetryStream>, Status> {
+        Err(Status::unimplemented("telemetry"))
+    }
+
+    unimplemented_rpcs! {
+        heartbeat: HeartbeatRequest -> HeartbeatResponse,
+        query_assignment: QueryAssignmentRequest -> QueryAssignmentResponse,
+        forward_message_to_dead_letter_queue:
+            ForwardMessageToDeadLetterQueueRequest -> ForwardMessageToDeadLetterQueueResponse,
+        update_offset: UpdateOffsetRequest -> UpdateOffsetResponse,
+        get_offset: GetOffsetRequest -> GetOffsetResponse,
+        query_offset: QueryOffsetRequest -> QueryOffsetResponse,
+        end_transaction: EndTransactionRequest -> EndTransactionResponse,
+        recall_message: RecallMessageRequest -> RecallMessageResponse,
+        sync_lite_subscription: SyncLiteSubscriptionRequest -> SyncLiteSubscriptionResponse
+    }
+}

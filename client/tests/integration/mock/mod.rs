@@ -1,0 +1,206 @@
+//! An in-process mock of one broker group, driven by a script.
+//!
+//! The nodes share one log, deduplicate sends by producer id, epoch and sequence, and record every send.
+
+mod admin;
+pub mod messaging;
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_client::{Client, ClientBuilder};
+use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
+use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+
+pub const GROUP: &str = "broker-a";
+pub const TOPIC: &str = "demo";
+
+/// The leader's reaction to the next send.
+#[derive(Debug, Clone)]
+pub enum Step {
+    /// Responds with this code and reason without storing.
+    Reject(i32, Option<&'static str>),
+    /// Stores the messages, then fails with a transport error.
+    StoreAndDisconnect,
+    /// Stores the messages, then responds with this code.
+    StoreAndRespond(i32),
+    /// Fails with a transport error without storing.
+    Disconnect,
+    /// Never responds and stores nothing.
+    Hang,
+    /// Returns this code for the second message of a batch and stores the others.
+    RejectSecond(i32),
+    /// Rejects the request with this code if it has more than one message.
+    RejectBatch(i32),
+    /// Stores the messages after this delay.
+    Slow(Duration),
+    /// Waits for [`MockCluster::release`], then stores.
+    Block,
+}
+
+/// A send request received by a node.
+#[derive(Debug, Clone)]
+pub struct SendRecord {
+    pub node: usize,
+    pub producer_header: ProducerNumbers,
+    pub no_forward: bool,
+    pub client_id: String,
+    pub bodies: Vec<String>,
+    pub queues: Vec<i32>,
+}
+
+impl SendRecord {
+    pub fn sequences(&self) -> std::ops::Range<u64> {
+        self.producer_header.first_sequence..self.producer_header.first_sequence + self.bodies.len() as u64
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct State {
+    pub leader: usize,
+    pub term: u64,
+    /// The node that followers redirect to; the leader by default.
+    pub hint: Option<usize>,
+    /// The node that routes point to; the leader by default.
+    pub route: Option<usize>,
+    pub script: VecDeque<Step>,
+    pub released: bool,
+    pub sends: Vec<SendRecord>,
+    pub route_queries: usize,
+    pub status_queries: usize,
+    /// Bodies by offset.
+    pub log: Vec<String>,
+    results: HashMap<(u64, u32, u64), i64>,
+    pub receive: VecDeque<messaging::ReceiveStep>,
+    pub acks: VecDeque<i32>,
+    /// Codes for the next changes of invisible duration; OK once exhausted.
+    pub changes: VecDeque<i32>,
+    pub acked: Vec<String>,
+    /// Codes for the next admin requests; OK once exhausted.
+    pub admin: VecDeque<i32>,
+    pub topics: Vec<mq_protocol::cluster::TopicInfo>,
+    pub groups: Vec<mq_protocol::cluster::SubscriptionGroupInfo>,
+    /// The member whose digest differs from the others'.
+    pub divergent_node: Option<usize>,
+    /// How many of the next digest marks are outdated.
+    pub outdated_marks: u32,
+    addresses: Vec<String>,
+}
+
+impl State {
+    fn store(&mut self, producer_header: ProducerNumbers, sequence: u64, body: String) -> i64 {
+        let next = i64::try_from(self.log.len()).expect("a short log");
+        let key = (producer_header.producer_id, producer_header.epoch, sequence);
+        let offset = *self.results.entry(key).or_insert(next);
+        if offset == next {
+            self.log.push(body);
+        }
+        offset
+    }
+}
+
+pub struct MockCluster {
+    pub state: Arc<Mutex<State>>,
+    nodes: Vec<Option<Runtime>>,
+}
+
+impl MockCluster {
+    /// Starts three nodes, with node 0 as the leader in term 1.
+    pub fn start() -> Self {
+        Self::with_nodes(3)
+    }
+
+    pub fn with_nodes(count: usize) -> Self {
+        let state = Arc::new(Mutex::new(State { term: 1, ..State::default() }));
+        let nodes = (0..count).map(|node| Some(start_node(&state, node))).collect();
+        Self { state, nodes }
+    }
+
+    pub fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub fn address(&self, node: usize) -> String {
+        self.state.lock().addresses[node].clone()
+    }
+
+    pub fn client(&self) -> Client {
+        self.builder().build().expect("valid addresses")
+    }
+
+    pub fn builder(&self) -> ClientBuilder {
+        let addresses = self.state.lock().addresses.clone();
+        Client::builder().brokers(addresses)
+    }
+
+    pub fn script(&self, steps: impl IntoIterator<Item = Step>) {
+        self.state.lock().script.extend(steps);
+    }
+
+    pub fn set_leader(&self, node: usize, term: u64) {
+        let mut state = self.state.lock();
+        (state.leader, state.term) = (node, term);
+    }
+
+    /// Stops a node as SIGKILL would, closing its port and its connections.
+    pub fn kill(&mut self, node: usize) {
+        if let Some(runtime) = self.nodes[node].take() {
+            runtime.shutdown_background();
+        }
+    }
+
+    /// Resumes the sends blocked by [`Step::Block`].
+    pub fn release(&self) {
+        self.state.lock().released = true;
+    }
+
+    /// Waits until this many sends have arrived.
+    pub async fn wait_for_sends(&self, count: usize) {
+        while self.state.lock().sends.len() < count {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    pub fn sends(&self) -> Vec<SendRecord> {
+        self.state.lock().sends.clone()
+    }
+
+    pub fn log(&self) -> Vec<String> {
+        self.state.lock().log.clone()
+    }
+}
+
+impl Drop for MockCluster {
+    fn drop(&mut self) {
+        for node in 0..self.nodes.len() {
+            self.kill(node);
+        }
+    }
+}
+
+fn start_node(state: &Arc<Mutex<State>>, node: usize) -> Runtime {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .expect("a runtime for a node");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    state.lock().addresses.push(listener.local_addr().expect("bound").to_string());
+    listener.set_nonblocking(true).expect("set non-blocking");
+    let node = messaging::Node { id: node, state: Arc::clone(state) };
+    runtime.spawn(async move {
+        let listener = tokio::net::TcpListener::from_std(listener).expect("a listening socket");
+        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        let messaging = MessagingServiceServer::new(node.clone()).max_decoding_message_size(16 << 20);
+        tonic::transport::Server::builder()
+            .add_service(messaging)
+            .add_service(BrokerAdminServer::new(node))
+            .serve_with_incoming(incoming)
+            .await
+    });
+    runtime
+}
