@@ -51,8 +51,7 @@ async fn stopped_name_server_can_be_dumped() {
     cluster.stop(0).await;
 
     let lines: Vec<String> = dump_lines(&directory).expect("readable").iter().map(text).collect();
-    let has_line =
-        |parts: &[&str]| lines.iter().any(|line| parts.iter().dump_lines(|part| line.contains(part)));
+    let has_line = |parts: &[&str]| lines.iter().any(|line| parts.iter().all(|part| line.contains(part)));
     for parts in [
         &["identity ", "group=name"][..],
         &["item ", "kind=report", "command=NameReport", "broker_group: \"broker-a\""],
