@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mq_raft::{NoRoom, RaftGroup, Room};
+use mq_raft::{CapacityCheck, CapacityExceeded, RaftGroup};
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -59,12 +59,12 @@ impl DiskSpace {
     }
 }
 
-impl Room for DiskSpace {
-    fn propose(&self) -> Result<(), NoRoom> {
-        NoRoom::unless_free(self.free_bytes_min, self.available.load(Ordering::Relaxed))
+impl CapacityCheck for DiskSpace {
+    fn propose(&self) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(self.free_bytes_min, self.available.load(Ordering::Relaxed))
     }
 
-    fn append(&self) -> Result<(), NoRoom> {
-        NoRoom::unless_free(self.free_bytes_min / 2, self.available.load(Ordering::Relaxed))
+    fn append(&self) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(self.free_bytes_min / 2, self.available.load(Ordering::Relaxed))
     }
 }

@@ -138,7 +138,7 @@ impl NameServer {
         tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
         let space = Arc::new(DiskSpace::new(config.limits.free_bytes_min));
-        node.raft.watch_room(space.clone());
+        node.raft.set_capacity_check(space.clone());
         tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
         let api = api::serve(bound, &node, connections);

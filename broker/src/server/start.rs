@@ -159,7 +159,7 @@ async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<Brok
         stopped_here,
     ));
     let (disk, majority) = (Arc::clone(disk), Arc::clone(&group.disk_of_majority));
-    group.raft.watch_room(Arc::new(GroupRoom { disk, majority }));
+    group.raft.set_capacity_check(Arc::new(GroupRoom { disk, majority }));
     let (opened, settings) = (Arc::clone(&group), config.consume.clone());
     let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {

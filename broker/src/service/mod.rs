@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{BoxFuture, TryFutureExt as _};
 use mq_runtime::clock::Clock;
 use mq_runtime::tasks::Tasks;
 use tokio::sync::Semaphore;
@@ -112,23 +113,22 @@ impl BrokerService {
 }
 
 /// Runs a client's request in its span, after checking the context.
-async fn serve<R: Operation>(
+fn serve<'a, R: Operation<Response: 'a>>(
     cx: &RequestContext,
-    request: impl Future<Output = Result<R::Response>>,
-) -> Result<R::Response> {
-    traced(cx, R::NAME, async {
-        validate::context(cx)?;
-        request.await
-    })
-    .await
+    request: impl Future<Output = Result<R::Response>> + Send + 'a,
+) -> BoxFuture<'a, Result<R::Response>> {
+    match validate::context(cx) {
+        Ok(()) => traced(cx, R::NAME, request),
+        Err(error) => traced(cx, R::NAME, async { Err(error.into()) }),
+    }
 }
 
-/// Runs a request in a span that identifies it and its client.
-async fn traced<T>(
+/// Runs a request in a span that identifies it and its client. Boxing keeps the callers' futures small and shallow.
+fn traced<'a, T>(
     cx: &RequestContext,
     operation: &str,
-    request: impl Future<Output = Result<T>>,
-) -> Result<T> {
+    request: impl Future<Output = Result<T>> + Send + 'a,
+) -> BoxFuture<'a, Result<T>> {
     let span = tracing::info_span!(
         "request",
         operation,
@@ -137,9 +137,8 @@ async fn traced<T>(
         principal = ?cx.principal,
         forwarded_by = cx.forwarded_by(),
     );
-    let result = Box::pin(request).instrument(span.clone()).await;
-    if let Err(error) = &result {
-        tracing::debug!(parent: &span, code = error.code as i32, error = error.message, "request failed");
-    }
-    result
+    let request = request.inspect_err(|error| {
+        tracing::debug!(code = error.code as i32, error = error.message, "request failed")
+    });
+    Box::pin(request.instrument(span))
 }

@@ -12,7 +12,7 @@ use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{GetTopicRouteRequest, ListKvRequest, PutKvRequest};
 use mq_runtime::shutdown::Shutdown;
-use mq_store::fs::replaced::{Bad, UsedFolder, copy_folder, names};
+use mq_store::fs::replaced::{Bad, UsedDir, copy_dir, names};
 use tonic::transport::{Channel, Endpoint};
 
 /// Returns the settings of a single-node group.
@@ -96,13 +96,13 @@ async fn outcome(config: &Config) -> Result<Vec<String>, String> {
 async fn each_corrupt_file_is_reported_by_name_or_harmless() {
     let directory = tempfile::tempdir().expect("temp dir");
     let [used, older, foreign] = ["used", "older", "foreign"].map(|name| directory.path().join(name));
-    let copies = UsedFolder { used, older, foreign };
+    let copies = UsedDir { used, older, foreign };
     let mut config = single_node(&directory.path().join("data"));
     for (round, copy) in [&copies.older, &copies.used].into_iter().enumerate() {
         let node = start(&config).await.expect("starts");
         write_data(&config, round as u64).await;
         node.stop().await;
-        copy_folder(&config.data, copy).expect("copied");
+        copy_dir(&config.data, copy).expect("copied");
     }
     let other = single_node(&copies.foreign);
     let node = start(&other).await.expect("starts");

@@ -7,11 +7,11 @@ use mq_namesrv::Limits;
 use mq_namesrv::dump::Names;
 use mq_protocol::cluster::PutKvRequest;
 use mq_protocol::cluster::kv_client::KvClient;
-use mq_store::dump::folder::{DumpError, Folder};
+use mq_store::dump::folder::{DataDirDump, DumpError};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{FileSystem, LogOffset, OsFileSystem};
 
-fn dump_lines(directory: &Folder) -> Result<Vec<Line>, DumpError> {
+fn dump_lines(directory: &DataDirDump) -> Result<Vec<Line>, DumpError> {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     let mut lines = Vec::new();
     directory.run(&fs, &Names, &mut |line| {
@@ -40,7 +40,7 @@ async fn stopped_name_server_can_be_dumped() {
     while code(client.put_kv(put.clone()).await.expect("a response").into_inner()) != Some(20_000) {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let directory = Folder {
+    let directory = DataDirDump {
         data: cluster.data(0),
         groups: Vec::new(),
         wanted: Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX },

@@ -90,7 +90,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let network = Network { endpoint: inner.cx.endpoint.clone() };
     let new = Raft::new(me, config, network, storage, machine);
     let corruption = inner.cx.endpoint.corruption.clone();
-    log.on_damage(Box::new(move |_| corruption.report()));
+    log.on_corruption(Box::new(move |_| corruption.report()));
     // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;

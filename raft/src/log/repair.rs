@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mq_protocol::cluster as wire;
-use mq_store::{DamagedRange, GroupFiles, LogOffset, StoreError, commit_log};
+use mq_store::{CorruptRange, GroupFiles, LogOffset, StoreError, commit_log};
 
 use crate::context::{Context, Peer};
 use crate::election::transfer::transfer_leadership;
@@ -29,7 +29,7 @@ pub(crate) async fn run(cx: &Context, raft: Option<Raft>) {
     let corruption = &cx.endpoint.corruption;
     let group = &cx.config.group;
     loop {
-        let ranges = cx.files.damage().len();
+        let ranges = cx.files.corrupt_ranges().len();
         let alone = cx.peers().is_empty();
         let repairing = ranges > 0 && !alone;
         let before = corruption.present.swap(repairing, Ordering::AcqRel);
@@ -59,7 +59,7 @@ pub(crate) async fn run(cx: &Context, raft: Option<Raft>) {
         if let Err(error) = repair_recorded(cx).await {
             return cx.raise(&error);
         }
-        let remaining = cx.files.damage().len();
+        let remaining = cx.files.corrupt_ranges().len();
         if remaining < ranges {
             corruption.repaired.notify_waiters();
         }
@@ -75,7 +75,7 @@ pub(crate) async fn repair(cx: &Context, corruption: &StoreError) -> Result<(), 
     let StoreError::Damaged { from, to, chain_before, chain_after, .. } = corruption else {
         return Err(StartError::Store(corruption.clone()));
     };
-    let range = DamagedRange {
+    let range = CorruptRange {
         offset: *from,
         len: to.0.saturating_sub(from.0),
         chain_before: *chain_before,
@@ -101,7 +101,7 @@ pub(crate) async fn repair(cx: &Context, corruption: &StoreError) -> Result<(), 
 }
 
 /// Shows in the status, and once in the log, that no member supplied `range`.
-fn report_waiting(cx: &Context, range: &DamagedRange, responses: &str) {
+fn report_waiting(cx: &Context, range: &CorruptRange, responses: &str) {
     let peers: Vec<_> = cx.peers().into_iter().map(|peer| peer.node).collect();
     let (peers, from, to) = (peers.join(" or "), range.offset, range.end());
     let reason = format!(
@@ -152,7 +152,7 @@ enum FoundBy {
     Read,
 }
 
-async fn repair_from_peers(cx: &Context, range: &DamagedRange, found: FoundBy) -> Result<(), RepairError> {
+async fn repair_from_peers(cx: &Context, range: &CorruptRange, found: FoundBy) -> Result<(), RepairError> {
     let mut failures = Vec::new();
     for member in cx.peers() {
         // Each unresponsive member would delay a shutdown by its timeout.
@@ -176,19 +176,19 @@ async fn repair_from_peers(cx: &Context, range: &DamagedRange, found: FoundBy) -
 async fn repair_from_peer(
     cx: &Context,
     member: &Peer,
-    range: &DamagedRange,
+    range: &CorruptRange,
     found: FoundBy,
 ) -> Result<(), RepairError> {
     for chunk in chunks(cx, member, range).await.map_err(RepairError::Peers)? {
         let bytes = fetch(cx, member, &chunk).await.map_err(RepairError::Peers)?;
         write_local(cx, move |files| match found {
             FoundBy::Recovery => commit_log::repair(files, &chunk, &bytes),
-            FoundBy::Read => commit_log::repair_noted(files, &chunk, &bytes),
+            FoundBy::Read => commit_log::repair_recorded(files, &chunk, &bytes),
         })
         .await?;
     }
     let range = *range;
-    write_local(cx, move |files| commit_log::forget_damage(files, &range)).await
+    write_local(cx, move |files| commit_log::clear_corruption(files, &range)).await
 }
 
 async fn write_local(
@@ -207,7 +207,7 @@ async fn write_local(
 
 /// Splits a range into chunks that fit in memory. Scans all of the peer's frames first: the chain across the
 /// whole range verifies the values at the chunk boundaries, which in turn verify each chunk.
-async fn chunks(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Vec<DamagedRange>, String> {
+async fn chunks(cx: &Context, member: &Peer, range: &CorruptRange) -> Result<Vec<CorruptRange>, String> {
     let max_len = cx.config.limits.repair_bytes;
     if range.len <= max_len {
         return Ok(vec![*range]);
@@ -215,7 +215,7 @@ async fn chunks(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Vec
     let (mut next, end) = (range.offset, range.end());
     let (mut chain, mut begin) = (range.chain_before, (range.offset, range.chain_before));
     let mut chunks = Vec::new();
-    let chunk = |(offset, chain_before): (LogOffset, u32), end: LogOffset, chain_after| DamagedRange {
+    let chunk = |(offset, chain_before): (LogOffset, u32), end: LogOffset, chain_after| CorruptRange {
         offset,
         len: end.0 - offset.0,
         chain_before,
@@ -271,7 +271,7 @@ async fn frames(
     Ok(Some(response))
 }
 
-async fn fetch(cx: &Context, member: &Peer, range: &DamagedRange) -> Result<Bytes, String> {
+async fn fetch(cx: &Context, member: &Peer, range: &CorruptRange) -> Result<Bytes, String> {
     let (mut next, end) = (range.offset, range.end());
     let mut bytes = BytesMut::new();
     while next < end {

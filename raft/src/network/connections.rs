@@ -26,7 +26,7 @@ pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::R
     futures::stream::unfold((listener, permits), |(listener, permits)| async move {
         let permit = permits.clone().acquire_owned().await.ok()?;
         let (stream, _) = listener.accept().await;
-        let stream = stream.with_opening(PREFACE_LEN, PREFACE_TIMEOUT);
+        let stream = stream.with_handshake_timeout(PREFACE_LEN, PREFACE_TIMEOUT);
         Some((Ok(Connection { stream, _permit: permit }), (listener, permits)))
     })
 }

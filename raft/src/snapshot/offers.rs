@@ -73,7 +73,7 @@ impl Offers {
         pin: Arc<CheckpointPin>,
         source: Source,
     ) -> Result<Arc<Offer>, StoreError> {
-        let manifest = Manifest::of(&source.log, &pin)?;
+        let manifest = Manifest::for_checkpoint(&source.log, &pin)?;
         let Source { log, fs, dir } = source;
         let mut open = self.open.lock();
         let (next, offers) = &mut *open;

@@ -51,7 +51,7 @@ impl KeptState {
         })?;
         let next = QueueOffset(stored.len() as u64);
         let ends = (next.0 > 0).then_some((QUEUE, next)).into_iter().collect();
-        queues.cut_to(&ends, &store.queue_ranges())?;
+        queues.truncate_to_ranges(&ends, &store.queue_ranges())?;
         seen.install(store.applied()?, store.membership()?.map(Bytes::from));
         seen.fill(stored);
         let store = Arc::new(store);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, MemberError};
-use mq_store::fs::replaced::copy_folder;
+use mq_store::fs::replaced::copy_dir;
 use mq_store::rollback::Rollback;
 use tempfile::TempDir;
 
@@ -174,8 +174,10 @@ async fn corruption_that_is_not_truncated_waits_for_the_intact_copy() {
         start(&mut cluster, &[b]).await;
         assert_waits(&cluster, b, "an intact copy").await;
         start(&mut cluster, &[a]).await;
-        until("B is repaired", 10, || cluster.group(b).log().is_some_and(|log| log.damage().is_empty()))
-            .await;
+        until("B is repaired", 10, || {
+            cluster.group(b).log().is_some_and(|log| log.corrupt_ranges().is_empty())
+        })
+        .await;
         assert_recovers(cluster, true).await;
     });
     futures::future::join_all(cases).await;
@@ -296,7 +298,7 @@ async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
             started(3, Options { checkpoint_every: Some(1), ..Options::default() }).await;
         let (live, backup) = (cluster.member(b).config.dir.clone(), dir.path().join("backup"));
         cluster.kill(b).await;
-        copy_folder(&live, &backup).expect("copied");
+        copy_dir(&live, &backup).expect("copied");
         start(&mut cluster, &[b]).await;
         send(&cluster, a).await;
         cluster.kill(c).await;
@@ -314,7 +316,7 @@ async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
         cluster.kill(b).await;
         cluster.shutdown(a).await;
         std::fs::remove_dir_all(&live).expect("removed");
-        copy_folder(&backup, &live).expect("restored");
+        copy_dir(&backup, &live).expect("restored");
         start(&mut cluster, &[b, c]).await;
         cluster.propose_anywhere(b"another history").await;
         start(&mut cluster, &[a]).await;

@@ -65,7 +65,7 @@ impl Abandoned {
         let (found, next) = looking??;
         let items: Vec<_> = found.iter().filter_map(recall).collect();
         if !items.is_empty() {
-            group.raft.propose_for_room(term, items, Instant::now() + COMMIT_MAX).await?;
+            group.raft.propose_ignoring_capacity(term, items, Instant::now() + COMMIT_MAX).await?;
         }
         self.from = next.map(|next| next.to_vec());
         Ok(self.from.is_some())

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::headroom::Headroom;
 use crate::model::BrokerError;
-use mq_raft::{NoRoom, Room};
+use mq_raft::{CapacityCheck, CapacityExceeded};
 
 /// Pause between two looks at the file system.
 const EVERY: Duration = Duration::from_secs(1);
@@ -62,8 +62,8 @@ impl DiskRoom {
         self.used_percent.load(Ordering::Relaxed)
     }
 
-    fn bytes_left(&self, needed: u64) -> Result<(), NoRoom> {
-        NoRoom::unless_free(needed, self.available())
+    fn bytes_left(&self, needed: u64) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(needed, self.available())
     }
 
     /// From which share on sends are refused.
@@ -163,12 +163,12 @@ pub struct GroupRoom {
     pub majority: Arc<MajorityRoom>,
 }
 
-impl Room for GroupRoom {
-    fn propose(&self) -> Result<(), NoRoom> {
+impl CapacityCheck for GroupRoom {
+    fn propose(&self) -> Result<(), CapacityExceeded> {
         self.disk.bytes_left(self.disk.close_bytes())?;
         match self.majority.closed.load(Ordering::Relaxed) {
             0 => Ok(()),
-            value => Err(NoRoom {
+            value => Err(CapacityExceeded {
                 what: "the number of full disks beyond what a majority can spare",
                 value,
                 limit: 0,
@@ -176,7 +176,7 @@ impl Room for GroupRoom {
         }
     }
 
-    fn append(&self) -> Result<(), NoRoom> {
+    fn append(&self) -> Result<(), CapacityExceeded> {
         self.disk.bytes_left(self.disk.close_bytes() / 2)
     }
 }

@@ -191,7 +191,7 @@ async fn propose(
         encode_command(command::TIME, &TimeCommand { due_time }),
         encode_command(command::RETENTION, &command),
     ];
-    let proposed = group.raft.propose_for_room(term, items, deadline).await?;
+    let proposed = group.raft.propose_ignoring_capacity(term, items, deadline).await?;
     let result = decode_result(proposed.results.get(1))?;
     match BrokerError::from_result(&result, "retention") {
         Some(error) => Err(error),

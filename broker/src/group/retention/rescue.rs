@@ -144,7 +144,7 @@ async fn write(
         }
     }
     let proposals = calls.into_iter().map(|(_, call)| async move {
-        match group.raft.propose_for_room(term, call, deadline).await {
+        match group.raft.propose_ignoring_capacity(term, call, deadline).await {
             // A record that fills a frame stays where it is.
             Err(ProposeError::TooLarge { value, limit }) => {
                 tracing::warn!(group = group.name, value, limit, "a record is too long to be written again");

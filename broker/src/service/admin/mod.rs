@@ -37,12 +37,12 @@ pub struct AdminService {
 
 impl AdminService {
     /// Executes a request on the leader of the named broker group.
-    async fn on_leader<R: Operation, F: Future<Output = Result<R::Response>>>(
+    async fn on_leader<R: Operation, F: Future<Output = Result<R::Response>> + Send>(
         &self,
         cx: &RequestContext,
         group: &str,
         request: &R,
-        local: impl Fn(Arc<BrokerGroup>, Term, Instant) -> F,
+        local: impl Fn(Arc<BrokerGroup>, Term, Instant) -> F + Send + Sync,
     ) -> Result<R::Response> {
         traced(cx, R::NAME, async {
             cx.check_deadline()?;
@@ -54,13 +54,13 @@ impl AdminService {
     }
 
     /// Executes a linearizable read on the leader, or with `local` a possibly stale one on this member.
-    async fn read<R: Operation, F: Future<Output = Result<R::Response>>>(
+    async fn read<R: Operation, F: Future<Output = Result<R::Response>> + Send>(
         &self,
         cx: &RequestContext,
         group: &str,
         local: bool,
         request: &R,
-        read: impl Fn(Arc<BrokerGroup>, Instant) -> F,
+        read: impl Fn(Arc<BrokerGroup>, Instant) -> F + Send + Sync,
     ) -> Result<R::Response> {
         let read = &read;
         if local {
