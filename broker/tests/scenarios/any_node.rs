@@ -1,5 +1,5 @@
-//! Any node serves any request: one program over every call of the service has the same outcome at each node of a group
-//! and at a node that is a group of its own.
+//! Any node serves any request: a script that covers every RPC gets the same responses from each member of a
+//! three-node group and from a single-node group.
 
 use std::time::{Duration, Instant};
 
@@ -10,17 +10,17 @@ use mq_protocol::v2;
 use crate::pop::{duration, named_queue, put};
 use crate::support::{
     Client, OK, admin, cluster, code, handle, leader, message, put_group, put_topic, receive, resource,
-    start, until,
+    start, wait_until,
 };
 
-const KINDS: [(&str, v2::MessageType); 4] = [
+const MESSAGE_TYPES: [(&str, v2::MessageType); 4] = [
     ("normal", v2::MessageType::Normal),
     ("fifo", v2::MessageType::Fifo),
     ("delay", v2::MessageType::Delay),
     ("transaction", v2::MessageType::Transaction),
 ];
 
-/// One run of the program: a client at one node, and names of its own.
+/// One run of the script against one node, with its own topic and group names.
 struct Run {
     client: Client,
     tag: String,
@@ -30,17 +30,17 @@ struct Run {
 }
 
 impl Run {
-    /// Topics and groups, made at the node that is asked; known to the whole group.
+    /// Creates the run's topics and groups through `config` and waits until every member has them.
     async fn new(tag: &str, config: &Config, all: &[Config], brokers: &[Broker]) -> Self {
-        for (name, kind) in KINDS {
+        for (name, kind) in MESSAGE_TYPES {
             let request = PutTopicRequest {
                 name: format!("{name}-{tag}"),
                 queues: Some(1),
                 message_type: Some(kind as u32),
                 ..Default::default()
             };
-            let made = admin(config).put_topic(request).await.expect("answered").into_inner();
-            assert_eq!(made.code, OK, "{}", made.message);
+            let created = admin(config).put_topic(request).await.expect("a response").into_inner();
+            assert_eq!(created.code, OK, "{}", created.message);
         }
         put_group(config, &format!("g-{tag}")).await;
         let ordered = PutSubscriptionGroupRequest {
@@ -49,7 +49,7 @@ impl Run {
             ..Default::default()
         };
         put(config, ordered).await;
-        until("every node knows the names", async || {
+        wait_until("every node knows the names", async || {
             brokers.iter().flat_map(|broker| broker.groups().iter()).all(|group| {
                 group.subscription_group("", &format!("o-{tag}")).is_some()
                     && group.topic("", &format!("transaction-{tag}")).is_some()
@@ -58,98 +58,98 @@ impl Run {
         .await;
         let ports =
             all.iter().map(|config| config.client_listen.rsplit_once(':').expect("a port").1.to_owned());
-        let client = Client { id: format!("client-{tag}"), ..Client::of(config) };
+        let client = Client { id: format!("client-{tag}"), ..Client::for_node(config) };
         Self { client, tag: tag.to_owned(), ports: ports.collect(), steps: Vec::new(), messages: 0 }
     }
 
-    fn name(&self, of: &str) -> String {
-        format!("{of}-{}", self.tag)
+    fn name(&self, prefix: &str) -> String {
+        format!("{prefix}-{}", self.tag)
     }
 
-    fn resource(&self, of: &str) -> Option<v2::Resource> {
-        resource(&self.name(of))
+    fn resource(&self, prefix: &str) -> Option<v2::Resource> {
+        resource(&self.name(prefix))
     }
 
-    /// A message whose id is its number in this run.
+    /// Returns a message whose id is its sequence number in this run.
     fn message(&mut self, topic: &str, body: &str) -> v2::Message {
         self.messages += 1;
         let mut message = message(&self.name(topic), body.to_owned());
         let system = message.system_properties.get_or_insert_default();
         system.message_id = format!("{:034X}", self.messages);
         system.message_type =
-            KINDS.iter().find(|(name, _)| *name == topic).map_or(0, |(_, kind)| *kind as i32);
+            MESSAGE_TYPES.iter().find(|(name, _)| *name == topic).map_or(0, |(_, kind)| *kind as i32);
         message
     }
 
-    /// Takes an answer down, without what differs by run and by node.
-    fn note(&mut self, step: &str, answer: &impl std::fmt::Debug) {
-        let mut text = format!("{answer:?}").replace(&format!("-{}", self.tag), "-RUN");
+    /// Records a response, masking the names and ports that differ between runs and nodes.
+    fn record(&mut self, step: &str, response: &impl std::fmt::Debug) {
+        let mut text = format!("{response:?}").replace(&format!("-{}", self.tag), "-RUN");
         for port in &self.ports {
             text = text.replace(&format!("port: {port}"), "port: PORT");
         }
         self.steps.push(format!("{step}: {text}"));
     }
 
-    fn note_messages(&mut self, step: &str, status: i32, messages: &[v2::Message]) {
-        let shown: Vec<_> = messages
+    fn record_messages(&mut self, step: &str, status: i32, messages: &[v2::Message]) {
+        let masked: Vec<_> = messages
             .iter()
             .cloned()
             .map(|mut message| {
                 let system = message.system_properties.get_or_insert_default();
                 assert!(system.store_timestamp.is_some() && !system.receipt_handle().is_empty());
                 (system.store_timestamp, system.receipt_handle) = (None, None);
-                // Its port is the node's that took the send.
+                // The port depends on the node that received the send.
                 system.store_host = system.store_host.split(':').next().unwrap_or_default().to_owned();
                 system.born_timestamp = None;
                 system.delivery_timestamp = None;
                 message
             })
             .collect();
-        self.note(step, &(status, shown));
+        self.record(step, &(status, masked));
     }
 
     async fn send(&mut self, step: &str, sent: v2::Message) -> v2::SendResultEntry {
-        let mut answer = self.client.send(sent).await;
-        let entry = answer.entries.first().cloned().unwrap_or_default();
-        for entry in &mut answer.entries {
+        let mut response = self.client.send(sent).await;
+        let entry = response.entries.first().cloned().unwrap_or_default();
+        for entry in &mut response.entries {
             entry.recall_handle = (!entry.recall_handle.is_empty()).to_string();
             entry.transaction_id = (!entry.transaction_id.is_empty()).to_string();
         }
-        self.note(step, &answer);
+        self.record(step, &response);
         entry
     }
 
     async fn receive(&mut self, step: &str, group: &str, topic: &str) -> Vec<v2::Message> {
-        let ask = receive(&self.name(group), &self.name(topic), 700);
-        let (status, messages) = self.client.receive(ask).await;
-        self.note_messages(step, status, &messages);
+        let request = receive(&self.name(group), &self.name(topic), 700);
+        let (status, messages) = self.client.receive(request).await;
+        self.record_messages(step, status, &messages);
         messages
     }
 }
 
-/// A call of the service with one answer, taken down.
-macro_rules! call {
+/// Invokes a unary RPC and records its response.
+macro_rules! unary {
     ($run:ident, $step:literal, $rpc:ident, $request:expr) => {{
         let request = $run.client.request($request);
-        let answer = $run.client.stub.clone().$rpc(request).await.expect("answered").into_inner();
-        $run.note($step, &answer);
-        answer
+        let response = $run.client.stub.clone().$rpc(request).await.expect("a response").into_inner();
+        $run.record($step, &response);
+        response
     }};
 }
 
 async fn routes_and_sends(run: &mut Run) {
     for topic in ["normal", "fifo", "nowhere"] {
         let topic = run.resource(topic);
-        call!(run, "route", query_route, v2::QueryRouteRequest { topic, endpoints: None });
+        unary!(run, "route", query_route, v2::QueryRouteRequest { topic, endpoints: None });
     }
     for (group, topic) in [("g", "normal"), ("o", "fifo"), ("g", "nowhere"), ("unknown", "normal")] {
         let (topic, group) = (run.resource(topic), run.resource(group));
         let request = v2::QueryAssignmentRequest { topic, group, endpoints: None };
-        call!(run, "assignment", query_assignment, request);
+        unary!(run, "assignment", query_assignment, request);
     }
     let first = run.message("normal", "first");
     run.send("send", first.clone()).await;
-    run.send("send again: the first one's place", first).await;
+    run.send("a duplicate send returns the original offset", first).await;
     let mut wrong = run.message("normal", "x");
     wrong.system_properties.get_or_insert_default().message_group = Some("g".into());
     run.send("a message of another type", wrong).await;
@@ -162,7 +162,7 @@ async fn routes_and_sends(run: &mut Run) {
         fifo.system_properties.get_or_insert_default().message_group = Some("g".into());
         run.send("fifo", fifo).await;
     }
-    call!(run, "heartbeat", heartbeat, v2::HeartbeatRequest { group: run.resource("g"), client_type: 3 });
+    unary!(run, "heartbeat", heartbeat, v2::HeartbeatRequest { group: run.resource("g"), client_type: 3 });
     let subscription = v2::Subscription { group: run.resource("o"), ..Default::default() };
     let settings = v2::Settings {
         client_type: Some(v2::ClientType::PushConsumer as i32),
@@ -170,18 +170,18 @@ async fn routes_and_sends(run: &mut Run) {
         ..Default::default()
     };
     let stream = tokio_stream::iter([crate::telemetry::command(settings)]);
-    let mut answers =
+    let mut responses =
         run.client.stub.clone().telemetry(run.client.request(stream)).await.expect("open").into_inner();
-    let told = answers.message().await.expect("a stream").expect("an answer");
-    run.note("telemetry", &told);
+    let response = responses.message().await.expect("a stream").expect("a response");
+    run.record("telemetry", &response);
 }
 
 async fn deliveries(run: &mut Run) {
     let held = run.receive("receive of an ordered group", "o", "fifo").await;
-    run.receive("its queue is held", "o", "fifo").await;
+    run.receive("the queue is locked", "o", "fifo").await;
     let (group, topic) = (run.name("o"), run.resource("fifo"));
-    let answer = run.client.ack(&group, &held[0]).await;
-    run.note("ack", &code(&answer.status));
+    let response = run.client.ack(&group, &held[0]).await;
+    run.record("ack", &code(&response.status));
     let next = run.receive("the next of the message group", "o", "fifo").await;
     let request = v2::ForwardMessageToDeadLetterQueueRequest {
         group: resource(&group),
@@ -189,35 +189,35 @@ async fn deliveries(run: &mut Run) {
         receipt_handle: handle(&next[0]),
         ..Default::default()
     };
-    for step in ["to the dead letters", "again"] {
+    for step in ["dead-letter", "again"] {
         let mut stub = run.client.stub.clone();
-        let answer = stub.forward_message_to_dead_letter_queue(run.client.request(request.clone())).await;
-        run.note(step, &answer.expect("answered").into_inner());
+        let response = stub.forward_message_to_dead_letter_queue(run.client.request(request.clone())).await;
+        run.record(step, &response.expect("a response").into_inner());
     }
     let dead = receive(&run.name("g"), &format!("%DLQ%{group}"), 2_000);
     let (status, messages) = run.client.receive(dead).await;
-    run.note_messages("a dead letter", status, &messages);
+    run.record_messages("a dead letter", status, &messages);
 
     let got = run.receive("receive", "g", "normal").await;
     let group = run.name("g");
     let changed = run.client.change(&group, &got[0], &handle(&got[0]), 30).await;
-    run.note("change", &(code(&changed.status), changed.receipt_handle.is_empty()));
-    let answer = run.client.ack(&group, &got[0]).await;
-    run.note("ack of the replaced handle", &code(&answer.status));
-    let mut renamed = got[0].clone();
-    renamed.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
+    run.record("change", &(code(&changed.status), changed.receipt_handle.is_empty()));
+    let response = run.client.ack(&group, &got[0]).await;
+    run.record("ack of the replaced handle", &code(&response.status));
+    let mut updated = got[0].clone();
+    updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
     for step in ["ack of the new handle", "again"] {
-        let answer = run.client.ack(&group, &renamed).await;
-        run.note(step, &code(&answer.status));
+        let response = run.client.ack(&group, &updated).await;
+        run.record(step, &code(&response.status));
     }
-    let answer = run.client.change(&group, &got[0], "broken", 30).await;
-    run.note("change with a broken handle", &answer);
+    let response = run.client.change(&group, &got[0], "broken", 30).await;
+    run.record("change with a broken handle", &response);
     run.receive("nothing is left", "g", "normal").await;
     run.receive("an unknown group", "unknown", "normal").await;
     run.receive("an unknown topic", "g", "nowhere").await;
 }
 
-async fn held_back(run: &mut Run) {
+async fn delayed_and_transactional(run: &mut Run) {
     let due = prost_types::Timestamp { seconds: crate::delay::now_ms() / 1_000 + 3_600, nanos: 0 };
     let mut delayed = run.message("delay", "later");
     delayed.system_properties.get_or_insert_default().delivery_timestamp = Some(due);
@@ -227,18 +227,18 @@ async fn held_back(run: &mut Run) {
     {
         let request =
             v2::RecallMessageRequest { topic: run.resource("delay"), recall_handle: handle.to_owned() };
-        let answer = run.client.stub.clone().recall_message(run.client.request(request)).await;
-        run.note(step, &answer.expect("answered").into_inner());
+        let response = run.client.stub.clone().recall_message(run.client.request(request)).await;
+        run.record(step, &response.expect("a response").into_inner());
     }
     use v2::TransactionResolution::{Commit, Rollback, Unspecified};
-    for (body, ends) in [
+    for (body, resolutions) in [
         ("committed", [Unspecified, Commit, Commit, Rollback]),
         ("dropped", [Rollback, Rollback, Commit, Unspecified]),
     ] {
         let half = run.message("transaction", body);
         let entry = run.send("half", half).await;
         run.receive("invisible", "g", "transaction").await;
-        for resolution in ends {
+        for resolution in resolutions {
             let request = v2::EndTransactionRequest {
                 topic: run.resource("transaction"),
                 message_id: entry.message_id.clone(),
@@ -246,14 +246,14 @@ async fn held_back(run: &mut Run) {
                 resolution: resolution as i32,
                 ..Default::default()
             };
-            let answer = run.client.stub.clone().end_transaction(run.client.request(request)).await;
-            run.note("end", &answer.expect("answered").into_inner());
+            let response = run.client.stub.clone().end_transaction(run.client.request(request)).await;
+            run.record("end", &response.expect("a response").into_inner());
         }
-        run.receive("as it was ended", "g", "transaction").await;
+        run.receive("after the transaction ended", "g", "transaction").await;
     }
 }
 
-async fn positions(run: &mut Run) {
+async fn offsets(run: &mut Run) {
     let queue = |run: &Run, topic: &str, id| named_queue(&run.name(topic), id);
     for (policy, at) in [(0, None), (1, None), (2, None), (2, Some(0)), (9, None)] {
         let request = v2::QueryOffsetRequest {
@@ -261,14 +261,14 @@ async fn positions(run: &mut Run) {
             query_offset_policy: policy,
             timestamp: at.map(|seconds| prost_types::Timestamp { seconds, nanos: 0 }),
         };
-        call!(run, "query offset", query_offset, request);
+        unary!(run, "query offset", query_offset, request);
     }
     for (topic, id, offset) in [("normal", 0, 0), ("normal", 0, 9), ("normal", 7, 0), ("nowhere", 0, 0)] {
         let get = v2::GetOffsetRequest { group: run.resource("g"), message_queue: queue(run, topic, id) };
-        call!(run, "get offset", get_offset, get.clone());
+        unary!(run, "get offset", get_offset, get.clone());
         let (group, message_queue) = (get.group.clone(), get.message_queue.clone());
-        call!(run, "update offset", update_offset, v2::UpdateOffsetRequest { group, message_queue, offset });
-        call!(run, "get offset", get_offset, get);
+        unary!(run, "update offset", update_offset, v2::UpdateOffsetRequest { group, message_queue, offset });
+        unary!(run, "get offset", get_offset, get);
     }
     for (topic, offset) in [("normal", 0), ("normal", 1), ("normal", 5), ("nowhere", 0)] {
         let request = v2::PullMessageRequest {
@@ -280,52 +280,57 @@ async fn positions(run: &mut Run) {
             long_polling_timeout: duration(200),
         };
         let stream = run.client.stub.clone().pull_message(run.client.request(request)).await;
-        let mut stream = stream.expect("answered").into_inner();
+        let mut stream = stream.expect("a response").into_inner();
         while let Some(item) = stream.message().await.expect("a stream") {
             match item.content {
                 Some(v2::pull_message_response::Content::Message(message)) => {
-                    run.note("pulled", &(message.body, message.user_properties));
+                    run.record("pulled", &(message.body, message.user_properties));
                 }
-                other => run.note("pull", &other),
+                other => run.record("pull", &other),
             }
         }
     }
     let lite = v2::SyncLiteSubscriptionRequest { topic: run.resource("normal"), ..Default::default() };
-    call!(run, "lite", sync_lite_subscription, lite);
+    unary!(run, "lite", sync_lite_subscription, lite);
     for group in [run.resource("g"), None] {
-        call!(run, "goodbye", notify_client_termination, v2::NotifyClientTerminationRequest { group });
+        unary!(
+            run,
+            "client termination",
+            notify_client_termination,
+            v2::NotifyClientTerminationRequest { group }
+        );
     }
 }
 
-async fn program(mut run: Run) -> Vec<String> {
+async fn run_script(mut run: Run) -> Vec<String> {
     routes_and_sends(&mut run).await;
     deliveries(&mut run).await;
-    held_back(&mut run).await;
-    positions(&mut run).await;
+    delayed_and_transactional(&mut run).await;
+    offsets(&mut run).await;
     run.steps
 }
 
-/// P12, check 7, RB-59 (unknown names): the leader, each follower, and a node alone.
+/// Compares the leader and each follower with a single node, including responses for unknown names.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_gives_the_same_answers_to_every_call() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = cluster(&folder.path().join("three"), 3);
+async fn every_node_returns_the_same_responses() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(&dir.path().join("three"), 3);
     let brokers = start(&configs).await;
-    let alone = cluster(&folder.path().join("alone"), 1);
-    let single = start(&alone).await;
-    let mut runs = vec![Run::new("s1", &alone[0], &alone, &single).await];
-    for (at, config) in configs.iter().enumerate() {
-        runs.push(Run::new(&format!("n{}", at + 1), config, &configs, &brokers).await);
+    let single_node = cluster(&dir.path().join("alone"), 1);
+    let single = start(&single_node).await;
+    let mut runs = vec![Run::new("s1", &single_node[0], &single_node, &single).await];
+    for (index, config) in configs.iter().enumerate() {
+        runs.push(Run::new(&format!("n{}", index + 1), config, &configs, &brokers).await);
     }
-    let results = futures::future::join_all(runs.into_iter().map(program)).await;
-    for (at, result) in results.iter().enumerate().skip(1) {
-        for (number, (here, alone)) in result.iter().zip(&results[0]).enumerate() {
+    let results = futures::future::join_all(runs.into_iter().map(run_script)).await;
+    for (index, result) in results.iter().enumerate().skip(1) {
+        for (number, (actual, single_node)) in result.iter().zip(&results[0]).enumerate() {
             assert_eq!(
-                here,
-                alone,
-                "step {number} at node {at}; the leader is node {:?}",
-                leader(&brokers).map(|at| at + 1)
+                actual,
+                single_node,
+                "step {number} at node {index}; the leader is node {:?}",
+                leader(&brokers).map(|index| index + 1)
             );
         }
         assert_eq!(result.len(), results[0].len());
@@ -335,16 +340,15 @@ async fn every_node_gives_the_same_answers_to_every_call() {
     crate::support::stop(single).await;
 }
 
-/// RB-59: said in under a second, at every node.
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_names_are_told_at_once_by_every_node() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn every_node_rejects_unknown_names_within_a_second() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     for config in &configs {
-        assert!(!config.auto_create_topics && !config.auto_create_groups, "shipped settings");
-        let client = Client::of(config);
-        let began = Instant::now();
+        assert!(!config.auto_create_topics && !config.auto_create_groups, "auto-creation is off by default");
+        let client = Client::for_node(config);
+        let start_time = Instant::now();
         let codes = [
             code(&client.send(message("nowhere", "x")).await.status),
             code(&client.route("nowhere").await.status),
@@ -352,29 +356,28 @@ async fn unknown_names_are_told_at_once_by_every_node() {
             client.receive(receive("nobody", "t", 20_000)).await.0,
         ];
         assert_eq!(codes, [40_402, 40_402, 40_402, 40_403], "{}", config.node);
-        assert!(began.elapsed() < Duration::from_secs(1), "all four took {:?}", began.elapsed());
+        assert!(start_time.elapsed() < Duration::from_secs(1), "all four took {:?}", start_time.elapsed());
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-51: with one node down, whichever it is, a new client finds nothing that leads to it.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_leads_to_a_node_that_is_down() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn routes_and_assignments_omit_a_node_that_is_down() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let down = leader(&brokers).expect("a leader");
     brokers.remove(down).kill().await;
-    until("another one leads", async || leader(&brokers).is_some()).await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     let dead = configs[down].client_listen.rsplit_once(':').expect("a port").1.to_owned();
     for config in configs.iter().filter(|config| config.node != configs[down].node) {
-        let client = Client { id: format!("new at {}", config.node), ..Client::of(config) };
+        let client = Client { id: format!("new at {}", config.node), ..Client::for_node(config) };
         let route = client.route("t").await;
         assert_eq!((code(&route.status), route.message_queues.len()), (OK, 4));
         let request =
             v2::QueryAssignmentRequest { topic: resource("t"), group: resource("g"), endpoints: None };
         let assigned = client.stub.clone().query_assignment(client.request(request)).await;
-        let assigned = assigned.expect("answered").into_inner();
+        let assigned = assigned.expect("a response").into_inner();
         assert_eq!((code(&assigned.status), assigned.assignments.len()), (OK, 1));
         for text in [format!("{route:?}"), format!("{assigned:?}")] {
             assert!(!text.contains(&format!("port: {dead}")), "{text}");

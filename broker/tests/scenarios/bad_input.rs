@@ -1,4 +1,4 @@
-//! Bad input gets its code and a sentence, and changes nothing.
+//! Invalid requests are rejected with a specific code and message, and have no effect.
 
 use std::time::Duration;
 
@@ -47,10 +47,10 @@ pub const SENDS: &[(&str, i32, Change)] = &[
     ("topic that is read only", 40_300, |m| m.topic = resource("readonly")),
 ];
 
-/// Checks 26, 27, 28, 29: the code of each refusal, RB-100 (exactly the limits)
+/// Also checks that a message exactly at the size limits is accepted.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_bad_send_has_its_code_and_stores_nothing() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn invalid_sends_are_rejected_and_store_nothing() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_topic(&configs[0], "fifo", v2::MessageType::Fifo).await;
     let readonly = mq_protocol::cluster::PutTopicRequest {
@@ -58,57 +58,57 @@ async fn each_bad_send_has_its_code_and_stores_nothing() {
         permission: Some(4),
         ..Default::default()
     };
-    let made = crate::support::admin(&configs[0]).put_topic(readonly).await.expect("answered").into_inner();
-    assert_eq!(made.code, OK, "{}", made.message);
-    let client = Client::of(&configs[0]);
-    for (what, expected, change) in SENDS {
+    let created =
+        crate::support::admin(&configs[0]).put_topic(readonly).await.expect("a response").into_inner();
+    assert_eq!(created.code, OK, "{}", created.message);
+    let client = Client::for_node(&configs[0]);
+    for (case, expected, change) in SENDS {
         let mut bad = message("t", "x");
         change(&mut bad);
-        let answer = client.send(bad).await;
-        assert_eq!(code(&answer.status), *expected, "{what}: {:?}", answer.status);
-        assert!(!answer.status.expect("set").message.is_empty(), "{what}");
+        let response = client.send(bad).await;
+        assert_eq!(code(&response.status), *expected, "{case}: {:?}", response.status);
+        assert!(!response.status.expect("field is set").message.is_empty(), "{case}");
     }
     let two_topics = vec![message("t", "x"), message("fifo", "x")];
     assert_eq!(code(&client.send_all(two_topics).await.into_inner().status), 40_016);
     assert_eq!(code(&client.send_all(vec![]).await.into_inner().status), 40_016);
 
-    // The first Rust client does not know 41302 and dies of it.
+    // Version 5.0.0 of the official Rust client crashes on code 41302, which it does not know.
     let old_rust = client.clone().with("x-mq-language", "RUST").with("x-mq-client-version", "5.0.0");
     assert_eq!(code(&old_rust.send(message("t", "")).await.status), 40_000);
 
-    // Whose time is over is refused; who has no name is refused; who writes nonsense is refused.
-    let late = client.clone().with("grpc-timeout", "0n");
+    // Expired deadlines, invalid producer headers and missing client ids are rejected.
+    let expired = client.clone().with("grpc-timeout", "0n");
     let mut raw = MessagingServiceClient::new(RawConnection::open(&configs[0].client_listen).await);
-    let request = late.request(v2::SendMessageRequest { messages: vec![message("t", "x")] });
-    let answer = raw.send_message(request).await.expect("answered").into_inner();
-    assert_eq!(code(&answer.status), 40_000, "{:?}", answer.status);
-    let odd = client.clone().with("x-mq-producer", "0,1,2,3");
-    assert_eq!(code(&odd.send(message("t", "x")).await.status), 40_000);
-    let far = client.clone().with("x-mq-producer", "9,0,1,1025");
-    assert_eq!(code(&far.send(message("t", "x")).await.status), 42_900);
-    let mut nameless = client.clone();
-    nameless.id = String::new();
-    assert_eq!(code(&nameless.send(message("t", "x")).await.status), 40_017);
-    assert_eq!(code(&nameless.route("t").await.status), 40_017);
+    let request = expired.request(v2::SendMessageRequest { messages: vec![message("t", "x")] });
+    let response = raw.send_message(request).await.expect("a response").into_inner();
+    assert_eq!(code(&response.status), 40_000, "{:?}", response.status);
+    let malformed = client.clone().with("x-mq-producer", "0,1,2,3");
+    assert_eq!(code(&malformed.send(message("t", "x")).await.status), 40_000);
+    let out_of_window = client.clone().with("x-mq-producer", "9,0,1,1025");
+    assert_eq!(code(&out_of_window.send(message("t", "x")).await.status), 42_900);
+    let mut anonymous = client.clone();
+    anonymous.id = String::new();
+    assert_eq!(code(&anonymous.send(message("t", "x")).await.status), 40_017);
+    assert_eq!(code(&anonymous.route("t").await.status), 40_017);
 
-    // Exactly the limits, with the largest properties; and nothing else was stored by all the calls above.
+    // A message exactly at the limits is accepted. Offset 0 shows that the requests above stored nothing.
     let mut largest = message("t", vec![7; 4 << 20]);
     largest.user_properties = [("k".into(), "v".repeat((16 << 10) - 1))].into();
     for queue in 0..4 {
         let offset = client.store(largest.clone()).await;
-        assert_eq!(offset, 0, "the {queue}th good message is the first of its queue");
+        assert_eq!(offset, 0, "valid message {queue} must be the first in its queue");
         system(&mut largest).message_id.push('1');
     }
     crate::support::stop(brokers).await;
 }
 
-/// Checks 40, 56, 57, 59
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_receives_acks_and_changes_have_their_codes() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn invalid_receives_acks_and_duration_changes_are_rejected() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     client.store(message("t", "x")).await;
 
     type Change = fn(&mut v2::ReceiveMessageRequest);
@@ -126,127 +126,128 @@ async fn bad_receives_acks_and_changes_have_their_codes() {
             r.message_queue = Some(v2::MessageQueue { topic: resource("%RETRY%h"), ..Default::default() });
         }),
         ("negative batch", 40_000, |r| r.batch_size = -1),
-        ("SQL that is no condition", 40_010, |r| {
+        ("incomplete SQL expression", 40_010, |r| {
             r.filter_expression = Some(v2::FilterExpression { r#type: 2, expression: "price >".into() });
         }),
-        ("tags that name nothing", 40_010, |r| {
+        ("empty tag expression", 40_010, |r| {
             r.filter_expression = Some(v2::FilterExpression { r#type: 1, expression: "||".into() });
         }),
         ("negative poll", 40_018, |r| {
             r.long_polling_timeout = Some(prost_types::Duration { seconds: -1, nanos: 0 })
         }),
     ];
-    for (what, expected, change) in table {
+    for (case, expected, change) in table {
         let mut bad = receive("g", "t", 300);
         change(&mut bad);
         let (got, messages) = client.receive(bad).await;
-        assert_eq!((got, messages.len()), (*expected, 0), "{what}");
+        assert_eq!((got, messages.len()), (*expected, 0), "{case}");
     }
-    for (what, invisible) in
+    for (case, invisible) in
         [("5 s", seconds(5)), ("13 h", seconds(46_800)), ("0", seconds(0)), ("-1 s", seconds(-1))]
     {
         let mut bad = receive("g", "t", 300);
         bad.invisible_duration = invisible;
-        assert_eq!(client.receive(bad).await.0, 40_011, "{what}");
+        assert_eq!(client.receive(bad).await.0, 40_011, "{case}");
     }
 
     let (_, got) = client.receive(receive("g", "t", 1_000)).await;
     let mut foreign = got[0].clone();
     for text in ["", "x", "0 1 2 3 broker-a 4 5 6", &"A".repeat(600)] {
         foreign.system_properties.get_or_insert_default().receipt_handle = Some(text.to_owned());
-        let answer = client.ack("g", &foreign).await;
-        assert_eq!((code(&answer.status), code(&answer.entries[0].status)), (40_013, 40_013), "{text:?}");
+        let response = client.ack("g", &foreign).await;
+        assert_eq!((code(&response.status), code(&response.entries[0].status)), (40_013, 40_013), "{text:?}");
     }
     let good = handle(&got[0]);
     assert_eq!(code(&client.change("g", &got[0], &good, 46_800).await.status), 40_011);
     assert_eq!(code(&client.change("g", &got[0], &good, -1).await.status), 40_011);
     assert_eq!(code(&client.change("g", &got[0], "x", 30).await.status), 40_013);
 
-    // One good and one bad: both have their own code, the top says so.
+    // With one valid and one invalid handle, each entry has its own code and the status is MULTIPLE_RESULTS.
     let entry = |handle: &str| v2::AckMessageEntry { receipt_handle: handle.into(), ..Default::default() };
     let request = v2::AckMessageRequest {
         group: resource("g"),
         topic: resource("t"),
         entries: vec![entry(&good), entry("x")],
     };
-    let answer =
-        client.stub.clone().ack_message(client.request(request)).await.expect("answered").into_inner();
-    let codes: Vec<_> = answer.entries.iter().map(|entry| code(&entry.status)).collect();
-    assert_eq!((code(&answer.status), codes), (30_000, vec![OK, 40_013]));
+    let response =
+        client.stub.clone().ack_message(client.request(request)).await.expect("a response").into_inner();
+    let codes: Vec<_> = response.entries.iter().map(|entry| code(&entry.status)).collect();
+    assert_eq!((code(&response.status), codes), (30_000, vec![OK, 40_013]));
     crate::support::stop(brokers).await;
 }
 
-/// Checks 21, 23, 73
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_are_not_offered_say_so_and_the_connection_stays() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn unsupported_and_empty_requests_leave_the_connection_usable() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let mut stub = client.stub.clone();
     let lite = stub.sync_lite_subscription(client.request(v2::SyncLiteSubscriptionRequest::default())).await;
-    assert_eq!(code(&lite.expect("answered").into_inner().status), 50_100);
+    assert_eq!(code(&lite.expect("a response").into_inner().status), 50_100);
     let assignment = stub.query_assignment(client.request(v2::QueryAssignmentRequest::default())).await;
-    assert_eq!(code(&assignment.expect("answered").into_inner().status), 40_002);
-    let pull = stub.pull_message(client.request(v2::PullMessageRequest::default())).await.expect("answered");
+    assert_eq!(code(&assignment.expect("a response").into_inner().status), 40_002);
+    let pull =
+        stub.pull_message(client.request(v2::PullMessageRequest::default())).await.expect("a response");
     let first = pull.into_inner().message().await.expect("a stream").expect("a status");
     let Some(v2::pull_message_response::Content::Status(status)) = first.content else { panic!("{first:?}") };
     assert_eq!(status.code, 40_003);
 
-    // Soft state is never needed.
+    // Heartbeats and termination notices only update soft state, so empty ones succeed.
     let heartbeat = stub.heartbeat(client.request(v2::HeartbeatRequest::default())).await;
-    assert_eq!(code(&heartbeat.expect("answered").into_inner().status), OK);
-    let goodbye =
+    assert_eq!(code(&heartbeat.expect("a response").into_inner().status), OK);
+    let termination =
         stub.notify_client_termination(client.request(v2::NotifyClientTerminationRequest::default())).await;
-    assert_eq!(code(&goodbye.expect("answered").into_inner().status), OK);
+    assert_eq!(code(&termination.expect("a response").into_inner().status), OK);
     client.store(message("t", "x")).await;
     crate::support::stop(brokers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn foreign_bytes_close_their_connection_only() {
-    let _turn = crate::support::turn().await;
+async fn non_grpc_bytes_close_only_their_connection() {
+    let _permit = crate::support::test_permit().await;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = cluster(folder.path(), 1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 1);
     let brokers = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for port in [&configs[0].client_listen, &configs[0].api_listen] {
         for bytes in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xFF; 64], &[0, 0, 0, 4, 1, 2, 3, 4]] {
             let mut stream = tokio::net::TcpStream::connect(port).await.expect("listens");
             stream.write_all(bytes).await.expect("written");
-            let mut answer = Vec::new();
-            let closed = tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut answer)).await;
-            // Three bytes of noise may still be the begin of something: those wait for their end.
+            let mut response = Vec::new();
+            let closed =
+                tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut response)).await;
+            // Input shorter than the 24-byte HTTP/2 preface may stay open, waiting for the rest.
             assert!(closed.is_ok() || bytes.len() < 24, "{bytes:?} is still open");
         }
     }
-    Client::of(&configs[0]).store(message("t", "x")).await;
+    Client::for_node(&configs[0]).store(message("t", "x")).await;
     crate::support::stop(brokers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ports_in_use_and_locked_folders_are_named() {
-    let (kept, configs, brokers) = crate::support::started(1).await;
-    let again = || {
+async fn startup_reports_locked_directory_used_port_and_identity_mismatch() {
+    let (env, configs, brokers) = crate::support::started(1).await;
+    let start_again = || {
         mq_broker::Broker::start(
             configs[0].clone(),
             crate::support::deps(),
             mq_runtime::shutdown::Shutdown::new(),
         )
     };
-    let error = again().await.expect_err("the kept.folder is locked");
+    let error = start_again().await.expect_err("the directory is locked");
     assert!(error.to_string().contains(&configs[0].data.display().to_string()), "{error}");
     assert_eq!(error.exit().code(), 2);
 
     let mut elsewhere = configs[0].clone();
-    elsewhere.data = kept.folder.path().join("elsewhere");
+    elsewhere.data = env.dir.path().join("elsewhere");
     let start =
         mq_broker::Broker::start(elsewhere, crate::support::deps(), mq_runtime::shutdown::Shutdown::new());
     let error = start.await.expect_err("the port is taken").to_string();
     assert!(error.contains("client_listen") && error.contains(&configs[0].client_listen), "{error}");
     crate::support::stop(brokers).await;
 
-    // The same kept.folder for another group, another cluster, another node: identity.
+    // Reusing the directory with another cluster or node name is an identity mismatch.
     for change in [(|c| c.cluster = "other".into()) as fn(&mut mq_broker::Config), |c| {
         c.node = "b9".into();
         c.broker.group[0].members[0].node = "b9".into();
@@ -254,27 +255,28 @@ async fn ports_in_use_and_locked_folders_are_named() {
         let mut other = configs[0].clone();
         change(&mut other);
         let shutdown = mq_runtime::shutdown::Shutdown::new();
-        let (exit, text) = match mq_broker::Broker::start(other, crate::support::deps(), shutdown.clone())
-            .await
-        {
-            Err(error) => (error.exit(), error.to_string()),
-            Ok(broker) => {
-                let stops = tokio::time::timeout(Duration::from_secs(10), shutdown.token().cancelled()).await;
-                stops.expect("it stops by itself");
-                broker.stop().await;
-                (shutdown.exit(), shutdown.failure().map(|failure| failure.reason).unwrap_or_default())
-            }
-        };
+        let (exit, text) =
+            match mq_broker::Broker::start(other, crate::support::deps(), shutdown.clone()).await {
+                Err(error) => (error.exit(), error.to_string()),
+                Ok(broker) => {
+                    let stopped =
+                        tokio::time::timeout(Duration::from_secs(10), shutdown.token().cancelled()).await;
+                    stopped.expect("the broker shuts itself down");
+                    broker.stop().await;
+                    (shutdown.exit(), shutdown.failure().map(|failure| failure.reason).unwrap_or_default())
+                }
+            };
         assert_eq!(exit.code(), 72, "{text}");
     }
 }
 
-/// Two bytes on the wire are hundreds in memory: what repeats a field without end is refused while it comes in.
+/// Two bytes on the wire can decode to hundreds in memory, so a request with too many repeated fields is
+/// rejected while it is being read.
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_of_very_many_parts_are_refused_before_they_are_decoded() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn requests_with_too_many_entries_are_rejected_before_decoding() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let mut stub = client.stub.clone();
     let acks = |count| v2::AckMessageRequest {
         group: resource("g"),
@@ -282,19 +284,19 @@ async fn requests_of_very_many_parts_are_refused_before_they_are_decoded() {
         entries: vec![v2::AckMessageEntry::default(); count],
     };
     let sends = |count| v2::SendMessageRequest { messages: vec![message("t", "x"); count] };
-    let refused = stub.ack_message(client.request(acks(300_000))).await.expect_err("refused");
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
-    let refused = stub.send_message(client.request(sends(10_000))).await.expect_err("refused");
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
-    // Fewer are told the limit of the call, which is certain, not "busy".
-    let answer = stub.ack_message(client.request(acks(2_000))).await.expect("answered").into_inner();
-    assert_eq!(code(&answer.status), 40_000, "{:?}", answer.status);
-    let answer = stub.send_message(client.request(sends(2_000))).await.expect("answered").into_inner();
-    assert_eq!(code(&answer.status), 40_000, "{:?}", answer.status);
+    let rejected = stub.ack_message(client.request(acks(300_000))).await.expect_err("rejected");
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{rejected}");
+    let rejected = stub.send_message(client.request(sends(10_000))).await.expect_err("rejected");
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{rejected}");
+    // Smaller oversized batches get a permanent error, not a retryable "busy".
+    let response = stub.ack_message(client.request(acks(2_000))).await.expect("a response").into_inner();
+    assert_eq!(code(&response.status), 40_000, "{:?}", response.status);
+    let response = stub.send_message(client.request(sends(2_000))).await.expect("a response").into_inner();
+    assert_eq!(code(&response.status), 40_000, "{:?}", response.status);
     let lite = v2::AckMessageEntry { lite_topic: Some("l".into()), ..Default::default() };
     let lite = v2::AckMessageRequest { entries: vec![lite], ..acks(0) };
-    let answer = stub.ack_message(client.request(lite)).await.expect("answered").into_inner();
-    assert_eq!(code(&answer.status), 50_100, "{:?}", answer.status);
+    let response = stub.ack_message(client.request(lite)).await.expect("a response").into_inner();
+    assert_eq!(code(&response.status), 50_100, "{:?}", response.status);
     client.store(message("t", "the node is well")).await;
     crate::support::stop(brokers).await;
 }

@@ -1,4 +1,4 @@
-//! Delayed messages: when they are shown, that they survive, and that they can be taken back.
+//! Delayed messages: delivery time, durability and recall.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use mq_runtime::clock::SystemClock;
 use mq_runtime::shutdown::Shutdown;
 
 use crate::support::{
-    Client, OK, admin, cluster, code, deps, dev, join, leader, message, put_group, put_topic, receive,
-    resource, start, until,
+    Client, OK, admin, cluster, code, deps, dev_config, join, leader, message, put_group, put_topic, receive,
+    resource, start, wait_until,
 };
 
 pub fn now_ms() -> i64 {
     i64::try_from(SystemClock::wall_now_ms()).expect("before the year 292 million")
 }
 
-/// A message that is due at that time, Unix ms.
+/// Returns a delayed message with the given due time (Unix ms).
 pub fn delayed(topic: &str, due: i64) -> v2::Message {
     let mut message = message(topic, "delayed");
     let system = message.system_properties.get_or_insert_default();
@@ -32,21 +32,24 @@ pub fn id(message: &v2::Message) -> String {
     message.system_properties.clone().unwrap_or_default().message_id
 }
 
-/// What the topic's queues hold, by message id: (due, store time) of each place.
-pub async fn shown(config: &Config, topic: &str) -> BTreeMap<String, Vec<(i64, i64)>> {
+/// Returns the (due time, store time) of every entry in the topic's queues, by message id.
+pub async fn visible_entries(config: &Config, topic: &str) -> BTreeMap<String, Vec<(i64, i64)>> {
     let mut all: BTreeMap<String, Vec<(i64, i64)>> = BTreeMap::new();
     for queue in 0..4 {
         let mut from = 0;
         loop {
             let request = ReadQueueRequest { topic: topic.into(), queue, from, ..Default::default() };
-            let answer = admin(config).read_queue(request).await.expect("answered").into_inner();
-            assert_eq!(answer.result.map(|result| result.code), Some(OK));
-            let Some(last) = answer.records.last() else { break };
+            let response = admin(config).read_queue(request).await.expect("a response").into_inner();
+            assert_eq!(response.result.map(|result| result.code), Some(OK));
+            let Some(last) = response.records.last() else { break };
             from = last.offset + 1;
-            for record in answer.records {
+            for record in response.records {
                 let due = record.properties["TIMER_DELIVER_MS"].parse().expect("a time");
                 let stored = i64::try_from(record.store_time).expect("a time");
-                assert!(record.record_offset <= record.log_offset, "the record lies where it was sent");
+                assert!(
+                    record.record_offset <= record.log_offset,
+                    "the record must not come after its pointer"
+                );
                 all.entry(record.message_id).or_default().push((due, stored));
             }
         }
@@ -56,35 +59,34 @@ pub async fn shown(config: &Config, topic: &str) -> BTreeMap<String, Vec<(i64, i
 
 pub async fn recall(client: &Client, topic: &str, handle: &str) -> v2::RecallMessageResponse {
     let request = v2::RecallMessageRequest { topic: resource(topic), recall_handle: handle.to_owned() };
-    client.stub.clone().recall_message(client.request(request)).await.expect("answered").into_inner()
+    client.stub.clone().recall_message(client.request(request)).await.expect("a response").into_inner()
 }
 
-/// Sends to the delay topic and expects OK; the recall handle.
+/// Sends a delayed message, asserts success and returns its recall handle.
 pub async fn store(client: &Client, message: v2::Message) -> String {
-    let answer = client.send(message).await;
-    assert_eq!(code(&answer.status), OK, "{:?}", answer.status);
-    answer.entries[0].recall_handle.clone()
+    let response = client.send(message).await;
+    assert_eq!(code(&response.status), OK, "{:?}", response.status);
+    response.entries[0].recall_handle.clone()
 }
 
-/// RB-83, check 62
 #[tokio::test(flavor = "multi_thread")]
-async fn delayed_messages_are_shown_neither_early_nor_more_than_a_second_late() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn delayed_messages_become_visible_within_a_second_after_due_time() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Delay).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
-    let began = now_ms() + 3_000;
+    let client = Client::for_node(&config);
+    let first_due = now_ms() + 3_000;
     for after in [0, 1, 500, 999, 1_000] {
-        let sent = (0..200).map(|_| delayed("t", began + after)).collect();
+        let sent = (0..200).map(|_| delayed("t", first_due + after)).collect();
         assert_eq!(client.send_all(sent).await.into_inner().entries.len(), 200);
     }
-    assert!(shown(&config, "t").await.is_empty(), "nothing is shown before its time");
-    until("all are shown", async || shown(&config, "t").await.len() == 1_000).await;
-    for (due, stored) in shown(&config, "t").await.into_values().flatten() {
-        assert!((0..=1_000).contains(&(stored - due)), "due at {due}, shown at {stored}");
+    assert!(visible_entries(&config, "t").await.is_empty(), "nothing is visible before its due time");
+    wait_until("all messages are visible", async || visible_entries(&config, "t").await.len() == 1_000).await;
+    for (due, stored) in visible_entries(&config, "t").await.into_values().flatten() {
+        assert!((0..=1_000).contains(&(stored - due)), "due at {due}, visible at {stored}");
     }
     let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages.is_empty()), (OK, false));
@@ -94,133 +96,141 @@ async fn delayed_messages_are_shown_neither_early_nor_more_than_a_second_late() 
     crate::support::stop(brokers).await;
 }
 
-/// RB-84, RB-85 (scaled: 400 within 4 s), check 62: the leader is killed in the middle, then all are.
+/// Scaled down to 400 messages due over 4 s. Kills the leader midway, then all nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn delayed_messages_survive_the_leader_and_all_nodes_and_each_is_shown_once() {
-    let _turn = crate::support::turn().await;
-    kills_while_messages_wait(8, 500, 50).await;
+async fn delayed_messages_survive_crashes_and_become_visible_once() {
+    let _permit = crate::support::test_permit().await;
+    check_crashes_with_pending_messages(8, 500, 50).await;
 }
 
-/// RB-84, RB-85 in full: 10,000 over 60 s.
+/// Full scale: 10,000 messages due over 60 s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes more than a minute; part of `make long`"]
-async fn ten_thousand_delayed_messages_survive_the_leader_and_all_nodes() {
-    kills_while_messages_wait(200, 300, 50).await;
+async fn ten_thousand_delayed_messages_survive_crashes() {
+    check_crashes_with_pending_messages(200, 300, 50).await;
 }
 
-/// So many parts of so many messages each, a part every `every_ms`.
-async fn kills_while_messages_wait(parts: i64, every_ms: i64, each: i64) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = cluster(folder.path(), 3);
+/// Schedules `batches` batches of `batch_size` messages, one batch due every `every_ms`, and kills brokers
+/// while they are pending.
+async fn check_crashes_with_pending_messages(batches: i64, every_ms: i64, batch_size: i64) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 3);
     let mut brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Delay).await;
-    let client = Client::of(&configs[leader(&brokers).expect("a leader")]);
-    let began = now_ms() + 1_000 + parts * 20;
+    let client = Client::for_node(&configs[leader(&brokers).expect("a leader")]);
+    let first_due = now_ms() + 1_000 + batches * 20;
     let mut due_at = BTreeMap::new();
-    for part in 0..parts {
-        let due = |n: i64| began + part * every_ms + n * every_ms / each;
-        let sent: Vec<_> = (0..each).map(|n| delayed("t", due(n))).collect();
-        due_at.extend(sent.iter().map(id).zip((0..each).map(due)));
-        let answer = client.send_all(sent).await.into_inner();
-        assert_eq!(code(&answer.status), OK, "{:?}", answer.status);
+    for batch in 0..batches {
+        let due = |n: i64| first_due + batch * every_ms + n * every_ms / batch_size;
+        let sent: Vec<_> = (0..batch_size).map(|n| delayed("t", due(n))).collect();
+        due_at.extend(sent.iter().map(id).zip((0..batch_size).map(due)));
+        let response = client.send_all(sent).await.into_inner();
+        assert_eq!(code(&response.status), OK, "{:?}", response.status);
     }
-    until("some are shown", async || {
-        let place = leader(&brokers).unwrap_or_default();
-        shown(&configs[place], "t").await.len() > usize::try_from(each).expect("small")
+    wait_until("some messages are visible", async || {
+        let index = leader(&brokers).unwrap_or_default();
+        visible_entries(&configs[index], "t").await.len() > usize::try_from(batch_size).expect("in range")
     })
     .await;
     let dead = leader(&brokers).expect("a leader");
     brokers.remove(dead).kill().await;
-    until("another leads", async || leader(&brokers).is_some()).await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     for broker in brokers {
         broker.kill().await;
     }
-    // Some become due while nobody is there.
+    // Some messages become due while all nodes are down.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let brokers = join(&configs).await;
-    let left = u64::try_from(began + parts * every_ms - now_ms()).unwrap_or(0);
-    tokio::time::sleep(Duration::from_millis(left)).await;
-    until("all are shown", async || match leader(&brokers) {
-        Some(place) => shown(&configs[place], "t").await.len() == due_at.len(),
+    let remaining_ms = u64::try_from(first_due + batches * every_ms - now_ms()).unwrap_or(0);
+    tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
+    wait_until("all messages are visible", async || match leader(&brokers) {
+        Some(index) => visible_entries(&configs[index], "t").await.len() == due_at.len(),
         None => false,
     })
     .await;
-    let place = leader(&brokers).expect("a leader");
-    for (id, places) in shown(&configs[place], "t").await {
-        let [(due, stored)] = places[..] else { panic!("{id} is shown {} times", places.len()) };
+    let index = leader(&brokers).expect("a leader");
+    for (id, entries) in visible_entries(&configs[index], "t").await {
+        let [(due, stored)] = entries[..] else { panic!("{id} is visible {} times", entries.len()) };
         assert_eq!(due_at.get(&id), Some(&due));
-        assert!(stored >= due, "{id}: due at {due}, shown at {stored}");
+        assert!(stored >= due, "{id}: due at {due}, visible at {stored}");
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-88 (scaled: 100 in one second), checks 63, 64: taken back through a node that does not lead.
+/// Recalls, through a follower, one of 1,000 messages with the same due time.
 #[tokio::test(flavor = "multi_thread")]
-async fn recalled_message_is_never_shown_and_the_others_of_its_second_are() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn recall_removes_only_the_recalled_message() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Delay).await;
-    let place = leader(&brokers).expect("a leader");
-    let client = Client::of(&configs[place]);
-    let follower = Client { id: client.id.clone(), ..Client::of(&configs[(place + 1) % 3]) };
+    let index = leader(&brokers).expect("a leader");
+    let client = Client::for_node(&configs[index]);
+    let follower = Client { id: client.id.clone(), ..Client::for_node(&configs[(index + 1) % 3]) };
     let due = now_ms() + 3_000;
     let sent: Vec<_> = (0..1_000).map(|_| delayed("t", due)).collect();
-    let taken = id(&sent[50]);
-    let repeated = sent[50].clone();
-    let answer = client.send_all(sent).await.into_inner();
-    let handle = answer.entries[50].recall_handle.clone();
-    // P15: the answer to a repeat is the first one's.
-    assert_eq!(store(&follower, repeated).await, handle);
+    let recalled_id = id(&sent[50]);
+    let duplicate = sent[50].clone();
+    let response = client.send_all(sent).await.into_inner();
+    let handle = response.entries[50].recall_handle.clone();
+    // A duplicate send returns the original recall handle.
+    assert_eq!(store(&follower, duplicate).await, handle);
     for _ in 0..2 {
         let recalled = recall(&follower, "t", &handle).await;
-        assert_eq!((code(&recalled.status), &recalled.message_id), (OK, &taken), "{:?}", recalled.status);
+        assert_eq!(
+            (code(&recalled.status), &recalled.message_id),
+            (OK, &recalled_id),
+            "{:?}",
+            recalled.status
+        );
     }
-    let own = client.send(delayed("t", now_ms() - 10_000)).await;
-    assert!(own.entries[0].offset >= 0, "RB-87: a past time is now");
-    let late = recall(&client, "t", &own.entries[0].recall_handle).await;
+    let past_due = client.send(delayed("t", now_ms() - 10_000)).await;
+    assert!(past_due.entries[0].offset >= 0, "a past due time means immediate delivery");
+    let late = recall(&client, "t", &past_due.entries[0].recall_handle).await;
     assert_eq!(code(&late.status), v2::Code::NotFound as i32, "{:?}", late.status);
     let broken = recall(&client, "t", "broken").await;
     assert_eq!(code(&broken.status), v2::Code::BadRequest as i32, "{:?}", broken.status);
-    until("the others are shown", async || shown(&configs[place], "t").await.len() >= 1_000).await;
+    wait_until("the other messages are visible", async || {
+        visible_entries(&configs[index], "t").await.len() >= 1_000
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let shown = shown(&configs[place], "t").await;
-    assert!(shown.len() == 1_000 && !shown.contains_key(&taken));
+    let visible = visible_entries(&configs[index], "t").await;
+    assert!(visible.len() == 1_000 && !visible.contains_key(&recalled_id));
     crate::support::stop(brokers).await;
 }
 
-/// D13: what waits goes with its topic, not when it would have been due.
+/// Pending messages are deleted with their topic, not at their due time.
 #[tokio::test(flavor = "multi_thread")]
-async fn delayed_messages_go_with_their_topic() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn delayed_messages_are_deleted_with_their_topic() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Delay).await;
     put_topic(&config, "gone", v2::MessageType::Delay).await;
-    let (client, hour) = (Client::of(&config), now_ms() + 3_600_000);
+    let (client, hour) = (Client::for_node(&config), now_ms() + 3_600_000);
     for topic in ["gone", "t", "gone", "gone"] {
         client.send_all((0..100).map(|_| delayed(topic, hour)).collect()).await;
     }
-    let group = brokers[0].groups().only().expect("one").clone();
-    let waiting = || group.open().map_or(0, |open| open.view.waiting()[0]);
-    assert_eq!(waiting(), 400);
+    let group = brokers[0].groups().only().expect("one group").clone();
+    let pending = || group.open().map_or(0, |open| open.view.pending()[0]);
+    assert_eq!(pending(), 400);
     let request = DeleteTopicRequest { name: "gone".into(), ..Default::default() };
-    assert_eq!(admin(&config).delete_topic(request).await.expect("answered").into_inner().code, OK);
+    assert_eq!(admin(&config).delete_topic(request).await.expect("a response").into_inner().code, OK);
     put_topic(&config, "gone", v2::MessageType::Delay).await;
     store(&client, delayed("gone", hour)).await;
-    until("the deleted topic's messages are gone", async || waiting() == 101).await;
+    wait_until("the deleted topic's messages are gone", async || pending() == 101).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(waiting(), 101, "those of the other topic, and of the next life of the name, stay");
+    assert_eq!(pending(), 101, "messages of the other topic and of the new incarnation remain");
     crate::support::stop(brokers).await;
 }
 
-/// RB-86, RB-87, RB-105, checks 29, 30
 #[tokio::test(flavor = "multi_thread")]
-async fn types_and_delivery_times_are_checked_with_the_right_codes() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn message_types_and_due_times_are_validated() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let broker = Broker::start(config.clone(), deps(), Shutdown::new()).await.expect("starts");
-    until("ready", async || broker.readiness()().ready).await;
+    wait_until("ready", async || broker.readiness()().ready).await;
     for (name, kind) in [
         ("normal", v2::MessageType::Normal),
         ("fifo", v2::MessageType::Fifo),
@@ -229,7 +239,7 @@ async fn types_and_delivery_times_are_checked_with_the_right_codes() {
     ] {
         put_topic(&config, name, kind).await;
     }
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let day = 86_400_000;
     let conflict = v2::Code::MessagePropertyConflictWithType as i32;
     let illegal = v2::Code::IllegalDeliveryTime as i32;
@@ -255,18 +265,19 @@ async fn types_and_delivery_times_are_checked_with_the_right_codes() {
         (far, illegal),
         (delayed("delay", -62_135_596_800_000), OK),
     ] {
-        let answer = client.send(sent.clone()).await;
-        assert_eq!(code(&answer.status), expected, "{sent:?}: {:?}", answer.status);
+        let response = client.send(sent.clone()).await;
+        assert_eq!(code(&response.status), expected, "{sent:?}: {:?}", response.status);
     }
     broker.stop().await;
 }
 
-/// D13, P8: what waits longer than the log is kept, is kept, but not the file it was sent into; and it goes with its pointer.
+/// A message delayed beyond the retention period survives without pinning its original segment, and is purged
+/// together with its pointer.
 #[tokio::test(flavor = "multi_thread")]
 async fn delay_longer_than_the_retention_keeps_its_message() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     config.log.segment_size = 64 << 10;
     config.log.frame_limit = 32 << 10;
     config.limits.body_bytes_max = 16 << 10;
@@ -277,24 +288,25 @@ async fn delay_longer_than_the_retention_keeps_its_message() {
     put_topic(&config, "t", v2::MessageType::Delay).await;
     put_topic(&config, "n", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let due = now_ms() + 5_000;
     store(&client, delayed("t", due)).await;
-    let group = brokers[0].groups().only().expect("one").clone();
-    let given_up = || group.open().map_or(0, |open| open.view.floor().offset.0);
-    let mut gone_before = 0;
+    let group = brokers[0].groups().only().expect("one group").clone();
+    let purged_offset = || group.open().map_or(0, |open| open.view.floor().offset.0);
+    let mut purged_before_due = 0;
     while now_ms() < due {
         client.store(message("n", vec![7; 8 << 10])).await;
-        gone_before = given_up();
+        purged_before_due = purged_offset();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(gone_before > 0, "one message keeps no file");
-    until("it is shown", async || !shown(&config, "t").await.is_empty()).await;
+    assert!(purged_before_due > 0, "one message must not pin a segment");
+    wait_until("the message is visible", async || !visible_entries(&config, "t").await.is_empty())
+        .await;
     let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages[0].body.as_ref()), (OK, b"delayed".as_slice()));
-    until("all of it is given up at last", async || {
+    wait_until("the message is purged", async || {
         client.store(message("n", vec![7; 8 << 10])).await;
-        given_up() > gone_before && shown(&config, "t").await.is_empty()
+        purged_offset() > purged_before_due && visible_entries(&config, "t").await.is_empty()
     })
     .await;
     crate::support::stop(brokers).await;

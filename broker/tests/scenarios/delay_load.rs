@@ -1,5 +1,5 @@
-//! Many messages that wait, on RocksDB: each is shown in its second, whatever else waits.
-//! In full: `cargo test -p mq-broker --test scenarios -- --ignored --nocapture delay_load`.
+//! Delayed and half messages under load, on RocksDB: a large backlog does not hold up due messages or sends.
+//! Full scale: `cargo test -p mq-broker --test scenarios -- --ignored --nocapture delay_load`.
 
 use std::time::{Duration, Instant};
 
@@ -10,60 +10,61 @@ use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
 
-use crate::delay::{delayed, now_ms, shown};
-use crate::support::{Client, OK, admin, code, deps, dev, message, put_topic, until};
+use crate::delay::{delayed, now_ms, visible_entries};
+use crate::support::{Client, OK, admin, code, deps, dev_config, message, put_topic, wait_until};
 
-/// Messages of one send.
+/// Messages per send.
 const BATCH: usize = 100;
-/// Sends at the same time.
-const AT_ONCE: usize = 8;
+/// Concurrent sends.
+const CONCURRENCY: usize = 8;
 const HOUR: i64 = 3_600_000;
 
 struct Load {
     broker: Broker,
     config: mq_broker::Config,
     client: Client,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 async fn start() -> Load {
     start_with(2_000, 5_000).await
 }
 
-/// Half messages are checked so long after they came, and topics without producers looked at again after a pause.
+/// Starts a broker that first checks half messages after `check_after_ms` and rescans topics without
+/// producers every `check_interval_ms`.
 async fn start_with(check_after_ms: u64, check_interval_ms: u64) -> Load {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     config.limits.transaction_check_after_ms = check_after_ms;
     config.limits.transaction_check_interval_ms = check_interval_ms;
     let deps = Deps { backend: Backend::Rocks, ..deps() };
     let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts");
-    until("ready", async || broker.readiness()().ready).await;
-    let mut client = Client::of(&config);
+    wait_until("ready", async || broker.readiness()().ready).await;
+    let mut client = Client::for_node(&config);
     client.timeout = Duration::from_secs(20);
-    Load { broker, config, client, _folder: folder }
+    Load { broker, config, client, _dir: dir }
 }
 
-/// Stores so many messages, made by their number, and says how many a second that were.
+/// Stores `count` messages built by `make` and returns the rate in messages per second.
 async fn store_all(client: &Client, count: usize, make: impl Fn(usize) -> v2::Message) -> f64 {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let batches = (0..count.div_ceil(BATCH)).map(|batch| {
         let messages: Vec<_> = (batch * BATCH..((batch + 1) * BATCH).min(count)).map(&make).collect();
         async move {
             loop {
-                let answer = client.send_all(messages.clone()).await.into_inner();
-                match code(&answer.status) {
+                let response = client.send_all(messages.clone()).await.into_inner();
+                match code(&response.status) {
                     OK => return,
                     busy if busy == v2::Code::TooManyRequests as i32 => {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
-                    other => panic!("{other}: {:?}", answer.status),
+                    other => panic!("{other}: {:?}", response.status),
                 }
             }
         }
     });
-    stream::iter(batches).buffer_unordered(AT_ONCE).collect::<Vec<()>>().await;
-    count as f64 / began.elapsed().as_secs_f64()
+    stream::iter(batches).buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
+    count as f64 / start_time.elapsed().as_secs_f64()
 }
 
 fn half(topic: &str) -> v2::Message {
@@ -74,52 +75,56 @@ fn half(topic: &str) -> v2::Message {
 
 async fn delete_topic(config: &mq_broker::Config, name: &str) {
     let request = DeleteTopicRequest { name: name.into(), ..Default::default() };
-    let answer = admin(config).delete_topic(request).await.expect("answered").into_inner();
-    assert_eq!(answer.code, OK, "{}", answer.message);
+    let response = admin(config).delete_topic(request).await.expect("a response").into_inner();
+    assert_eq!(response.code, OK, "{}", response.message);
 }
 
-/// `pending` messages wait for an hour; beside them `per_second` become due in each of `seconds`.
-async fn many_wait(pending: usize, per_second: usize, seconds: usize) {
-    let Load { broker, config, client, _folder } = start().await;
+/// Checks delivery latency when `per_second` messages become due for `seconds`, behind a backlog of `pending`
+/// messages due in an hour.
+async fn check_latency_with_backlog(pending: usize, per_second: usize, seconds: usize) {
+    let Load { broker, config, client, _dir } = start().await;
     put_topic(&config, "far", v2::MessageType::Delay).await;
     put_topic(&config, "t", v2::MessageType::Delay).await;
     let hour = now_ms() + HOUR;
     let rate = store_all(&client, pending, |_| delayed("far", hour)).await;
-    println!("{pending} messages that wait stored at {rate:.0} a second");
+    println!("stored {pending} pending messages at {rate:.0}/s");
     let due = per_second * seconds;
-    // All are stored before the first is due, also on a machine that is busy with other things.
+    // Leave enough time to store all messages before the first is due, even on a busy machine.
     let first = now_ms() + 2_000 + (4_000.0 * due as f64 / rate) as i64;
-    let at = |number: usize| first + i64::try_from(number * 1_000 / per_second).expect("small");
+    let at = |number: usize| first + i64::try_from(number * 1_000 / per_second).expect("in range");
     store_all(&client, due, |number| delayed("t", at(number))).await;
     assert!(now_ms() < first, "the machine is too slow to store them before the first is due");
     let wait = u64::try_from(at(due) - now_ms()).expect("ahead") + 500;
     tokio::time::sleep(Duration::from_millis(wait)).await;
-    until("all are shown", async || shown(&config, "t").await.len() == due).await;
-    let mut late: Vec<i64> =
-        shown(&config, "t").await.into_values().flatten().map(|(due, stored)| stored - due).collect();
+    wait_until("all messages are visible", async || visible_entries(&config, "t").await.len() == due).await;
+    let mut late: Vec<i64> = visible_entries(&config, "t")
+        .await
+        .into_values()
+        .flatten()
+        .map(|(due, stored)| stored - due)
+        .collect();
     late.sort_unstable();
-    assert_eq!(late.len(), due, "each once");
+    assert_eq!(late.len(), due, "each exactly once");
     let (first, last) = (late[0], late[due - 1]);
-    println!("{due} shown {first} to {last} ms after their time, half of them within {} ms", late[due / 2]);
+    println!("{due} visible {first} to {last} ms after their due time, median {} ms", late[due / 2]);
     assert!(first >= 0 && last <= 1_000, "{first} to {last} ms");
     broker.stop().await;
 }
 
-/// P8 (scaled: 10,000 wait, 300 a second for 4 s)
+/// Scaled down: a backlog of 10,000, and 300 due per second for 4 s.
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_that_wait_do_not_delay_those_that_are_due() {
-    let _turn = crate::support::turn().await;
-    many_wait(10_000, 300, 4).await;
+async fn small_backlog_does_not_delay_due_messages() {
+    let _permit = crate::support::test_permit().await;
+    check_latency_with_backlog(10_000, 300, 4).await;
 }
 
-/// P8 in full
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; part of `make long`"]
-async fn a_million_that_wait_do_not_delay_those_that_are_due() {
-    many_wait(1_000_000, 2_000, 60).await;
+async fn backlog_of_a_million_does_not_delay_due_messages() {
+    check_latency_with_backlog(1_000_000, 2_000, 60).await;
 }
 
-/// The rate, and the seconds of processor that the process took meanwhile.
+/// Returns the rate and the CPU seconds that the process used while measuring it.
 async fn timed(rate: impl Future<Output = f64>) -> (f64, f64) {
     let used = || {
         let stat = std::fs::read_to_string("/proc/self/stat").expect("Linux");
@@ -132,56 +137,56 @@ async fn timed(rate: impl Future<Output = f64>) -> (f64, f64) {
     (rate, used() - before)
 }
 
-/// Rates of sends alone and beside so many half messages, measured in turn: whatever else the machine does, and however
-/// long the log has become, meets both.
-async fn rates_beside(load: Load, halves: usize, (rounds, sends): (u32, usize)) -> (f64, f64) {
-    let Load { broker, config, client, _folder } = load;
+/// Returns the send rate without and with `half_count` pending half messages. The measurements alternate, so
+/// that machine load and log growth affect both equally.
+async fn compare_send_rates(load: Load, half_count: usize, (rounds, sends): (u32, usize)) -> (f64, f64) {
+    let Load { broker, config, client, _dir } = load;
     put_topic(&config, "n", v2::MessageType::Normal).await;
     let normal = |count| store_all(&client, count, |_| message("n", vec![0; 1_024]));
     normal(sends / 2).await;
-    let waiting = async |count| {
-        let group = broker.groups().only().expect("one").clone();
-        until("they wait, or do not", async || {
-            group.open().is_ok_and(|open| open.view.waiting()[1] == count)
+    let wait_for_pending = async |count| {
+        let group = broker.groups().only().expect("one group").clone();
+        wait_until("the expected number of half messages is pending", async || {
+            group.open().is_ok_and(|open| open.view.wait_for_pending()[1] == count)
         })
         .await;
     };
-    let (mut alone, mut beside) = (0.0, 0.0);
+    let (mut baseline, mut loaded) = (0.0, 0.0);
     for _ in 0..rounds {
         let (rate, cpu) = timed(normal(sends)).await;
-        println!("alone {rate:.0} a second, {cpu:.2} s of processor");
-        alone += rate / f64::from(rounds);
+        println!("baseline: {rate:.0}/s, {cpu:.2} s CPU");
+        baseline += rate / f64::from(rounds);
         put_topic(&config, "half", v2::MessageType::Transaction).await;
-        store_all(&client, halves, |_| half("half")).await;
-        waiting(halves as u64).await;
-        // Their checks are due, and nobody is there to be asked.
+        store_all(&client, half_count, |_| half("half")).await;
+        wait_for_pending(half_count as u64).await;
+        // Wait until the transaction checks are due. No producer is connected to handle them.
         tokio::time::sleep(Duration::from_millis(config.limits.transaction_check_after_ms)).await;
         let (rate, cpu) = timed(normal(sends)).await;
-        println!("beside {rate:.0} a second, {cpu:.2} s of processor");
-        beside += rate / f64::from(rounds);
-        waiting(halves as u64).await;
+        println!("with half messages: {rate:.0}/s, {cpu:.2} s CPU");
+        loaded += rate / f64::from(rounds);
+        wait_for_pending(half_count as u64).await;
         delete_topic(&config, "half").await;
-        waiting(0).await;
+        wait_for_pending(0).await;
     }
     broker.stop().await;
-    (alone, beside)
+    (baseline, loaded)
 }
 
-/// P9 (scaled: 2,000 wait): whose topic is gone is rolled back, though nobody could be asked for it.
+/// Scaled down to 2,000 half messages. They are rolled back although no producer was available for a check.
 #[tokio::test(flavor = "multi_thread")]
-async fn half_messages_wait_beside_sends_and_go_with_their_topic() {
-    let _turn = crate::support::turn().await;
-    rates_beside(start_with(300, 300).await, 2_000, (1, 500)).await;
+async fn pending_half_messages_are_rolled_back_with_their_topic() {
+    let _permit = crate::support::test_permit().await;
+    compare_send_rates(start_with(300, 300).await, 2_000, (1, 500)).await;
 }
 
-/// 100,000 half messages that wait: sends keep four fifths of their rate.
+/// With 100,000 pending half messages, sends keep 80 % of their rate.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures the whole machine: run it alone; part of `make long`"]
-async fn half_messages_that_wait_do_not_slow_other_sends_down() {
-    let (alone, beside) = rates_beside(start().await, 100_000, (3, 50_000)).await;
+async fn pending_half_messages_do_not_slow_down_sends() {
+    let (baseline, loaded) = compare_send_rates(start().await, 100_000, (3, 50_000)).await;
     println!(
-        "{alone:.0} sends a second alone, {beside:.0} beside 100,000 half messages: {:.2}",
-        beside / alone
+        "{baseline:.0} sends/s baseline, {loaded:.0} with 100,000 half messages, ratio {:.2}",
+        loaded / baseline
     );
-    assert!(beside >= 0.8 * alone);
+    assert!(loaded >= 0.8 * baseline);
 }

@@ -1,18 +1,18 @@
-//! One node, topics and groups made at first use: send, receive, ack, change of the invisible time, redelivery.
+//! A single node with auto-created topics and groups: send, receive, ack, invisible-duration changes and
+//! redelivery.
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, OK, attempt, code, dev, handle, message, receive, start};
+use crate::support::{Client, OK, attempt, code, dev_config, handle, message, receive, start};
 use mq_protocol::v2;
 
-/// Checks 25, 41, 55
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_is_sent_received_and_settled() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn message_is_sent_received_and_acked() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
 
     let route = client.route("orders").await;
     assert_eq!(code(&route.status), OK);
@@ -29,16 +29,16 @@ async fn a_message_is_sent_received_and_settled() {
 
     let mut sent = message("orders", "hello");
     sent.user_properties = [("region".to_owned(), "eu = \"x\"".to_owned())].into();
-    let system = sent.system_properties.as_mut().expect("set");
+    let system = sent.system_properties.as_mut().expect("field is set");
     system.tag = Some("a".into());
     system.keys = vec!["k1".into(), "k2".into()];
     assert_eq!(client.store(sent.clone()).await, 0);
 
-    let (code_, messages) = client.receive(receive("g", "orders", 1_000)).await;
-    assert_eq!((code_, messages.len()), (OK, 1));
+    let (status, messages) = client.receive(receive("g", "orders", 1_000)).await;
+    assert_eq!((status, messages.len()), (OK, 1));
     let got = &messages[0];
     let (system, sent_system) =
-        (got.system_properties.clone().expect("set"), sent.system_properties.expect("set"));
+        (got.system_properties.clone().expect("field is set"), sent.system_properties.expect("field is set"));
     assert_eq!(
         (&got.body, &got.user_properties, &got.topic),
         (&sent.body, &sent.user_properties, &sent.topic)
@@ -53,11 +53,11 @@ async fn a_message_is_sent_received_and_settled() {
     assert!(system.store_timestamp.is_some() && system.store_host.starts_with("127.0.0.1:"));
     assert_eq!(system.invisible_duration, Some(prost_types::Duration { seconds: 10, nanos: 0 }));
 
-    // In flight: others of the group get nothing, and the poll really waits.
-    let began = Instant::now();
-    let (code_, messages) = client.receive(receive("g", "orders", 700)).await;
-    assert_eq!((code_, messages.len()), (40_401, 0));
-    let waited = began.elapsed();
+    // While the message is in flight, the group receives nothing and the long poll runs to its timeout.
+    let start_time = Instant::now();
+    let (status, messages) = client.receive(receive("g", "orders", 700)).await;
+    assert_eq!((status, messages.len()), (40_401, 0));
+    let waited = start_time.elapsed();
     assert!((Duration::from_millis(600)..Duration::from_millis(1_600)).contains(&waited), "{waited:?}");
 
     assert_eq!(code(&client.ack("g", got).await.status), OK);
@@ -65,26 +65,25 @@ async fn a_message_is_sent_received_and_settled() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-61, RB-64, checks 42, 56, 58
 #[tokio::test(flavor = "multi_thread")]
-async fn invisible_times_end_and_change() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn invisible_duration_expires_and_can_be_changed() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     client.store(message("t", "x")).await;
     let (_, first) = client.receive(receive("g", "t", 1_000)).await;
     assert_eq!(attempt(&first[0]), 1);
 
-    // A change gives a new handle, ends the old one, and is no attempt.
+    // A change issues a new receipt handle, invalidates the old one and does not count as an attempt.
     let changed = client.change("g", &first[0], &handle(&first[0]), 30).await;
     assert_eq!(code(&changed.status), OK);
     assert!(!changed.receipt_handle.is_empty() && changed.receipt_handle != handle(&first[0]));
-    assert_eq!(code(&client.ack("g", &first[0]).await.status), 40_013, "the replaced handle settles nothing");
+    assert_eq!(code(&client.ack("g", &first[0]).await.status), 40_013, "the replaced handle is invalid");
     assert_eq!(code(&client.change("g", &first[0], &handle(&first[0]), 30).await.status), 40_013);
 
-    // Zero means visible at once; a waiting receive is woken.
+    // A duration of zero makes the message visible immediately and wakes a pending receive.
     let mut waiting = receive("g", "t", 2_500);
     waiting.batch_size = 0;
     let waiting = {
@@ -93,35 +92,34 @@ async fn invisible_times_end_and_change() {
     };
     let change = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        let began = Instant::now();
-        (client.change("g", &first[0], &changed.receipt_handle, 0).await, began)
+        let start_time = Instant::now();
+        (client.change("g", &first[0], &changed.receipt_handle, 0).await, start_time)
     };
-    let ((code_, second), (again, changed_at)) = tokio::join!(waiting, change);
-    assert_eq!((code(&again.status), code_, second.len()), (OK, OK, 1));
+    let ((status, second), (again, changed_at)) = tokio::join!(waiting, change);
+    assert_eq!((code(&again.status), status, second.len()), (OK, OK, 1));
     assert!(changed_at.elapsed() < Duration::from_millis(1_500), "woken after {:?}", changed_at.elapsed());
     assert_eq!(attempt(&second[0]), 2);
 
-    // Not settled: again when the invisible time is over, not before.
+    // An unacked message is redelivered when its invisible duration expires, not before.
     let delivered = Instant::now();
-    let mut patient = client.clone();
-    patient.timeout = Duration::from_secs(18);
-    let (code_, third) = patient.receive(receive("g", "t", 15_000)).await;
-    assert_eq!((code_, attempt(&third[0])), (OK, 3));
+    let mut long_poller = client.clone();
+    long_poller.timeout = Duration::from_secs(18);
+    let (status, third) = long_poller.receive(receive("g", "t", 15_000)).await;
+    assert_eq!((status, attempt(&third[0])), (OK, 3));
     let after = delivered.elapsed();
     assert!((Duration::from_secs(9)..Duration::from_millis(11_500)).contains(&after), "{after:?}");
-    assert_eq!(code(&client.ack("g", &second[0]).await.status), 40_013, "a stale ack settles nothing");
+    assert_eq!(code(&client.ack("g", &second[0]).await.status), 40_013, "a stale ack is rejected");
     assert_eq!(code(&client.ack("g", &third[0]).await.status), OK);
     crate::support::stop(brokers).await;
 }
 
-/// RB-71, check 45
 #[tokio::test(flavor = "multi_thread")]
 async fn tags_filter_and_batches_are_bounded() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for tag in ["a", "b", "c", "a"].iter().cycle().take(40) {
         let mut tagged = message("t", *tag);
         tagged.system_properties.get_or_insert_default().tag = Some((*tag).to_owned());
@@ -129,13 +127,13 @@ async fn tags_filter_and_batches_are_bounded() {
     }
     client.store(message("t", "untagged")).await;
 
-    let mut ask = receive("g", "t", 300);
-    ask.filter_expression =
+    let mut request = receive("g", "t", 300);
+    request.filter_expression =
         Some(v2::FilterExpression { r#type: v2::FilterType::Tag as i32, expression: "a || b".into() });
     let mut bodies = Vec::new();
     loop {
-        let (code_, messages) = client.receive(ask.clone()).await;
-        if code_ == 40_401 {
+        let (status, messages) = client.receive(request.clone()).await;
+        if status == 40_401 {
             break;
         }
         assert!(!messages.is_empty() && messages.len() <= 32);
@@ -148,7 +146,8 @@ async fn tags_filter_and_batches_are_bounded() {
     let expected: Vec<_> = std::iter::repeat_n("a", 20).chain(std::iter::repeat_n("b", 10)).collect();
     assert_eq!(bodies, expected);
 
-    // Skipped for this group, whatever it asks for later; there for another one.
+    // Filtered-out messages stay skipped for this group even if its filter changes. Other groups still get
+    // them.
     assert_eq!(client.receive(receive("g", "t", 300)).await, (40_401, vec![]));
     let mut one = receive("other", "t", 300);
     one.batch_size = 1;

@@ -1,10 +1,10 @@
-//! A stopped node's folder, shown: everything in it is readable, and nothing in it is changed.
+//! Dumping the data directory of a stopped node decodes everything and modifies nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::support::{Client, dev, message, put_topic, receive};
+use crate::support::{Client, dev_config, message, put_topic, receive};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Deps};
 use mq_protocol::v2;
@@ -13,7 +13,7 @@ use mq_store::dump::folder::{DumpError, Folder};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{Backend, FileSystem, LogOffset, OsFileSystem};
 
-fn all(dump: &Folder) -> Result<Vec<Line>, DumpError> {
+fn dump_lines(dump: &Folder) -> Result<Vec<Line>, DumpError> {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     let mut lines = Vec::new();
     dump.run(&fs, &Messages { bodies: true }, &mut |line| {
@@ -32,15 +32,15 @@ fn field(line: &Line, name: &str) -> String {
     }
 }
 
-/// Every file below a folder with its content.
-fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+/// Returns the contents of every file under a directory.
+fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_path_buf()];
-    while let Some(next) = folders.pop() {
-        for entry in std::fs::read_dir(next).expect("a folder") {
+    let mut dirs = vec![dir.to_path_buf()];
+    while let Some(next) = dirs.pop() {
+        for entry in std::fs::read_dir(next).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
                 let bytes = std::fs::read(&path).expect("read");
                 found.insert(path, bytes);
@@ -50,14 +50,17 @@ fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-async fn shown_with(backend: Backend) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn check_dump(backend: Backend) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let deps = Deps { backend, ..crate::support::deps() };
     let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts");
-    crate::support::until("it leads", async || broker.groups().iter().all(|group| group.leads())).await;
+    crate::support::wait_until("the node is the leader", async || {
+        broker.groups().iter().all(|group| group.leads())
+    })
+    .await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for number in 0..20 {
         client.store(message("t", format!("body {number}"))).await;
     }
@@ -68,31 +71,36 @@ async fn shown_with(backend: Backend) {
         groups: Vec::new(),
         wanted: Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX },
     };
-    let running = all(&dump).expect_err("it runs");
+    let running = all(&dump).expect_err("the node is running");
     assert!(matches!(running, DumpError::Running(_)), "{running}");
     broker.stop().await;
 
     let before = content(&config.data);
-    let lines = all(&dump).expect("readable");
-    assert_eq!(content(&config.data), before, "nothing was changed, made or removed");
-    let of = |what: &str| lines.iter().filter(|line| line.what == what).collect::<Vec<_>>();
-    assert!(of("damage").is_empty(), "{:?}", of("damage"));
+    let lines = dump_lines(&dump).expect("readable");
+    assert_eq!(content(&config.data), before, "the dump must not modify the directory");
+    let lines_of = |name: &str| lines.iter().filter(|line| line.what == name).collect::<Vec<_>>();
+    assert!(lines_of("damage").is_empty(), "{:?}", lines_of("damage"));
     assert_eq!(
-        (of("group").len(), of("identity").len(), of("vote").len(), of("checkpoint").len()),
+        (
+            lines_of("group").len(),
+            lines_of("identity").len(),
+            lines_of("vote").len(),
+            lines_of("checkpoint").len()
+        ),
         (1, 1, 1, 1)
     );
-    assert_eq!(field(of("identity")[0], "cluster"), "test");
-    let bodies: Vec<String> = of("item")
+    assert_eq!(field(lines_of("identity")[0], "cluster"), "test");
+    let bodies: Vec<String> = lines_of("item")
         .into_iter()
         .filter(|line| field(line, "kind") == "message")
         .map(|line| field(line, "body"))
         .collect();
     assert_eq!(bodies, (0..20).map(|number| format!("body {number}")).collect::<Vec<_>>());
     for kind in ["topic", "deliver", "ack"] {
-        let found = of("item").into_iter().find(|line| field(line, "kind") == kind);
+        let found = lines_of("item").into_iter().find(|line| field(line, "kind") == kind);
         assert!(!field(found.expect(kind), "command").is_empty(), "{kind} is decoded");
     }
-    let rows = of("row");
+    let rows = lines_of("row");
     let topic = rows.iter().find(|line| field(line, "family") == "topics").expect("the topic");
     assert!(field(topic, "record").contains("name: \"t\""), "{topic:?}");
     let stored: u64 = rows
@@ -102,52 +110,54 @@ async fn shown_with(backend: Backend) {
         .sum();
     assert_eq!(stored, 20);
     assert_eq!(
-        field(of("checkpoint")[0], "applied"),
-        field(of("frame").last().expect("frames"), "term")
+        field(lines_of("checkpoint")[0], "applied"),
+        field(lines_of("frame").last().expect("frames"), "term")
             + "-"
-            + &field(of("frame").last().expect("frames"), "index")
+            + &field(lines_of("frame").last().expect("frames"), "index")
     );
 
-    let offsets: Vec<_> =
-        of("frame").iter().map(|line| field(line, "offset").parse::<u64>().expect("a number")).collect();
-    a_range_of_it(&mut dump, &offsets);
-    with_damage(&mut dump, &offsets);
+    let offsets: Vec<_> = lines_of("frame")
+        .iter()
+        .map(|line| field(line, "offset").parse::<u64>().expect("a number"))
+        .collect();
+    check_range(&mut dump, &offsets);
+    check_corruption(&mut dump, &offsets);
 }
 
-fn a_range_of_it(dump: &mut Folder, some: &[u64]) {
-    dump.wanted = Wanted { frames: true, state: false, from: LogOffset(some[2] + 1), max: 2 };
-    let few = all(dump).expect("readable");
+fn check_range(dump: &mut Folder, offsets: &[u64]) {
+    dump.wanted = Wanted { frames: true, state: false, from: LogOffset(offsets[2] + 1), max: 2 };
+    let lines = dump_lines(dump).expect("readable");
     let frames: Vec<_> =
-        few.iter().filter(|line| line.what == "frame").map(|line| field(line, "offset")).collect();
-    assert_eq!(frames, [some[3].to_string(), some[4].to_string()]);
-    assert!(few.iter().all(|line| line.what != "row"));
+        lines.iter().filter(|line| line.what == "frame").map(|line| field(line, "offset")).collect();
+    assert_eq!(frames, [offsets[3].to_string(), offsets[4].to_string()]);
+    assert!(lines.iter().all(|line| line.what != "row"));
 }
 
-/// Damage is shown with its place, and does not hide the other frames.
-fn with_damage(dump: &mut Folder, some: &[u64]) {
+/// Checks that corruption is reported with its offset and does not hide the other frames.
+fn check_corruption(dump: &mut Folder, offsets: &[u64]) {
     let segment = dump.data.join("broker-a/commitlog/00000000000000000000");
     let mut bytes = std::fs::read(&segment).expect("read");
-    let at = usize::try_from(some[5]).expect("small") + 80;
+    let at = usize::try_from(offsets[5]).expect("in range") + 80;
     bytes[at] ^= 1;
-    let [header, zeroed, next] = [8, 11, 12].map(|frame| usize::try_from(some[frame]).expect("small"));
+    let [header, zeroed, next] = [8, 11, 12].map(|frame| usize::try_from(offsets[frame]).expect("in range"));
     bytes[header + 45] ^= 1;
     bytes[zeroed..next].fill(0);
-    #[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
+    #[expect(clippy::disallowed_methods, reason = "the test corrupts the file outside the file layer")]
     std::fs::write(&segment, bytes).expect("written");
     dump.wanted = Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX };
-    let damaged = all(dump).expect("readable");
-    let problem = damaged.iter().find(|line| line.what == "damage").expect("it is seen");
-    assert_eq!(field(problem, "offset"), some[5].to_string());
+    let lines = dump_lines(dump).expect("readable");
+    let problem = lines.iter().find(|line| line.what == "damage").expect("corruption is reported");
+    assert_eq!(field(problem, "offset"), offsets[5].to_string());
     assert!(field(problem, "problem").contains("body_crc"), "{problem:?}");
-    let count = |what| damaged.iter().filter(|line| line.what == what).count();
-    assert_eq!((count("damage"), count("frame")), (3, some.len() - 3));
+    let count = |name| lines.iter().filter(|line| line.what == name).count();
+    assert_eq!((count("damage"), count("frame")), (3, offsets.len() - 3));
     dump.groups = vec!["nope".into()];
-    assert!(matches!(all(dump), Err(DumpError::Nothing { .. })));
+    assert!(matches!(dump_lines(dump), Err(DumpError::Nothing { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_folder_is_shown_and_not_changed() {
-    let _turn = crate::support::turn().await;
-    shown_with(Backend::Memory).await;
-    shown_with(Backend::Rocks).await;
+async fn dump_reads_a_stopped_node_without_modifying_it() {
+    let _permit = crate::support::test_permit().await;
+    check_dump(Backend::Memory).await;
+    check_dump(Backend::Rocks).await;
 }

@@ -1,5 +1,5 @@
-//! What must hold whoever leads next: members that missed something, topics that were deleted, changes that were just
-//! answered, sends that are repeated.
+//! Guarantees across leader changes: lagging members, deleted topics, just-acknowledged changes and retried
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,17 +12,17 @@ use mq_runtime::shutdown::Shutdown;
 use tokio::time::timeout;
 
 use crate::support::{
-    Client, OK, admin, code, deps, digests, join, lead, leader, message, put_group, put_topic, receive,
-    stored, until,
+    Client, OK, admin, code, deps, digests, join, leader, make_leader, message, put_group, put_topic,
+    receive, stored, wait_until,
 };
 
-/// Messages that a group gets until nothing comes any more; each acked.
+/// Receives and acks messages until none are left, and returns their bodies.
 pub async fn drain(client: &Client, group: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
-        let (answer, messages) = client.receive(receive(group, "t", 500)).await;
+        let (status, messages) = client.receive(receive(group, "t", 500)).await;
         if messages.is_empty() {
-            assert_eq!(answer, 40_401);
+            assert_eq!(status, 40_401);
             return bodies;
         }
         for message in messages {
@@ -32,233 +32,240 @@ pub async fn drain(client: &Client, group: &str) -> Vec<String> {
     }
 }
 
-/// The results of so many calls, one begun each millisecond; the broker dies after 120 ms.
-async fn through_the_death_of<F: Future>(killed: Broker, calls: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let calls = calls.enumerate().map(|(number, call)| async move {
+/// Starts one request per millisecond, kills the broker after 120 ms and returns the results.
+async fn run_while_killing<F: Future>(killed: Broker, requests: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let requests = requests.enumerate().map(|(number, request)| async move {
         tokio::time::sleep(Duration::from_millis(number as u64)).await;
-        call.await
+        request.await
     });
     let kill = async {
         tokio::time::sleep(Duration::from_millis(120)).await;
         killed.kill().await;
     };
-    tokio::join!(futures::future::join_all(calls), kill).0
+    tokio::join!(futures::future::join_all(requests), kill).0
 }
 
-/// RB-2
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_missed_sends_and_starts_first_does_not_lead_without_them() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn lagging_member_is_not_elected_even_if_it_starts_first() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let behind = (leader(&brokers).expect("there is one") + 1) % 3;
-    brokers.remove(behind).kill().await;
-    let others: Vec<usize> = (0..3).filter(|place| *place != behind).collect();
-    until("the two go on", async || leader(&brokers).is_some()).await;
-    let client = Client::of(&configs[others[0]]);
+    let lagging = (leader(&brokers).expect("a leader") + 1) % 3;
+    brokers.remove(lagging).kill().await;
+    let others: Vec<usize> = (0..3).filter(|index| *index != lagging).collect();
+    wait_until("the remaining two have a leader", async || leader(&brokers).is_some()).await;
+    let client = Client::for_node(&configs[others[0]]);
     for number in 0..200 {
         client.store(message("t", format!("{number}"))).await;
     }
     for broker in brokers {
         broker.kill().await;
     }
-    let first = Broker::start(configs[behind].clone(), deps(), Shutdown::new()).await.expect("starts");
+    let first = Broker::start(configs[lagging].clone(), deps(), Shutdown::new()).await.expect("starts");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(!first.groups().iter().any(|group| group.leads()), "alone it is no leader");
-    let brokers = join(&others.iter().map(|place| configs[*place].clone()).collect::<Vec<_>>()).await;
-    assert!(!first.groups().iter().any(|group| group.leads()), "it missed 200 sends");
-    until("it has caught up", async || first.readiness()().ready).await;
-    assert_eq!(stored(&configs[behind], "t").await, 200);
+    assert!(!first.groups().iter().any(|group| group.leads()), "a single member must not lead");
+    let brokers = join(&others.iter().map(|index| configs[*index].clone()).collect::<Vec<_>>()).await;
+    assert!(
+        !first.groups().iter().any(|group| group.leads()),
+        "a member that missed 200 sends must not lead"
+    );
+    wait_until("the member has caught up", async || first.readiness()().ready).await;
+    assert_eq!(stored(&configs[lagging], "t").await, 200);
     for broker in brokers.into_iter().chain([first]) {
         broker.stop().await;
     }
 }
 
-/// RB-9
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_topic_does_not_come_back_through_a_member_that_was_down() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn deleted_topic_does_not_reappear_through_a_member_that_was_down() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for group in ["g", "late"] {
         put_group(&configs[0], group).await;
     }
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     for number in 0..8 {
         client.store(message("t", format!("old {number}"))).await;
     }
-    // In flight: it must not come again in the new life.
+    // These in-flight messages must not be redelivered in the new incarnation.
     let mut two = receive("g", "t", 1_000);
     two.batch_size = 2;
     let (_, held) = client.receive(two).await;
     assert!(!held.is_empty());
-    let down = (leader(&brokers).expect("there is one") + 1) % 3;
+    let down = (leader(&brokers).expect("a leader") + 1) % 3;
     let up = (down + 1) % 3;
     brokers.remove(down).stop().await;
-    until("the two go on", async || leader(&brokers).is_some()).await;
+    wait_until("the remaining two have a leader", async || leader(&brokers).is_some()).await;
     let delete = DeleteTopicRequest { name: "t".into(), ..DeleteTopicRequest::default() };
-    let deleted = admin(&configs[up]).delete_topic(delete).await.expect("answered").into_inner();
+    let deleted = admin(&configs[up]).delete_topic(delete).await.expect("a response").into_inner();
     assert_eq!(deleted.code, OK, "{}", deleted.message);
     put_topic(&configs[up], "t", v2::MessageType::Normal).await;
-    Client::of(&configs[up]).store(message("t", "new")).await;
+    Client::for_node(&configs[up]).store(message("t", "new")).await;
     brokers.insert(down, join(&configs[down..=down]).await.remove(0));
-    lead(&configs, &brokers, down).await;
-    let client = Client::of(&configs[down]);
+    make_leader(&configs, &brokers, down).await;
+    let client = Client::for_node(&configs[down]);
     for group in ["g", "late"] {
         assert_eq!(drain(&client, group).await, ["new"], "group {group}");
     }
-    assert_ne!(code(&client.ack("g", &held[0]).await.status), OK, "of the old life");
+    assert_ne!(code(&client.ack("g", &held[0]).await.status), OK, "belongs to the old incarnation");
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert!(drain(&client, "g").await.is_empty(), "after the invisible time of the old delivery");
+    assert!(drain(&client, "g").await.is_empty(), "after the invisible duration of the old delivery");
     let all = digests(&configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
     crate::support::stop(brokers).await;
 }
 
-/// RB-48
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_was_answered_is_known_to_the_next_leader() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn acknowledged_topic_creation_survives_failover() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     for round in 0..5 {
-        let now = leader(&brokers).expect("there is one");
+        let leader_index = leader(&brokers).expect("a leader");
         let (topic, group) = (format!("t{round}"), format!("g{round}"));
-        put_group(&configs[now], &group).await;
-        put_topic(&configs[now], &topic, v2::MessageType::Normal).await;
-        brokers.remove(now).kill().await;
-        until("another one leads", async || leader(&brokers).is_some()).await;
-        let client = Client::of(&configs[(now + 1) % 3]);
+        put_group(&configs[leader_index], &group).await;
+        put_topic(&configs[leader_index], &topic, v2::MessageType::Normal).await;
+        brokers.remove(leader_index).kill().await;
+        wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+        let client = Client::for_node(&configs[(leader_index + 1) % 3]);
         let route = client.route(&topic).await;
         assert_eq!((code(&route.status), route.message_queues.len()), (OK, 4), "round {round}");
         client.store(message(&topic, "first")).await;
-        let (answer, messages) = client.receive(receive(&group, &topic, 1_000)).await;
-        assert_eq!((answer, messages.len()), (OK, 1), "round {round}");
-        brokers.insert(now, join(&configs[now..=now]).await.remove(0));
-        until("one leads", async || leader(&brokers).is_some()).await;
+        let (status, messages) = client.receive(receive(&group, &topic, 1_000)).await;
+        assert_eq!((status, messages.len()), (OK, 1), "round {round}");
+        brokers.insert(leader_index, join(&configs[leader_index..=leader_index]).await.remove(0));
+        wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
     }
     crate::support::stop(brokers).await;
 }
 
-/// Sends the same message until it is answered OK; the receipt's queue offset and message id.
+/// Retries a send until it succeeds and returns the queue offset and message id.
 async fn send_until_ok(clients: &[Client], message: &v2::Message, at: usize) -> (i64, String) {
-    let began = Instant::now();
+    let start_time = Instant::now();
     for client in clients.iter().cycle().skip(at) {
-        assert!(began.elapsed() < Duration::from_secs(20), "no OK for 20 s");
+        assert!(start_time.elapsed() < Duration::from_secs(20), "no OK for 20 s");
         let request = client.request(v2::SendMessageRequest { messages: vec![message.clone()] });
-        let Ok(answer) = client.stub.clone().send_message(request).await else { continue };
-        let answer = answer.into_inner();
-        if code(&answer.status) == OK {
-            return (answer.entries[0].offset, answer.entries[0].message_id.clone());
+        let Ok(response) = client.stub.clone().send_message(request).await else { continue };
+        let response = response.into_inner();
+        if code(&response.status) == OK {
+            return (response.entries[0].offset, response.entries[0].message_id.clone());
         }
     }
-    unreachable!("it cycles")
+    unreachable!("the iterator is endless")
 }
 
-/// RB-139
 #[tokio::test(flavor = "multi_thread")]
-async fn a_send_repeated_after_a_lost_answer_is_stored_once_across_leaders_and_restarts() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn send_retried_after_a_lost_response_is_stored_once() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    // One client, as an unchanged one is: the same id whatever node it asks.
+    // Like an official client, use the same client id at every node.
     let clients: Vec<Client> =
-        configs.iter().map(|config| Client { id: "one@client".into(), ..Client::of(config) }).collect();
+        configs.iter().map(|config| Client { id: "one@client".into(), ..Client::for_node(config) }).collect();
     let random = Random::seeded(139);
-    let (mut first, mut cut) = (BTreeMap::new(), 0);
-    let asked = Instant::now();
+    let (mut originals, mut lost) = (BTreeMap::new(), 0);
+    let sent_at = Instant::leader_index();
     send_until_ok(&clients, &message("t", "how long a send takes"), 0).await;
-    let mut usual = asked.elapsed();
-    // Sixty, and as many more as it takes until twenty answers were lost.
+    let mut latency = sent_at.elapsed();
+    // Send at least 60 messages, and continue until 20 responses were lost.
     for number in 0..2_000_usize {
-        if number >= 60 && cut >= 20 {
+        if number >= 60 && lost >= 20 {
             break;
         }
         let message = message("t", format!("{number}"));
         if number == 30 {
-            let now = leader(&brokers).expect("there is one");
-            brokers.remove(now).kill().await;
-            brokers.insert(now, join(&configs[now..=now]).await.remove(0));
+            let leader_index = leader(&brokers).expect("a leader");
+            brokers.remove(leader_index).kill().await;
+            brokers.insert(leader_index, join(&configs[leader_index..=leader_index]).await.remove(0));
         }
-        // The answer is lost: the call is given up while it is under way, as when the connection breaks. How long a
-        // call is under way differs by machine, so the patience follows what the last answered call took.
-        let patience = Duration::from_nanos(random.u64() % (2 * usual.as_nanos() as u64).max(1));
-        let asked = Instant::now();
-        match timeout(patience, clients[number % 3].send(message.clone())).await {
-            Ok(_) => usual = asked.elapsed(),
-            Err(_) => cut += 1,
+        // Lose the response by cancelling the request in flight, as a broken connection would. Latency varies
+        // by machine, so the timeout is derived from the last completed request.
+        let limit = Duration::from_nanos(random.u64() % (2 * latency.as_nanos() as u64).max(1));
+        let sent_at = Instant::leader_index();
+        match timeout(limit, clients[number % 3].send(message.clone())).await {
+            Ok(_) => latency = sent_at.elapsed(),
+            Err(_) => lost += 1,
         }
         let receipt = send_until_ok(&clients, &message, number + 1).await;
-        first.insert(number, (message, receipt));
+        originals.insert(number, (message, receipt));
     }
-    assert!(cut >= 20, "of 2,000 calls only {cut} answers were lost");
+    assert!(lost >= 20, "only {lost} of 2,000 responses were lost");
     for broker in brokers {
         broker.kill().await;
     }
     let brokers = join(&configs).await;
-    until("one leads", async || leader(&brokers).is_some()).await;
-    for (number, (message, receipt)) in &first {
+    wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
+    for (number, (message, receipt)) in &originals {
         assert_eq!(send_until_ok(&clients, message, *number).await, *receipt, "message {number}");
     }
-    assert_eq!(stored(&configs[0], "t").await, first.len() as u64 + 1, "each once, and the first");
-    let ids: BTreeSet<&String> = first.values().map(|(_, (_, id))| id).collect();
-    assert_eq!(ids.len(), first.len());
+    assert_eq!(
+        stored(&configs[0], "t").await,
+        originals.len() as u64 + 1,
+        "each message once, plus the latency probe"
+    );
+    let ids: BTreeSet<&String> = originals.values().map(|(_, (_, id))| id).collect();
+    assert_eq!(ids.len(), originals.len());
     crate::support::stop(brokers).await;
 }
 
-async fn sent_and_received(client: &Client, count: usize) -> Vec<v2::Message> {
+async fn send_and_receive(client: &Client, count: usize) -> Vec<v2::Message> {
     let sends = (0..count).map(|number| client.store(message("t", format!("{number}"))));
     futures::future::join_all(sends).await;
     let mut held = Vec::new();
     while held.len() < count {
-        let (answer, messages) = client.receive(receive("g", "t", 1_000)).await;
-        assert_eq!(answer, OK);
+        let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
+        assert_eq!(status, OK);
         held.extend(messages);
     }
     held
 }
 
-/// RB-61: whoever changes an invisible time through a node that survives gets a handle that counts, also when the leader dies
-/// with the change.
+/// A duration change sent through a surviving node returns a valid handle even if the leader dies while
+/// processing it.
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_under_way_when_their_leader_dies_get_their_handles_from_the_next() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn in_flight_duration_changes_survive_leader_failure() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leads = leader(&brokers).expect("there is one");
-    let client = &Client { timeout: Duration::from_secs(8), ..Client::of(&configs[(leads + 1) % 3]) };
-    let changes = sent_and_received(client, 300).await.into_iter().map(|mut message| async move {
+    let leader_index = leader(&brokers).expect("a leader");
+    let client =
+        &Client { timeout: Duration::from_secs(8), ..Client::for_node(&configs[(leader_index + 1) % 3]) };
+    let changes = send_and_receive(client, 300).await.into_iter().map(|mut message| async move {
         let changed = client.change("g", &message, &crate::support::handle(&message), 600).await;
         message.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
         (code(&changed.status), code(&client.ack("g", &message).await.status))
     });
-    let answers = through_the_death_of(brokers.remove(leads), changes).await;
-    let failed: Vec<_> = answers.iter().filter(|answer| **answer != (OK, OK)).collect();
+    let responses = run_while_killing(brokers.remove(leader_index), changes).await;
+    let failed: Vec<_> = responses.iter().filter(|response| **response != (OK, OK)).collect();
     assert!(failed.is_empty(), "{failed:?}");
 
-    // A client that brings its own key may try again itself, at any node.
-    let message = &sent_and_received(client, 1).await[0];
+    // A client that supplies its own idempotency key can retry at any node.
+    let message = &send_and_receive(client, 1).await[0];
     let with_key = async |node: usize, key| {
-        let client = Client::of(&configs[(leads + node) % 3]).with("x-mq-call-key", key);
+        let client = Client::for_node(&configs[(leader_index + node) % 3]).with("x-mq-call-key", key);
         let changed = client.change("g", message, &crate::support::handle(message), 600).await;
         (code(&changed.status), changed.receipt_handle)
     };
     let first = with_key(1, "7").await;
     assert_eq!((first.0, &with_key(2, "7").await), (OK, &first));
-    for (key, refusal) in [("8", 40_013), ("0", 40_000)] {
-        assert_eq!(with_key(1, key).await, (refusal, crate::support::handle(message)), "its own handle back");
+    for (key, expected) in [("8", 40_013), ("0", 40_000)] {
+        assert_eq!(
+            with_key(1, key).await,
+            (expected, crate::support::handle(message)),
+            "returns the request's handle"
+        );
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-55: whoever settles through a node that survives gets OK, also when the leader dies with the ack; nothing that was
-/// settled comes again.
+/// An ack sent through a surviving node succeeds even if the leader dies while processing it.
 #[tokio::test(flavor = "multi_thread")]
-async fn acks_under_way_when_their_leader_dies_are_settled_by_the_next() {
+async fn in_flight_acks_survive_leader_failure() {
     const MESSAGES: usize = 300;
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leads = leader(&brokers).expect("there is one");
-    let mut client = Client::of(&configs[(leads + 1) % 3]);
+    let leader_index = leader(&brokers).expect("a leader");
+    let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
     client.timeout = Duration::from_secs(8);
-    let mut held = sent_and_received(&client, MESSAGES).await;
-    // Ends long after this test, so that nothing comes again by itself.
+    let mut held = send_and_receive(&client, MESSAGES).await;
+    // Extend the invisible duration beyond the test, so that nothing is redelivered by timeout.
     let changes = held.iter().map(|message| async {
         let handle = crate::support::handle(message);
         client.change("g", message, &handle, 600).await.receipt_handle
@@ -267,67 +274,66 @@ async fn acks_under_way_when_their_leader_dies_are_settled_by_the_next() {
     for (message, handle) in held.iter_mut().zip(handles) {
         message.system_properties.get_or_insert_default().receipt_handle = Some(handle);
     }
-    let killed = brokers.remove(leads);
+    let killed = brokers.remove(leader_index);
     let acks = held.iter().map(|message| async {
-        let answer = client.ack("g", message).await;
-        (code(&answer.status), code(&answer.entries[0].status))
+        let response = client.ack("g", message).await;
+        (code(&response.status), code(&response.entries[0].status))
     });
-    let answers = through_the_death_of(killed, acks).await;
-    let failed: Vec<_> = answers.iter().filter(|answer| **answer != (OK, OK)).collect();
+    let responses = run_while_killing(killed, acks).await;
+    let failed: Vec<_> = responses.iter().filter(|response| **response != (OK, OK)).collect();
     assert!(failed.is_empty(), "{failed:?}");
-    until("another one leads", async || leader(&brokers).is_some()).await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     crate::support::stop(brokers).await;
 }
 
-/// P15: whoever sends through a node that survives gets OK, also when the leader dies with the send; each is stored once.
+/// A send through a surviving node succeeds and is stored once even if the leader dies while processing it.
 #[tokio::test(flavor = "multi_thread")]
-async fn sends_under_way_when_their_leader_dies_are_stored_once_by_the_next() {
+async fn in_flight_sends_survive_leader_failure() {
     const MESSAGES: usize = 300;
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let leads = leader(&brokers).expect("there is one");
-    let mut client = Client::of(&configs[(leads + 1) % 3]);
+    let leader_index = leader(&brokers).expect("a leader");
+    let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
     client.timeout = Duration::from_secs(8);
-    let killed = brokers.remove(leads);
+    let killed = brokers.remove(leader_index);
     let client = &client;
     let sends = (0..MESSAGES)
         .map(|number| async move { code(&client.send(message("t", format!("{number}"))).await.status) });
-    let answers = through_the_death_of(killed, sends).await;
-    let failed: Vec<_> = answers.iter().filter(|answer| **answer != OK).collect();
+    let responses = run_while_killing(killed, sends).await;
+    let failed: Vec<_> = responses.iter().filter(|response| **response != OK).collect();
     assert!(failed.is_empty(), "{failed:?}");
-    until("another one leads", async || leader(&brokers).is_some()).await;
-    assert_eq!(stored(&configs[(leads + 1) % 3], "t").await, MESSAGES as u64, "each once");
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    assert_eq!(stored(&configs[(leader_index + 1) % 3], "t").await, MESSAGES as u64, "each exactly once");
     crate::support::stop(brokers).await;
 }
 
-/// P7, P14: the Rust client's sends of a message group, all under way at once, lie in its queue in their order, each once.
+/// The Rust client's concurrent sends to one message group are stored in order, each once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_native_producer_keeps_the_order_of_a_message_group_when_its_leader_dies() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Fifo).await;
     let client = mq_client::Client::builder().brokers(configs.iter().map(|one| one.client_listen.clone()));
     let producer = client.build().expect("addresses").producer().build().expect("the defaults");
-    let (leads, begun) = (leader(&brokers).expect("there is one"), std::cell::Cell::new(0));
+    let (leader_index, begun) = (leader(&brokers).expect("a leader"), std::cell::Cell::new(0));
     let sends = (0..300).map(|_| async {
         let number = begun.replace(begun.get() + 1);
         let sent = producer.send(mq_client::Message::new("t", format!("{number}")).message_group("order-1"));
-        assert_eq!(sent.await.expect("confirmed").offset, number);
+        assert_eq!(sent.await.expect("acknowledged").offset, number);
     });
-    through_the_death_of(brokers.remove(leads), sends).await;
-    assert_eq!(stored(&configs[(leads + 1) % 3], "t").await, 300);
+    run_while_killing(brokers.remove(leader_index), sends).await;
+    assert_eq!(stored(&configs[(leader_index + 1) % 3], "t").await, 300);
     crate::support::stop(brokers).await;
 }
 
-/// RB-88, RB-93: who ends a transaction or takes a message back through a node that survives gets OK, also when the leader dies
-/// with the call.
+/// A commit or recall sent through a surviving node succeeds even if the leader dies while processing it.
 #[tokio::test(flavor = "multi_thread")]
-async fn ends_and_recalls_under_way_when_their_leader_dies_are_done_by_the_next() {
+async fn in_flight_commits_and_recalls_survive_leader_failure() {
     const MESSAGES: usize = 150;
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "half", v2::MessageType::Transaction).await;
     put_topic(&configs[0], "delay", v2::MessageType::Delay).await;
-    let leads = leader(&brokers).expect("there is one");
-    let mut client = Client::of(&configs[(leads + 1) % 3]);
+    let leader_index = leader(&brokers).expect("a leader");
+    let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
     client.timeout = Duration::from_secs(8);
     let client = &client;
     let prepared = (0..MESSAGES).map(|number| async move {
@@ -338,18 +344,18 @@ async fn ends_and_recalls_under_way_when_their_leader_dies_are_done_by_the_next(
     });
     let prepared = futures::future::join_all(prepared).await;
     assert!(prepared.iter().all(|(half, delayed)| !half.is_empty() && !delayed.is_empty()));
-    let killed = brokers.remove(leads);
-    let calls = prepared.iter().map(|(half, delayed)| async move {
+    let killed = brokers.remove(leader_index);
+    let requests = prepared.iter().map(|(half, delayed)| async move {
         let commit = v2::TransactionResolution::Commit;
         let ended = crate::transactions::end_in("half", client, half, commit);
         let (ended, recalled) = tokio::join!(ended, crate::delay::recall(client, "delay", delayed));
         (ended, code(&recalled.status))
     });
-    let answers = through_the_death_of(killed, calls).await;
-    let failed: Vec<_> = answers.iter().filter(|answer| **answer != (OK, OK)).collect();
+    let responses = run_while_killing(killed, requests).await;
+    let failed: Vec<_> = responses.iter().filter(|response| **response != (OK, OK)).collect();
     assert!(failed.is_empty(), "{failed:?}");
-    until("another one leads", async || leader(&brokers).is_some()).await;
-    let survivor = &configs[(leads + 1) % 3];
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    let survivor = &configs[(leader_index + 1) % 3];
     assert_eq!(stored(survivor, "half").await, MESSAGES as u64, "each is committed once");
     crate::support::stop(brokers).await;
 }
@@ -362,10 +368,11 @@ fn half_message(topic: &str, body: String) -> v2::Message {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_go_client_gets_an_ack_without_a_quorum_as_a_grpc_error() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let [go, java] = ["GO", "JAVA"].map(|language| Client::of(&configs[0]).with("x-mq-language", language));
+    let [go, java] =
+        ["GO", "JAVA"].map(|language| Client::for_node(&configs[0]).with("x-mq-language", language));
     let mut received = Vec::new();
     for body in ["first", "second"] {
         go.store(message("t", body)).await;

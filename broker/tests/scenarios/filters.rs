@@ -1,32 +1,35 @@
-//! Members of one group that want different messages.
+//! Members of one consumer group that subscribe with different filters.
 
-use crate::support::{Client, OK, admin, dev, message, put_group, put_topic, receive, start, until};
+use crate::support::{
+    Client, OK, admin, dev_config, message, put_group, put_topic, receive, start, wait_until,
+};
 use mq_protocol::cluster::{ContradictingFilters, ListSubscriptionGroupsRequest};
 use mq_protocol::v2;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
-/// RB-96: named with clients and filters for as long as it is so; what the rule gives a member is not passed over.
+/// The conflict is reported, with clients and filters, for as long as it lasts. Matching messages are still
+/// delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_subscribe_a_topic_differently_are_named() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn conflicting_filters_in_a_group_are_reported() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    let named_as = |id: &str| Client { id: id.to_owned(), ..Client::of(&config) };
-    let (one, two) = (named_as("one@client"), named_as("two@client"));
-    let ask = |tags: &str| v2::ReceiveMessageRequest {
+    let client_with_id = |id: &str| Client { id: id.to_owned(), ..Client::for_node(&config) };
+    let (one, two) = (client_with_id("one@client"), client_with_id("two@client"));
+    let tag_request = |tags: &str| v2::ReceiveMessageRequest {
         filter_expression: Some(v2::FilterExpression {
             r#type: v2::FilterType::Tag as i32,
             expression: tags.to_owned(),
         }),
         ..receive("g", "t", 300)
     };
-    let named = async || -> Vec<ContradictingFilters> {
+    let conflicts = async || -> Vec<ContradictingFilters> {
         let list = admin(&config).list_subscription_groups(ListSubscriptionGroupsRequest::default()).await;
-        let groups = list.expect("answered").into_inner().groups;
+        let groups = list.expect("a response").into_inner().groups;
         groups.into_iter().find(|group| group.name == "g").expect("listed").contradicting_filters
     };
     let send = async |tag: &str, body: &str| {
@@ -39,15 +42,15 @@ async fn members_that_subscribe_a_topic_differently_are_named() {
     };
     for client in [&one, &two] {
         send("a", "first").await;
-        let (status, messages) = client.receive(ask("a")).await;
+        let (status, messages) = client.receive(tag_request("a")).await;
         assert_eq!((status, bodies(&messages)), (OK, vec![b"first".to_vec()]));
     }
-    assert_eq!(named().await, [], "all of them want the same");
-    // The rule: a position is judged by the filter of the receive that comes to it first.
+    assert_eq!(conflicts().await, [], "all members use the same filter");
+    // Each message is matched against the filter of the first receive that reaches it.
     send("b", "second").await;
-    let (status, messages) = two.receive(ask("b")).await;
-    assert_eq!((status, bodies(&messages)), (OK, vec![b"second".to_vec()]), "the rule gives it to this one");
-    let found = named().await;
+    let (status, messages) = two.receive(tag_request("b")).await;
+    assert_eq!((status, bodies(&messages)), (OK, vec![b"second".to_vec()]), "matches this member's filter");
+    let found = conflicts().await;
     assert_eq!((found.len(), found[0].topic.as_str()), (1, "t"));
     let mut clients: Vec<_> =
         found[0].clients.iter().map(|client| (client.client_id.clone(), client.filter.clone())).collect();
@@ -57,14 +60,14 @@ async fn members_that_subscribe_a_topic_differently_are_named() {
     assert_eq!(clients, expected);
     let mut registry = Registry::default();
     brokers[0].register_metrics(&mut registry);
-    until("the metric shows it", async || {
+    wait_until("the metric reports the conflict", async || {
         let mut text = String::new();
         encode(&mut text, &registry).expect("text");
         let line = text.lines().find(|line| line.starts_with("raftmq_contradicting_filters{"));
         line.is_some_and(|line| line.contains("consumer_group=\"g\"") && line.ends_with(" 2"))
     })
     .await;
-    two.receive(ask("a")).await;
-    assert_eq!(named().await, [], "they agree again");
+    two.receive(tag_request("a")).await;
+    assert_eq!(conflicts().await, [], "the filters agree again");
     crate::support::stop(brokers).await;
 }

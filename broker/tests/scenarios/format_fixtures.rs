@@ -24,7 +24,7 @@ use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
 use serde::{Deserialize, Serialize};
 
-use crate::support::{cluster, deps, turn};
+use crate::support::{cluster, deps, test_permit};
 use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, connect, wait_for};
 use phase::{HOUR_MS, Phase, Tokens};
 
@@ -105,7 +105,7 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 
 /// Opens a copy of the fixture, without the listed subdirectories of the broker group, and checks all its state.
 async fn check(level: u32, deleted: &[&str]) {
-    let _turn = turn().await;
+    let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, KINDS);
     let config = config(dir.path());

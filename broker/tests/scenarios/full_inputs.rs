@@ -1,5 +1,6 @@
-//! Inputs of required behaviours that take minutes, with the shipped times; the scaled ones are in the files of their subjects.
-//! `make long`: `cargo test -p mq-broker --test scenarios -- --ignored full_inputs`.
+//! Full-scale scenarios that use the default durations and take minutes. Scaled-down versions are in the
+//! module of each feature.
+//! Run by `make long`: `cargo test -p mq-broker --test scenarios -- --ignored full_inputs`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,21 +12,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::{
     Client, OK, admin, attempt, code, handle, leader, message, put_group, put_topic, receive, resource,
-    started, stop, stored, until,
+    started, stop, stored, wait_until,
 };
 
-const REFUSED: i32 = v2::Code::InvalidReceiptHandle as i32;
+const INVALID_HANDLE: i32 = v2::Code::InvalidReceiptHandle as i32;
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// A receive of topic `name` by the group of the same name.
+/// Builds a receive request for topic `name` by the consumer group of the same name.
 fn invisible(name: &str, for_s: i64, poll_ms: u64) -> v2::ReceiveMessageRequest {
     v2::ReceiveMessageRequest { invisible_duration: seconds(for_s), ..receive(name, name, poll_ms) }
 }
 
-fn renewed(name: &str) -> v2::ReceiveMessageRequest {
+fn auto_renewed(name: &str) -> v2::ReceiveMessageRequest {
     v2::ReceiveMessageRequest { auto_renew: true, invisible_duration: None, ..receive(name, name, 2_000) }
 }
 
@@ -34,14 +35,14 @@ async fn topic_and_group(config: &Config, name: &str) {
     put_group(config, name).await;
 }
 
-/// The next message and when it came; nothing else comes with it.
-async fn one(
+/// Waits for exactly one message and returns it with its arrival time.
+async fn receive_one(
     client: &Client,
     request: impl Fn() -> v2::ReceiveMessageRequest,
     within_s: u64,
 ) -> (v2::Message, Instant) {
-    let until = Instant::now() + Duration::from_secs(within_s);
-    while Instant::now() < until {
+    let deadline = Instant::now() + Duration::from_secs(within_s);
+    while Instant::now() < deadline {
         let (_, mut messages) = client.receive(request()).await;
         if let Some(message) = messages.pop() {
             assert!(messages.is_empty(), "one at a time");
@@ -51,25 +52,25 @@ async fn one(
     panic!("nothing within {within_s} s");
 }
 
-/// How long the receives of this time get nothing.
-async fn nothing(client: &Client, name: &str, for_s: u64) {
-    let until = Instant::now() + Duration::from_secs(for_s);
-    while Instant::now() < until {
+/// Asserts that no message is delivered for `for_s` seconds.
+async fn assert_no_delivery(client: &Client, name: &str, for_s: u64) {
+    let deadline = Instant::now() + Duration::from_secs(for_s);
+    while Instant::now() < deadline {
         let (_, messages) = client.receive(invisible(name, 30, 2_000)).await;
         assert!(messages.is_empty(), "{name}: {messages:?}");
     }
 }
 
-fn about(from: Instant, to: Instant, wanted_s: u64) {
+fn assert_elapsed(from: Instant, to: Instant, expected_s: u64) {
     let took = to - from;
-    let wanted = Duration::from_secs(wanted_s);
-    // Polls and calls take their time, too: a call was answered a little after its entry.
-    let range = wanted.saturating_sub(Duration::from_millis(500))..wanted + Duration::from_secs(1);
-    assert!(range.contains(&took), "{took:?}, wanted were {wanted:?}");
+    let expected = Duration::from_secs(expected_s);
+    // Allow for request latency: a response arrives slightly after its log entry is applied.
+    let range = expected.saturating_sub(Duration::from_millis(500))..expected + Duration::from_secs(1);
+    assert!(range.contains(&took), "took {took:?}, expected {expected:?}");
 }
 
-/// Heartbeats every 10 s, as clients send them, until it is cancelled.
-fn live(client: &Client, group: &'static str) -> CancellationToken {
+/// Sends a heartbeat every 10 s, as clients do, until the returned token is cancelled.
+fn start_heartbeats(client: &Client, group: &'static str) -> CancellationToken {
     let (stop, client) = (CancellationToken::new(), client.clone());
     let stopped = stop.clone();
     mq_runtime::tasks::spawn("push consumer", async move {
@@ -85,162 +86,171 @@ fn live(client: &Client, group: &'static str) -> CancellationToken {
     stop
 }
 
-/// RB-56, RB-57, check 43: a handler of 120 s, the leader killed meanwhile; then ten messages whose consumer dies, and ten
-/// whose consumer says goodbye.
+/// A push consumer holds a message for 120 s across a leader kill. Then ten messages are redelivered after
+/// the consumer dies, and ten more after it terminates gracefully.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; part of `make long`"]
-async fn a_push_consumer_keeps_what_it_works_on_for_two_minutes_and_leaves_it_when_it_goes() {
-    let (_kept, configs, mut brokers) = started(3).await;
+async fn push_consumer_holds_a_message_for_two_minutes_and_releases_it_on_exit() {
+    let (_env, configs, mut brokers) = started(3).await;
     topic_and_group(&configs[0], "t").await;
-    let leads = leader(&brokers).expect("there is one");
-    let [first, second] = [(leads + 1) % 3, (leads + 2) % 3].map(|place| Client::of(&configs[place]));
+    let leader_index = leader(&brokers).expect("a leader");
+    let [first, second] =
+        [(leader_index + 1) % 3, (leader_index + 2) % 3].map(|index| Client::for_node(&configs[index]));
     let push = Client { id: "push@1".into(), ..first.clone() };
-    let living = live(&push, "t");
+    let heartbeats = start_heartbeats(&push, "t");
     second.store(message("t", "long")).await;
-    let (held, _) = one(&push, || renewed("t"), 20).await;
-    nothing(&second, "t", 40).await;
-    brokers.remove(leads).kill().await;
-    until("another one leads", async || leader(&brokers).is_some()).await;
-    nothing(&second, "t", 80).await;
-    assert_eq!(code(&push.ack("t", &held).await.status), OK, "by its first handle");
-    for (orderly, within_s) in [(false, 60), (true, 5)] {
+    let (held, _) = receive_one(&push, || auto_renewed("t"), 20).await;
+    assert_no_delivery(&second, "t", 40).await;
+    brokers.remove(leader_index).kill().await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    assert_no_delivery(&second, "t", 80).await;
+    assert_eq!(code(&push.ack("t", &held).await.status), OK, "the original handle is still valid");
+    for (graceful, within_s) in [(false, 60), (true, 5)] {
         for number in 0..10 {
             second.store(message("t", format!("{number}"))).await;
         }
-        let mut taken = 0;
-        while taken < 10 {
-            taken += push.receive(renewed("t")).await.1.len();
+        let mut received = 0;
+        while received < 10 {
+            received += push.receive(auto_renewed("t")).await.1.len();
         }
-        // Longer than an answer needs to be known as arrived.
+        // Wait until the broker considers the response delivered.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        if orderly {
-            let goodbye = v2::NotifyClientTerminationRequest { group: resource("t") };
-            let answer = push.stub.clone().notify_client_termination(push.request(goodbye)).await;
-            assert_eq!(code(&answer.expect("answered").into_inner().status), OK);
+        if graceful {
+            let termination = v2::NotifyClientTerminationRequest { group: resource("t") };
+            let response = push.stub.clone().notify_client_termination(push.request(termination)).await;
+            assert_eq!(code(&response.expect("a response").into_inner().status), OK);
         } else {
-            living.cancel();
+            heartbeats.cancel();
         }
-        let (went, mut got) = (Instant::now(), 0);
+        let (left_at, mut got) = (Instant::now(), 0);
         while got < 10 {
             for message in second.receive(invisible("t", 30, 1_000)).await.1 {
                 assert_eq!(attempt(&message), 2);
                 assert_eq!(code(&second.ack("t", &message).await.status), OK);
                 got += 1;
             }
-            assert!(went.elapsed() < Duration::from_secs(within_s), "{got} of 10, orderly {orderly}");
+            assert!(left_at.elapsed() < Duration::from_secs(within_s), "{got} of 10, orderly {graceful}");
         }
     }
     stop(brokers).await;
 }
 
-/// RB-60: taken for 30 s, changed to 20 s after 10 s: one redelivery, at 30 s.
-async fn the_same_end(client: &Client) {
+/// Receives with a duration of 30 s and changes it to 20 s after 10 s. Expects one redelivery, at 30 s.
+async fn check_unchanged_deadline(client: &Client) {
     client.store(message("same", "x")).await;
-    let (taken, at) = one(client, || invisible("same", 30, 2_000), 20).await;
+    let (received, at) = receive_one(client, || invisible("same", 30, 2_000), 20).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(code(&client.change("same", &taken, &handle(&taken), 20).await.status), OK);
-    let (again, came) = one(client, || invisible("same", 60, 2_000), 40).await;
-    about(at, came, 30);
-    assert_eq!(attempt(&again), 2);
-    nothing(client, "same", 15).await;
-    assert_eq!(code(&client.ack("same", &again).await.status), OK);
+    assert_eq!(code(&client.change("same", &received, &handle(&received), 20).await.status), OK);
+    let (redelivered, arrived_at) = receive_one(client, || invisible("same", 60, 2_000), 40).await;
+    assert_elapsed(at, arrived_at, 30);
+    assert_eq!(attempt(&redelivered), 2);
+    assert_no_delivery(client, "same", 15).await;
+    assert_eq!(code(&client.ack("same", &redelivered).await.status), OK);
 }
 
-/// RB-61: changed to 60 s, acked by the new handle: it does not come again in 90 s.
-async fn the_new_handle_counts(client: &Client) {
+/// Changes the duration to 60 s and acks with the new handle. Expects no redelivery within 90 s.
+async fn check_ack_with_new_handle(client: &Client) {
     client.store(message("new", "x")).await;
-    let (taken, _) = one(client, || invisible("new", 30, 2_000), 20).await;
-    let changed = client.change("new", &taken, &handle(&taken), 60).await;
+    let (received, _) = receive_one(client, || invisible("new", 30, 2_000), 20).await;
+    let changed = client.change("new", &received, &handle(&received), 60).await;
     assert_eq!(code(&changed.status), OK);
-    let mut by_the_new = taken.clone();
-    by_the_new.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
-    assert_eq!(code(&client.ack("new", &taken).await.status), REFUSED, "the handle before it");
-    assert_eq!(code(&client.ack("new", &by_the_new).await.status), OK);
-    nothing(client, "new", 90).await;
+    let mut updated = received.clone();
+    updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
+    assert_eq!(
+        code(&client.ack("new", &received).await.status),
+        INVALID_HANDLE,
+        "the replaced handle is invalid"
+    );
+    assert_eq!(code(&client.ack("new", &updated).await.status), OK);
+    assert_no_delivery(client, "new", 90).await;
 }
 
-/// RB-62, RB-64: a handle that is over settles nothing of the next delivery; five extensions are no attempts.
-async fn a_stale_handle_settles_nothing(client: &Client, other: &Client) {
+/// Checks that an expired handle cannot ack the next delivery, and that five extensions do not count as
+/// attempts.
+async fn check_stale_handle(client: &Client, other: &Client) {
     client.store(message("stale", "x")).await;
-    let (first, _) = one(client, || invisible("stale", 10, 2_000), 20).await;
-    let (second, _) = one(other, || invisible("stale", 10, 2_000), 20).await;
-    assert_eq!((code(&client.ack("stale", &first).await.status), attempt(&second)), (REFUSED, 2));
+    let (first, _) = receive_one(client, || invisible("stale", 10, 2_000), 20).await;
+    let (second, _) = receive_one(other, || invisible("stale", 10, 2_000), 20).await;
+    assert_eq!((code(&client.ack("stale", &first).await.status), attempt(&second)), (INVALID_HANDLE, 2));
     let mut held = handle(&second);
     let mut changed = Instant::now();
     for _ in 0..5 {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let answer = other.change("stale", &second, &held, 10).await;
-        assert_eq!(code(&answer.status), OK);
-        (held, changed) = (answer.receipt_handle, Instant::now());
+        let response = other.change("stale", &second, &held, 10).await;
+        assert_eq!(code(&response.status), OK);
+        (held, changed) = (response.receipt_handle, Instant::now());
     }
-    let (third, came) = one(client, || invisible("stale", 10, 2_000), 20).await;
-    about(changed, came, 10);
+    let (third, arrived_at) = receive_one(client, || invisible("stale", 10, 2_000), 20).await;
+    assert_elapsed(changed, arrived_at, 10);
     assert_eq!(attempt(&third), 3);
     assert_eq!(code(&client.ack("stale", &third).await.status), OK);
 }
 
-/// RB-60, RB-61, RB-62, RB-64
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; part of `make long`"]
-async fn invisible_times_of_many_seconds_end_when_they_say() {
-    let (_kept, configs, brokers) = started(3).await;
+async fn long_invisible_durations_expire_on_time() {
+    let (_env, configs, brokers) = started(3).await;
     for name in ["same", "new", "stale"] {
         topic_and_group(&configs[0], name).await;
     }
-    let leads = leader(&brokers).expect("there is one");
-    let [client, other] = [leads, (leads + 1) % 3].map(|place| Client::of(&configs[place]));
+    let leader_index = leader(&brokers).expect("a leader");
+    let [client, other] =
+        [leader_index, (leader_index + 1) % 3].map(|index| Client::for_node(&configs[index]));
     tokio::join!(
-        the_same_end(&client),
-        the_new_handle_counts(&other),
-        a_stale_handle_settles_nothing(&client, &other)
+        check_unchanged_deadline(&client),
+        check_ack_with_new_handle(&other),
+        check_stale_handle(&client, &other)
     );
     stop(brokers).await;
 }
 
-/// RB-10: forty deliveries of 20 s, two leaders killed meanwhile.
+/// Forty deliveries with an invisible duration of 20 s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes half a minute; part of `make long`"]
-async fn forty_deliveries_come_again_on_time_over_the_deaths_of_two_leaders() {
-    let (_kept, configs, mut brokers) = started(5).await;
+async fn redelivery_is_on_time_across_two_leader_failures() {
+    let (_env, configs, mut brokers) = started(5).await;
     topic_and_group(&configs[0], "t").await;
-    let producer = Client::of(&configs[leader(&brokers).expect("there is one")]);
+    let producer = Client::for_node(&configs[leader(&brokers).expect("a leader")]);
     for number in 0..40 {
         producer.store(message("t", format!("{number}"))).await;
     }
-    let mut taken = BTreeMap::new();
-    while taken.len() < 40 {
+    let mut received = BTreeMap::new();
+    while received.len() < 40 {
         let (_, messages) = producer.receive(invisible("t", 20, 2_000)).await;
-        taken.extend(messages.into_iter().map(|message| (message.body.to_vec(), Instant::now())));
+        received.extend(messages.into_iter().map(|message| (message.body.to_vec(), Instant::now())));
     }
-    let mut places: Vec<usize> = (0..5).collect();
+    let mut survivors: Vec<usize> = (0..5).collect();
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_secs(4)).await;
-        let leads = leader(&brokers).expect("there is one");
-        brokers.remove(leads).kill().await;
-        places.remove(leads);
-        until("another one leads", async || leader(&brokers).is_some()).await;
+        let leader_index = leader(&brokers).expect("a leader");
+        brokers.remove(leader_index).kill().await;
+        survivors.remove(leader_index);
+        wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     }
-    let client = Client::of(&configs[places[0]]);
-    let mut again = 0;
-    while again < 40 {
+    let client = Client::for_node(&configs[survivors[0]]);
+    let mut redelivered = 0;
+    while redelivered < 40 {
         let (_, messages) = client.receive(invisible("t", 60, 1_000)).await;
         for message in messages {
-            let since = taken[&message.body.to_vec()].elapsed();
+            let since = received[&message.body.to_vec()].elapsed();
             assert!((Duration::from_millis(19_500)..Duration::from_secs(25)).contains(&since), "{since:?}");
             assert_eq!(attempt(&message), 2);
             assert_eq!(code(&client.ack("t", &message).await.status), OK);
-            again += 1;
+            redelivered += 1;
         }
-        assert!(taken.values().all(|at| at.elapsed() < Duration::from_secs(30)), "{again} of 40 came again");
+        assert!(
+            received.values().all(|at| at.elapsed() < Duration::from_secs(30)),
+            "only {redelivered} of 40 were redelivered"
+        );
     }
     stop(brokers).await;
 }
 
-/// RB-66, RB-79: pauses of 1 s, 5 s and 10 s, four deliveries, then the dead letter queue.
+/// Backoffs of 1 s, 5 s and 10 s between four deliveries, then the dead-letter queue.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes half a minute; part of `make long`"]
-async fn a_groups_pauses_are_those_that_its_push_consumers_see() {
-    let (_kept, configs, brokers) = started(3).await;
+async fn push_consumer_retries_follow_the_groups_backoff() {
+    let (_env, configs, brokers) = started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     let group = PutSubscriptionGroupRequest {
         name: "t".into(),
@@ -248,32 +258,32 @@ async fn a_groups_pauses_are_those_that_its_push_consumers_see() {
         max_attempts: Some(4),
         ..Default::default()
     };
-    let done = admin(&configs[0]).put_subscription_group(group).await.expect("answered").into_inner();
-    assert_eq!(done.code, OK, "{}", done.message);
-    let follower = (leader(&brokers).expect("there is one") + 1) % 3;
-    let push = Client::of(&configs[follower]);
-    let living = live(&push, "t");
+    let result = admin(&configs[0]).put_subscription_group(group).await.expect("a response").into_inner();
+    assert_eq!(result.code, OK, "{}", result.message);
+    let follower = (leader(&brokers).expect("a leader") + 1) % 3;
+    let push = Client::for_node(&configs[follower]);
+    let heartbeats = start_heartbeats(&push, "t");
     push.store(message("t", "fails")).await;
     let mut failed: Option<Instant> = None;
-    for (number, pause_s) in [(1, 0), (2, 1), (3, 5), (4, 10)] {
-        let (message, came) = one(&push, || renewed("t"), 30).await;
+    for (number, backoff_s) in [(1, 0), (2, 1), (3, 5), (4, 10)] {
+        let (message, arrived_at) = receive_one(&push, || auto_renewed("t"), 30).await;
         assert_eq!(attempt(&message), number);
         if let Some(failed) = failed {
-            about(failed, came, pause_s);
+            assert_elapsed(failed, arrived_at, backoff_s);
         }
-        // A push consumer gives back what failed.
+        // A push consumer nacks a message that it failed to process.
         assert_eq!(code(&push.change("t", &message, &handle(&message), 0).await.status), OK);
         failed = Some(Instant::now());
     }
-    until("the dead letter is there", async || {
+    wait_until("the message is dead-lettered", async || {
         let listed =
-            admin(&configs[follower]).list_topics(ListTopicsRequest::default()).await.expect("answered");
-        let made = listed.into_inner().topics.iter().any(|topic| topic.name == "%DLQ%t");
-        made && stored(&configs[follower], "%DLQ%t").await == 1
+            admin(&configs[follower]).list_topics(ListTopicsRequest::default()).await.expect("a response");
+        let created = listed.into_inner().topics.iter().any(|topic| topic.name == "%DLQ%t");
+        created && stored(&configs[follower], "%DLQ%t").await == 1
     })
     .await;
     assert!(failed.is_some_and(|failed| failed.elapsed() < Duration::from_secs(5)));
-    nothing(&push, "t", 15).await;
-    living.cancel();
+    assert_no_delivery(&push, "t", 15).await;
+    heartbeats.cancel();
     stop(brokers).await;
 }

@@ -12,11 +12,11 @@ use mq_protocol::v2;
 use prometheus_client::registry::Registry;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::processes::{Killed, mqbroker};
+use crate::processes::{ChildGuard, mqbroker};
 use crate::registry::{self, ReportReply};
 use crate::support::{
     Client, OK, cluster, code, free_ports, message, put_group, put_topic, receive, start, started, stop,
-    turn, until,
+    test_permit, wait_until,
 };
 
 const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
@@ -24,7 +24,7 @@ const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 /// A broker process with its log in a file.
 struct Node {
     config: Config,
-    process: Killed,
+    process: ChildGuard,
 }
 
 impl Node {
@@ -36,7 +36,7 @@ impl Node {
         create("toml").write_all(toml::to_string(&config).expect("settings").as_bytes()).expect("written");
         let child =
             mqbroker().arg("--config").arg(config.data.with_extension("toml")).stderr(create("log")).spawn();
-        Self { config, process: Killed(child.expect("runs")) }
+        Self { config, process: ChildGuard(child.expect("spawns")) }
     }
 
     fn signal(&self, signal: Signal) {
@@ -52,7 +52,7 @@ impl Node {
     }
 
     async fn until_metric(&self, name: &str, value: u64) {
-        until(name, async || {
+        wait_until(name, async || {
             let text = get(&self.config.metrics_listen, "/metrics");
             GROUPS.iter().all(|group| text.contains(&format!("{name}{{group=\"{group}\"}} {value}\n")))
         })
@@ -89,7 +89,7 @@ fn metrics(broker: &Broker) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_groups() {
-    let _turn = turn().await;
+    let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let mut configs = cluster(dir.path(), 3);
     for config in &mut configs {
@@ -99,7 +99,7 @@ async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_g
     }
     let nodes: Vec<_> = configs.iter().map(Node::spawn).collect();
     let (survivor, admin) = (&nodes[1], admin(&configs[1]));
-    until("all are healthy", async || complaints(&admin).await.is_empty()).await;
+    wait_until("all are healthy", async || complaints(&admin).await.is_empty()).await;
     survivor.until_metric("raftmq_feature_level", LATEST.into()).await;
     let too_high = admin.raise_feature_level(Some(LATEST + 1)).await.expect_err("unsupported").to_string();
     assert!(too_high.contains("broker-c: b3 supports only level"), "{too_high}");
@@ -111,7 +111,8 @@ async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_g
 
     nodes[0].signal(Signal::STOP);
     let frozen = Instant::now();
-    until("no group is ready", async || survivor.readyz().matches("no quorum").count() == GROUPS.len()).await;
+    wait_until("no group is ready", async || survivor.readyz().matches("no quorum").count() == GROUPS.len())
+        .await;
     assert!(frozen.elapsed() < Duration::from_secs(5), "{:?}", frozen.elapsed());
     let response = survivor.readyz();
     assert!(response.starts_with("HTTP/1.1 503") && !response.contains("\"b1\""), "{response}");
@@ -130,16 +131,19 @@ async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_g
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_server_address_with_the_wrong_port_is_reported_once() {
-    let _turn = turn().await;
+    let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let mut config = cluster(dir.path(), 1).remove(0);
     let raft_port = mq_raft::Transport::bind("127.0.0.1:0").await.expect("a port");
     config.name.members = vec![raft_port.local_addr().to_string()];
     let (node, admin) = (Node::spawn(&config), admin(&config));
-    until("the status shows it", async || complaints(&admin).await.contains("not a name server's API port"))
-        .await;
+    wait_until("the status reports the wrong port", async || {
+        complaints(&admin).await.contains("not a name server's API port")
+    })
+    .await;
     let exported = || get(&node.config.metrics_listen, "/metrics");
-    until("the metric shows it", async || exported().contains("\nraftmq_name_servers_unreachable 1\n")).await;
+    wait_until("the metric reports the wrong port", async || exported().contains("\nraftmq_name_servers_unreachable 1\n"))
+        .await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(node.logged("name servers are unreachable"), 1);
     assert!(node.readyz().starts_with("HTTP/1.1 200"), "brokers serve without name servers");
@@ -149,21 +153,21 @@ async fn a_name_server_address_with_the_wrong_port_is_reported_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn name_servers_that_are_ahead_of_a_group_make_it_unhealthy() {
-    let _turn = turn().await;
+    let _permit = test_permit().await;
     let case = async |ahead: ReportResponse| {
         let dir = tempfile::tempdir().expect("a directory");
         let mut configs = cluster(dir.path(), 1);
         let reply = ReportReply::new(Some(ahead).into());
         registry::serve(&mut configs, reply.clone()).await;
         let (brokers, admin) = (start(&configs).await, admin(&configs[0]));
-        until("the status names the remedy", async || {
+        wait_until("the status names the remedy", async || {
             complaints(&admin).await.contains("forgetBrokerGroup -b broker-a")
         })
         .await;
         let line = "raftmq_registration_rejected{group=\"broker-a\"} 1";
-        until(line, async || metrics(&brokers[0]).contains(line)).await;
+        wait_until(line, async || metrics(&brokers[0]).contains(line)).await;
         *reply.lock() = Some(ReportResponse::default());
-        until("it recovers", async || complaints(&admin).await.is_empty()).await;
+        wait_until("it recovers", async || complaints(&admin).await.is_empty()).await;
         stop(brokers).await;
     };
     let by_term = ReportResponse { stale: true, ..ReportResponse::default() };
@@ -173,10 +177,10 @@ async fn name_servers_that_are_ahead_of_a_group_make_it_unhealthy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_exports_consumer_lag_with_rocketmq_labels() {
-    let (_kept, configs, brokers) = started(3).await;
+    let (_env, configs, brokers) = started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     for _ in 0..10 {
         client.store(message("t", "x")).await;
     }
@@ -192,10 +196,12 @@ async fn the_leader_exports_consumer_lag_with_rocketmq_labels() {
             r#"rocketmq_messages_in_total{{{common},topic="t",message_type="normal",is_system="false"}} 10"#
         ),
     ] {
-        until(&line, async || brokers.iter().filter(|broker| metrics(broker).contains(&line)).count() == 1)
-            .await;
+        wait_until(&line, async || {
+            brokers.iter().filter(|broker| metrics(broker).contains(&line)).count() == 1
+        })
+        .await;
     }
     let line = format!("rocketmq_topic_number{{{common}}} 1");
-    until(&line, async || metrics(&brokers[0]).contains(&line)).await;
+    wait_until(&line, async || metrics(&brokers[0]).contains(&line)).await;
     stop(brokers).await;
 }

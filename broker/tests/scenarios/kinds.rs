@@ -1,4 +1,4 @@
-//! What the type of a topic means for the order of its messages.
+//! Message order in priority and FIFO topics.
 
 use mq_protocol::v2;
 
@@ -11,13 +11,12 @@ fn prioritised(priority: i32) -> v2::Message {
     message
 }
 
-/// Check 74
 #[tokio::test(flavor = "multi_thread")]
-async fn higher_priority_comes_first_among_what_waits() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn higher_priority_is_delivered_first() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "p", v2::MessageType::Priority).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     for priority in [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 3, 0, 99] {
         client.store(prioritised(priority)).await;
     }
@@ -31,20 +30,20 @@ async fn higher_priority_comes_first_among_what_waits() {
     crate::support::stop(brokers).await;
 }
 
-/// P7, check 31: a message group has one queue, whatever else the sends say, and keeps its order there.
+/// A message group maps to one queue, regardless of the requested queue id, and keeps its order there.
 #[tokio::test(flavor = "multi_thread")]
-async fn message_group_keeps_to_one_queue_whoever_sends() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn message_group_uses_one_queue_through_any_node() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "f", v2::MessageType::Fifo).await;
     let mut offsets = Vec::new();
     for number in 0..30_i32 {
-        let client = Client::of(&configs[number as usize % 3]);
+        let client = Client::for_node(&configs[number as usize % 3]);
         let mut message = message("f", number.to_string());
         let system = message.system_properties.get_or_insert_default();
         system.message_type = v2::MessageType::Fifo as i32;
         (system.message_group, system.queue_id) = (Some("orders".into()), number % 4);
         offsets.push(client.store(message).await);
     }
-    assert_eq!(offsets, (0..30).collect::<Vec<_>>(), "one after the other in one queue");
+    assert_eq!(offsets, (0..30).collect::<Vec<_>>(), "consecutive offsets in one queue");
     crate::support::stop(brokers).await;
 }

@@ -1,4 +1,5 @@
-//! What was accepted can always be retried, delayed, committed and dead-lettered, whatever its size, and keeps its origin.
+//! Any accepted message, whatever its size, can be retried, delayed, committed and dead-lettered, and keeps
+//! its origin.
 
 use std::time::Duration;
 
@@ -8,23 +9,24 @@ use mq_protocol::v2;
 use crate::lookup::{by_key, find, id_of};
 use crate::pop::{duration, forward, put};
 use crate::support::{
-    Client, OK, attempt, cluster, code, message, put_group, put_topic, receive, resource, start, until,
+    Client, OK, attempt, cluster, code, message, put_group, put_topic, receive, resource, start, wait_until,
 };
 
-/// As large as a message can be: 4 MiB of body, 16 KiB in 128 properties, tag and keys.
+/// Returns a message of the maximum size: a 4 MiB body and 16 KiB across 128 properties, the tag and the
+/// keys.
 fn largest(topic: &str) -> v2::Message {
     let mut largest = message(topic, vec![7_u8; 4 << 20]);
     let system = largest.system_properties.get_or_insert_default();
     (system.tag, system.keys) = (Some("a tag".into()), vec!["large".into(), "another key".into()]);
-    let taken = "a tag".len() + "large".len() + "another key".len();
+    let used = "a tag".len() + "large".len() + "another key".len();
     let names = (0..128).map(|number| format!("k{number:03}"));
-    let each = ((16 << 10) - taken) / 128 - 4;
-    largest.user_properties = names.map(|name| (name, "v".repeat(each))).collect();
+    let value_len = ((16 << 10) - used) / 128 - 4;
+    largest.user_properties = names.map(|name| (name, "v".repeat(value_len))).collect();
     largest
 }
 
-/// Whether `got` is what was sent, but for what deliveries add.
-fn same(got: &v2::Message, sent: &v2::Message) {
+/// Asserts that `got` equals `sent`, ignoring the fields that delivery adds.
+fn assert_same_message(got: &v2::Message, sent: &v2::Message) {
     assert!(
         got.body == sent.body && got.user_properties == sent.user_properties,
         "body or properties differ"
@@ -37,12 +39,11 @@ fn same(got: &v2::Message, sent: &v2::Message) {
     );
 }
 
-/// RB-81, RB-82
 #[tokio::test(flavor = "multi_thread")]
-async fn the_largest_message_is_retried_delayed_committed_and_dead_lettered_as_it_was_sent() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = cluster(folder.path(), 1).remove(0);
+async fn largest_message_is_retried_delayed_committed_and_dead_lettered_intact() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = cluster(dir.path(), 1).remove(0);
     config.limits.invisible_ms_min = 200;
     let brokers = start(std::slice::from_ref(&config)).await;
     let kinds = [
@@ -60,7 +61,7 @@ async fn the_largest_message_is_retried_delayed_committed_and_dead_lettered_as_i
         put(&config, group).await;
     }
     put_group(&config, "reader").await;
-    let client = Client { timeout: Duration::from_secs(10), ..Client::of(&config) };
+    let client = Client { timeout: Duration::from_secs(10), ..Client::for_node(&config) };
     for (topic, kind) in kinds {
         let mut sent = largest(topic);
         let system = sent.system_properties.get_or_insert_default();
@@ -70,17 +71,17 @@ async fn the_largest_message_is_retried_delayed_committed_and_dead_lettered_as_i
             let due = crate::delay::now_ms() / 1_000 + 2;
             system.delivery_timestamp = Some(prost_types::Timestamp { seconds: due, nanos: 0 });
         }
-        let answer = client.send(sent.clone()).await;
-        assert_eq!(code(&answer.status), OK, "{topic}: {:?}", answer.status);
+        let response = client.send(sent.clone()).await;
+        assert_eq!(code(&response.status), OK, "{topic}: {:?}", response.status);
         if kind == v2::MessageType::Transaction {
             let request = v2::EndTransactionRequest {
                 topic: resource(topic),
-                transaction_id: answer.entries[0].transaction_id.clone(),
+                transaction_id: response.entries[0].transaction_id.clone(),
                 resolution: v2::TransactionResolution::Commit as i32,
                 ..Default::default()
             };
             let ended = client.stub.clone().end_transaction(client.request(request)).await;
-            assert_eq!(code(&ended.expect("answered").into_inner().status), OK);
+            assert_eq!(code(&ended.expect("a response").into_inner().status), OK);
         }
         let group = format!("g-{topic}");
         let short =
@@ -88,48 +89,48 @@ async fn the_largest_message_is_retried_delayed_committed_and_dead_lettered_as_i
         for number in 1..=3 {
             let (status, got) = client.receive(short.clone()).await;
             assert_eq!((status, got.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]), "{topic}");
-            same(&got[0], &sent);
+            assert_same_message(&got[0], &sent);
         }
-        // After the third attempt it is a dead letter, whose topic is made with the first one.
+        // After the third attempt the message is dead-lettered, which creates the dead-letter topic.
         let dead_letters = format!("%DLQ%{group}");
         let mut dead = Vec::new();
-        until("it is a dead letter", async || {
+        wait_until("the message is dead-lettered", async || {
             dead = client.receive(receive("reader", &dead_letters, 1_000)).await.1;
             !dead.is_empty()
         })
         .await;
-        same(&dead[0], &sent);
+        assert_same_message(&dead[0], &sent);
         let system = dead[0].system_properties.clone().unwrap_or_default();
         let origin = system.dead_letter_queue.expect("an origin");
         assert_eq!((origin.topic.as_str(), origin.message_id), (topic, id_of(&sent)));
         assert_eq!(system.born_timestamp.map(|born| born.seconds), Some(1_700_000_000));
-        assert_eq!(system.delivery_attempt, Some(4), "three there, one here");
+        assert_eq!(system.delivery_attempt, Some(4), "three attempts on the original topic plus this one");
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-82: ten dead letters are read with their origin, and found by key in the dead letter topic.
+/// Each key finds its message in both the original and the dead-letter topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_found_by_their_key() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for number in 0..10 {
         let mut sent = message("t", format!("body {number}"));
         sent.system_properties.get_or_insert_default().keys = vec![format!("key{number}"), "all".into()];
         client.store(sent).await;
     }
-    let mut gone = 0;
-    while gone < 10 {
+    let mut forwarded = 0;
+    while forwarded < 10 {
         let (status, got) = client.receive(receive("g", "t", 1_000)).await;
         assert_eq!(status, OK);
         for message in got {
             assert_eq!(forward(&client, "g", &message).await, OK);
-            gone += 1;
+            forwarded += 1;
         }
     }
     let bodies = async |topic: &str, key: &str| {

@@ -1,78 +1,78 @@
-//! What a node says that does not lead, and what a leader says without a majority.
+//! Responses of followers, and of a leader without a quorum.
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, OK, cluster, code, leader, message, put_topic, until};
+use crate::support::{Client, OK, cluster, code, leader, message, put_topic, wait_until};
 use mq_protocol::v2;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_goes_to_leaders_itself_is_told_where_the_leader_is() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn follower_returns_a_leader_hint_when_forwarding_is_disabled() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let first = leader(&brokers).expect("there is one");
-    let follower = (first + 1) % 3;
+    let leader_index = leader(&brokers).expect("a leader");
+    let follower = (leader_index + 1) % 3;
 
-    let direct = Client::of(&configs[follower]).with("x-mq-no-forward", "1");
-    let refused = direct.send_all(vec![message("t", "x")]).await;
-    assert_eq!(code(&refused.get_ref().status), 50_002);
-    let hint = refused.metadata().get("x-mq-leader").and_then(|value| value.to_str().ok()).expect("a hint");
+    let direct = Client::for_node(&configs[follower]).with("x-mq-no-forward", "1");
+    let rejected = direct.send_all(vec![message("t", "x")]).await;
+    assert_eq!(code(&rejected.get_ref().status), 50_002);
+    let hint = rejected.metadata().get("x-mq-leader").and_then(|value| value.to_str().ok()).expect("a hint");
     let parts: Vec<_> = hint.split(',').collect();
     assert_eq!(
         (parts.len(), parts[0], parts[2]),
-        (3, (first + 1).to_string().as_str(), configs[first].client_listen.as_str())
+        (3, (leader_index + 1).to_string().as_str(), configs[leader_index].client_listen.as_str())
     );
     let term: u64 = parts[1].parse().expect("a term");
     assert!(term >= 1);
 
-    // Nothing was stored by the refused call: the first message of the chosen queue has offset 0.
-    let answer = Client::of(&configs[first]).with("x-mq-no-forward", "1").send(message("t", "y")).await;
-    assert_eq!((code(&answer.status), answer.entries[0].offset), (OK, 0));
-    // A forwarded call is not forwarded again; only the API port believes that a call is one.
+    // The rejected request stored nothing, so this message gets offset 0.
+    let response =
+        Client::for_node(&configs[leader_index]).with("x-mq-no-forward", "1").send(message("t", "y")).await;
+    assert_eq!((code(&response.status), response.entries[0].offset), (OK, 0));
+    // A forwarded request is not forwarded again. Only the API port trusts the forwarding header.
     let forwarded = |address: &str| Client::new(address).with("x-mq-forwarded", "b9");
-    let answer = forwarded(&configs[follower].api_listen).send(message("t", "z")).await;
-    assert_eq!(code(&answer.status), 50_002);
-    let answer = forwarded(&configs[follower].client_listen).send(message("t", "z")).await;
-    assert_eq!(code(&answer.status), OK);
-    // Receives and acks are told the same way.
-    let (code_, _) = direct.receive(crate::support::receive("g", "t", 5_000)).await;
-    assert_eq!(code_, 50_002);
+    let response = forwarded(&configs[follower].api_listen).send(message("t", "z")).await;
+    assert_eq!(code(&response.status), 50_002);
+    let response = forwarded(&configs[follower].client_listen).send(message("t", "z")).await;
+    assert_eq!(code(&response.status), OK);
+    // A receive is rejected in the same way.
+    let (status, _) = direct.receive(crate::support::receive("g", "t", 5_000)).await;
+    assert_eq!(status, 50_002);
     crate::support::stop(brokers).await;
 }
 
-/// RB-7, RB-15, check 33
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_a_send_fails_retryably_in_time_and_is_never_confirmed() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn send_without_a_quorum_fails_in_time_with_a_retryable_code() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let first = leader(&brokers).expect("there is one");
-    let left = brokers.remove(first);
+    let leader_index = leader(&brokers).expect("a leader");
+    let survivor = brokers.remove(leader_index);
     for other in brokers {
         other.kill().await;
     }
-    // At once, when the leader has not noticed yet, and later, when it has.
-    let client = Client::of(&configs[first]);
+    // The first sends arrive before the leader notices the lost quorum, the later ones after.
+    let client = Client::for_node(&configs[leader_index]);
     for round in 0..6 {
-        let began = Instant::now();
-        let answer = client.send(message("t", format!("{round}"))).await;
-        let took = began.elapsed();
-        assert!([50_002, 50_400].contains(&code(&answer.status)), "round {round}: {:?}", answer.status);
+        let start_time = Instant::now();
+        let response = client.send(message("t", format!("{round}"))).await;
+        let took = start_time.elapsed();
+        assert!([50_002, 50_400].contains(&code(&response.status)), "round {round}: {:?}", response.status);
         assert!(took < Duration::from_millis(2_300), "round {round} took {took:?}");
     }
     assert_eq!(
         code(&client.send(message("t", "z")).await.status),
         50_002,
-        "known by now: nothing is proposed"
+        "the leader knows it has no quorum and proposes nothing"
     );
-    // Routes go on.
+    // Route queries still work.
     assert_eq!(code(&client.route("t").await.status), OK);
-    left.kill().await;
+    survivor.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_alone_waits_and_says_for_whom() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = cluster(folder.path(), 3);
+async fn lone_node_reports_which_peers_it_is_waiting_for() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 3);
     let alone = mq_broker::Broker::start(
         configs[0].clone(),
         crate::support::deps(),
@@ -80,13 +80,13 @@ async fn a_node_alone_waits_and_says_for_whom() {
     )
     .await
     .expect("starts");
-    until("it says for whom it waits", async || {
+    wait_until("readiness names the missing peers", async || {
         let readiness = alone.readiness()();
         let group = &readiness.groups[0];
         !readiness.ready && group.waiting_for.contains("b2") && group.waiting_for.contains("b3")
     })
     .await;
-    let answer = Client::of(&configs[0]).send(message("t", "x")).await;
-    assert_eq!(code(&answer.status), 50_002);
+    let response = Client::for_node(&configs[0]).send(message("t", "x")).await;
+    assert_eq!(code(&response.status), 50_002);
     alone.stop().await;
 }

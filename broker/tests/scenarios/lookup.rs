@@ -1,13 +1,14 @@
-//! Messages by key, id and place in the log: from the leader, from each member, after a leader change and after a restart.
+//! Message lookup by key, id and physical offset: on the leader, on each member, after a leader change and
+//! after a restart.
 
-use crate::support::{Client, OK, admin, dev, join, leader, message, put_topic, start, until};
+use crate::support::{Client, OK, admin, dev_config, join, leader, message, put_topic, start, wait_until};
 use mq_broker::Config;
 use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{DeleteTopicRequest, FindMessagesRequest, FindMessagesResponse};
 use mq_protocol::v2;
 
 pub async fn find(config: &Config, request: FindMessagesRequest) -> FindMessagesResponse {
-    admin(config).find_messages(request).await.expect("answered").into_inner()
+    admin(config).find_messages(request).await.expect("a response").into_inner()
 }
 
 pub fn by_key(topic: &str, key: &str) -> FindMessagesRequest {
@@ -18,46 +19,45 @@ fn by_id(topic: &str, id: &str) -> FindMessagesRequest {
     FindMessagesRequest { topic: topic.into(), by: Some(By::MessageId(id.into())), ..Default::default() }
 }
 
-fn by_place(log_offset: u64) -> FindMessagesRequest {
+fn by_physical_offset(log_offset: u64) -> FindMessagesRequest {
     FindMessagesRequest { by: Some(By::LogOffset(log_offset)), ..Default::default() }
 }
 
 fn keyed(topic: &str, body: impl Into<bytes::Bytes>, keys: &[&str]) -> v2::Message {
     let mut message = message(topic, body);
-    message.system_properties.as_mut().expect("set").keys =
+    message.system_properties.as_mut().expect("field is set").keys =
         keys.iter().map(|key| (*key).to_owned()).collect();
     message
 }
 
 pub fn id_of(message: &v2::Message) -> String {
-    message.system_properties.as_ref().expect("set").message_id.clone()
+    message.system_properties.as_ref().expect("field is set").message_id.clone()
 }
 
-fn code(answer: &FindMessagesResponse) -> i32 {
-    answer.result.as_ref().expect("set").code
+fn code(response: &FindMessagesResponse) -> i32 {
+    response.result.as_ref().expect("field is set").code
 }
 
-fn bodies(answer: &FindMessagesResponse) -> Vec<String> {
-    assert_eq!(code(answer), OK, "{:?}", answer.result);
+fn bodies(response: &FindMessagesResponse) -> Vec<String> {
+    assert_eq!(code(response), OK, "{:?}", response.result);
     let body =
         |record: &mq_protocol::cluster::QueueRecord| String::from_utf8_lossy(&record.body).into_owned();
-    answer.messages.iter().map(|found| body(found.record.as_ref().expect("set"))).collect()
+    response.messages.iter().map(|found| body(found.record.as_ref().expect("field is set"))).collect()
 }
 
-/// RB-110
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lookup_by_key_gives_exactly_the_messages_of_that_topic_with_that_key() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn lookup_by_key_returns_exactly_the_topics_messages_with_that_key() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let broker = start(std::slice::from_ref(&config)).await.remove(0);
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let first = keyed("AaTopic", "1", &["Aa", "Aa", "two words"]);
-    let place = client.store(first.clone()).await;
+    let offset = client.store(first.clone()).await;
     client.store(keyed("BBTopic", "2", &["BB"])).await;
     client.store(keyed("AaTopic", "3", &["Aa", "other"])).await;
-    // A repeat of the client adds nothing, so it is not found a second time.
-    assert_eq!(client.store(first.clone()).await, place);
+    // A duplicate send stores nothing, so it is not found twice.
+    assert_eq!(client.store(first.clone()).await, offset);
 
     for (topic, key, expected) in [
         ("AaTopic", "Aa", vec!["3", "1"]),
@@ -73,15 +73,19 @@ async fn a_lookup_by_key_gives_exactly_the_messages_of_that_topic_with_that_key(
     }
     assert_eq!(bodies(&find(&config, by_id("AaTopic", &id_of(&first))).await), ["1"]);
     assert!(bodies(&find(&config, by_id("BBTopic", &id_of(&first))).await).is_empty());
-    assert!(bodies(&find(&config, by_id("AaTopic", "Aa")).await).is_empty(), "a key is no id");
+    assert!(bodies(&find(&config, by_id("AaTopic", "Aa")).await).is_empty(), "a key does not match as an id");
 
     let found = find(&config, by_key("AaTopic", "Aa")).await.messages;
-    let (newer, older) = (found[0].record.clone().expect("set"), found[1].record.clone().expect("set"));
-    assert_eq!((older.offset as i64, older.message_id), (place, id_of(&first)));
-    let at = find(&config, by_place(older.log_offset)).await;
+    let (newer, older) =
+        (found[0].record.clone().expect("field is set"), found[1].record.clone().expect("field is set"));
+    assert_eq!((older.offset as i64, older.message_id), (offset, id_of(&first)));
+    let at = find(&config, by_physical_offset(older.log_offset)).await;
     assert_eq!((bodies(&at), at.messages[0].topic.as_str()), (vec!["1".to_owned()], "AaTopic"));
     for wrong in [0, 1, older.log_offset - 8, older.log_offset + 8, 1 << 40, u64::MAX] {
-        assert!(bodies(&find(&config, by_place(wrong)).await).is_empty(), "no message begins at {wrong}");
+        assert!(
+            bodies(&find(&config, by_physical_offset(wrong)).await).is_empty(),
+            "no message begins at {wrong}"
+        );
     }
 
     let timed = |begin_ms, end_ms| FindMessagesRequest { begin_ms, end_ms, ..by_key("AaTopic", "Aa") };
@@ -93,7 +97,7 @@ async fn a_lookup_by_key_gives_exactly_the_messages_of_that_topic_with_that_key(
     assert_eq!(
         (bodies(&limited), limited.more),
         (vec!["3".to_owned()], true),
-        "the newest, and that there are more"
+        "returns the newest match and sets `more`"
     );
     for bad in [
         FindMessagesRequest { max: 65, ..by_key("AaTopic", "Aa") },
@@ -104,74 +108,72 @@ async fn a_lookup_by_key_gives_exactly_the_messages_of_that_topic_with_that_key(
     }
     assert_eq!(code(&find(&config, by_key("Nope", "k")).await), v2::Code::TopicNotFound as i32);
 
-    // Nothing of an ended topic comes back with its name.
-    let gone = DeleteTopicRequest { name: "AaTopic".into(), ..Default::default() };
-    assert_eq!(admin(&config).delete_topic(gone).await.expect("answered").into_inner().code, OK);
+    // A recreated topic does not return messages of its previous incarnation.
+    let request = DeleteTopicRequest { name: "AaTopic".into(), ..Default::default() };
+    assert_eq!(admin(&config).delete_topic(request).await.expect("a response").into_inner().code, OK);
     client.store(keyed("AaTopic", "4", &["other"])).await;
     assert!(bodies(&find(&config, by_key("AaTopic", "Aa")).await).is_empty());
     assert_eq!(bodies(&find(&config, by_key("AaTopic", "other")).await), ["4"]);
-    assert!(bodies(&find(&config, by_place(older.log_offset)).await).is_empty());
+    assert!(bodies(&find(&config, by_physical_offset(older.log_offset)).await).is_empty());
     broker.stop().await;
 }
 
-/// RB-111
 #[tokio::test(flavor = "multi_thread")]
-async fn a_confirmed_message_is_found_on_every_node_and_after_a_leader_change() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
-    let led = leader(&brokers).expect("there is one");
-    put_topic(&configs[led], "t", v2::MessageType::Normal).await;
+async fn acknowledged_message_is_found_on_every_node_and_after_a_leader_change() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let leader_index = leader(&brokers).expect("a leader");
+    put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
     let sent = keyed("t", "body", &["order 7"]);
-    Client::of(&configs[led]).store(sent.clone()).await;
+    Client::for_node(&configs[leader_index]).store(sent.clone()).await;
 
-    let everywhere = async |configs: &[&Config]| {
+    let assert_found = async |configs: &[&Config]| {
         for config in configs {
-            // Asked anywhere: the leader has it at once.
+            // Any node forwards to the leader, which finds the message immediately.
             assert_eq!(bodies(&find(config, by_key("t", "order 7")).await), ["body"]);
             assert_eq!(bodies(&find(config, by_id("t", &id_of(&sent))).await), ["body"]);
-            // And each node has it itself.
+            // Each member also finds it in its local index.
             for request in [by_key("t", "order 7"), by_id("t", &id_of(&sent))] {
                 let local = FindMessagesRequest { local: true, ..request };
-                let began = std::time::Instant::now();
-                until("the member finds it", async || {
-                    let answer = find(config, local.clone()).await;
-                    code(&answer) == OK && answer.messages.len() == 1
+                let start_time = std::time::Instant::now();
+                wait_until("the member finds it", async || {
+                    let response = find(config, local.clone()).await;
+                    code(&response) == OK && response.messages.len() == 1
                 })
                 .await;
-                assert!(began.elapsed() < std::time::Duration::from_secs(2), "{}", config.node);
+                assert!(start_time.elapsed() < std::time::Duration::from_secs(2), "{}", config.node);
             }
         }
     };
-    everywhere(&configs.iter().collect::<Vec<_>>()).await;
-    brokers.remove(led).kill().await;
-    until("another one leads", async || leader(&brokers).is_some()).await;
-    let left: Vec<&Config> = (0..3).filter(|n| *n != led).map(|n| &configs[n]).collect();
-    everywhere(&left).await;
+    assert_found(&configs.iter().collect::<Vec<_>>()).await;
+    brokers.remove(leader_index).kill().await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    let survivors: Vec<&Config> = (0..3).filter(|n| *n != leader_index).map(|n| &configs[n]).collect();
+    assert_found(&survivors).await;
     crate::support::stop(brokers).await;
 }
 
-/// RB-28, RB-31
 #[tokio::test(flavor = "multi_thread")]
 async fn every_stored_message_is_found_by_key_after_an_unclean_stop_and_without_index_files() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     (config.log.frame_limit, config.log.segment_size) = (128 << 10, 256 << 10);
     config.limits.body_bytes_max = 64 << 10;
     let broker = join(std::slice::from_ref(&config)).await.remove(0);
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let mut sent = 0;
     for _ in 0..20 {
         let messages: Vec<_> = (0..50)
             .map(|n| keyed("t", format!("{}{:1000}", sent + n, ""), &[&format!("k{}", sent + n), "all"]))
             .collect();
-        let answer = client.send_all(messages).await.into_inner();
-        assert_eq!(answer.entries.len(), 50);
+        let response = client.send_all(messages).await.into_inner();
+        assert_eq!(response.entries.len(), 50);
         sent += 50;
     }
     broker.kill().await;
     for case in ["killed", "stopped", "index gone"] {
         if case == "index gone" {
-            std::fs::remove_dir_all(config.data.join("broker-a/index")).expect("there");
+            std::fs::remove_dir_all(config.data.join("broker-a/index")).expect("exists");
         }
         let broker = start(std::slice::from_ref(&config)).await.remove(0);
         for number in 0..sent {
@@ -183,6 +185,6 @@ async fn every_stored_message_is_found_by_key_after_an_unclean_stop_and_without_
         assert_eq!((bodies(&all).len(), all.more), (64, true), "{case}");
         broker.stop().await;
     }
-    let sealed = std::fs::read_dir(config.data.join("broker-a/index")).expect("there").count();
+    let sealed = std::fs::read_dir(config.data.join("broker-a/index")).expect("exists").count();
     assert!(sealed > 4, "{sealed} index files");
 }

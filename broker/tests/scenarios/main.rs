@@ -1,4 +1,5 @@
-//! Scenarios over real sockets and files, one per file; one program, because each program links RocksDB.
+//! Broker scenario tests over real sockets and files. They share one binary because each binary links
+//! RocksDB.
 
 mod any_node;
 mod bad_input;

@@ -1,5 +1,5 @@
-//! Every call with nothing in it, and with each field left out in turn: a fitting code and a sentence, never an
-//! internal error, and the connection goes on.
+//! Sends every RPC empty, and with each field omitted in turn. Each gets a suitable code and message, never
+//! an internal error, and the connection stays usable.
 
 use mq_broker::Config;
 use mq_protocol::v2;
@@ -14,21 +14,21 @@ use crate::support::{
 
 type Outcome = Result<v2::Status, tonic::Status>;
 
-/// Calls whose request has this type, by their path.
-macro_rules! calls {
+/// Defines `Rpc` from a list of (variant, request type, stub method).
+macro_rules! rpcs {
     ($($variant:ident $request:ident $rpc:ident),+ $(,)?) => {
         #[derive(Clone, Copy, Debug)]
-        enum Call { $($variant),+ }
+        enum Rpc { $($variant),+ }
 
-        impl Call {
+        impl Rpc {
             const ALL: &[Self] = &[$(Self::$variant),+];
 
-            /// Sends the bytes as a request of this call; the status of the answer.
+            /// Sends `bytes` as this RPC's request and returns the response status.
             async fn send(self, client: &Client, bytes: &[u8]) -> Outcome {
                 let mut stub = client.stub.clone();
                 match self {
                     $(Self::$variant => {
-                        let request = v2::$request::decode(bytes).expect("its own bytes, less some");
+                        let request = v2::$request::decode(bytes).expect("a valid encoding with one field removed");
                         status_of!($rpc, stub, client.request(request))
                     })+
                 }
@@ -53,11 +53,11 @@ macro_rules! status_of {
         }
     }};
     ($rpc:ident, $stub:ident, $request:expr) => {
-        Ok($stub.$rpc($request).await?.into_inner().status.expect("each answer has a status"))
+        Ok($stub.$rpc($request).await?.into_inner().status.expect("every response has a status"))
     };
 }
 
-calls!(
+rpcs!(
     QueryRoute QueryRouteRequest query_route,
     Heartbeat HeartbeatRequest heartbeat,
     SendMessage SendMessageRequest send_message,
@@ -76,8 +76,8 @@ calls!(
     Lite SyncLiteSubscriptionRequest sync_lite_subscription,
 );
 
-impl Call {
-    /// Codes of an empty request: what is asked for first is what is missing.
+impl Rpc {
+    /// Returns the expected codes for an empty request, determined by the first field that is validated.
     fn when_empty(self) -> &'static [i32] {
         match self {
             Self::Heartbeat | Self::Termination => &[OK],
@@ -97,24 +97,24 @@ impl Call {
     }
 }
 
-/// A whole request of each call, with every field that it has.
-struct Whole {
+/// Builds fully populated requests for each RPC.
+struct FullRequests {
     handle: String,
 }
 
-impl Whole {
-    fn of(&self, call: Call) -> Vec<u8> {
+impl FullRequests {
+    fn encode(&self, rpc: Rpc) -> Vec<u8> {
         let (group, topic) = (resource("g"), resource("t"));
         let endpoints = Some(v2::Endpoints {
             scheme: v2::AddressScheme::IPv4 as i32,
             addresses: vec![v2::Address { host: "127.0.0.1".into(), port: 1 }],
         });
-        match call {
-            Call::QueryRoute => v2::QueryRouteRequest { topic, endpoints }.encode_to_vec(),
-            Call::Heartbeat => v2::HeartbeatRequest { group, client_type: 3 }.encode_to_vec(),
-            Call::SendMessage => v2::SendMessageRequest { messages: vec![self.message()] }.encode_to_vec(),
-            Call::QueryAssignment => v2::QueryAssignmentRequest { topic, group, endpoints }.encode_to_vec(),
-            Call::EndTransaction => v2::EndTransactionRequest {
+        match rpc {
+            Rpc::QueryRoute => v2::QueryRouteRequest { topic, endpoints }.encode_to_vec(),
+            Rpc::Heartbeat => v2::HeartbeatRequest { group, client_type: 3 }.encode_to_vec(),
+            Rpc::SendMessage => v2::SendMessageRequest { messages: vec![self.message()] }.encode_to_vec(),
+            Rpc::QueryAssignment => v2::QueryAssignmentRequest { topic, group, endpoints }.encode_to_vec(),
+            Rpc::EndTransaction => v2::EndTransactionRequest {
                 topic,
                 message_id: "m".into(),
                 transaction_id: "t".into(),
@@ -123,34 +123,34 @@ impl Whole {
                 trace_context: "trace".into(),
             }
             .encode_to_vec(),
-            Call::Termination => v2::NotifyClientTerminationRequest { group }.encode_to_vec(),
-            Call::Recall => v2::RecallMessageRequest { topic, recall_handle: "h".into() }.encode_to_vec(),
-            Call::Lite => {
+            Rpc::Termination => v2::NotifyClientTerminationRequest { group }.encode_to_vec(),
+            Rpc::Recall => v2::RecallMessageRequest { topic, recall_handle: "h".into() }.encode_to_vec(),
+            Rpc::Lite => {
                 v2::SyncLiteSubscriptionRequest { topic, group, ..Default::default() }.encode_to_vec()
             }
-            of_consumers => self.of_consumer(of_consumers),
+            other => self.encode_consumer_request(other),
         }
     }
 
-    fn of_consumer(&self, call: Call) -> Vec<u8> {
+    fn encode_consumer_request(&self, rpc: Rpc) -> Vec<u8> {
         let (group, topic) = (resource("g"), resource("t"));
         let filter_expression =
             Some(v2::FilterExpression { r#type: v2::FilterType::Tag as i32, expression: "*".into() });
         let handle = self.handle.clone();
         let message_queue = named_queue("t", 0);
-        match call {
-            Call::ReceiveMessage => v2::ReceiveMessageRequest {
+        match rpc {
+            Rpc::ReceiveMessage => v2::ReceiveMessageRequest {
                 filter_expression,
                 attempt_id: Some("attempt".into()),
                 ..receive("g", "t", 50)
             }
             .encode_to_vec(),
-            Call::AckMessage => {
+            Rpc::AckMessage => {
                 let entry =
                     v2::AckMessageEntry { message_id: "m".into(), receipt_handle: handle, lite_topic: None };
                 v2::AckMessageRequest { group, topic, entries: vec![entry] }.encode_to_vec()
             }
-            Call::Forward => v2::ForwardMessageToDeadLetterQueueRequest {
+            Rpc::Forward => v2::ForwardMessageToDeadLetterQueueRequest {
                 group,
                 topic,
                 receipt_handle: handle,
@@ -160,7 +160,7 @@ impl Whole {
                 lite_topic: None,
             }
             .encode_to_vec(),
-            Call::PullMessage => v2::PullMessageRequest {
+            Rpc::PullMessage => v2::PullMessageRequest {
                 group,
                 message_queue,
                 offset: 1,
@@ -169,15 +169,15 @@ impl Whole {
                 long_polling_timeout: duration(50),
             }
             .encode_to_vec(),
-            Call::UpdateOffset => v2::UpdateOffsetRequest { group, message_queue, offset: 1 }.encode_to_vec(),
-            Call::GetOffset => v2::GetOffsetRequest { group, message_queue }.encode_to_vec(),
-            Call::QueryOffset => v2::QueryOffsetRequest {
+            Rpc::UpdateOffset => v2::UpdateOffsetRequest { group, message_queue, offset: 1 }.encode_to_vec(),
+            Rpc::GetOffset => v2::GetOffsetRequest { group, message_queue }.encode_to_vec(),
+            Rpc::QueryOffset => v2::QueryOffsetRequest {
                 message_queue,
                 query_offset_policy: v2::QueryOffsetPolicy::Timestamp as i32,
                 timestamp: Some(prost_types::Timestamp { seconds: 1, nanos: 1 }),
             }
             .encode_to_vec(),
-            Call::Change => v2::ChangeInvisibleDurationRequest {
+            Rpc::Change => v2::ChangeInvisibleDurationRequest {
                 group,
                 topic,
                 receipt_handle: handle,
@@ -186,26 +186,26 @@ impl Whole {
                 ..Default::default()
             }
             .encode_to_vec(),
-            other => unreachable!("{other:?} is made elsewhere"),
+            other => unreachable!("{other:?} is not a consumer request"),
         }
     }
 
     fn message(&self) -> v2::Message {
-        let mut whole = message("t", "x");
-        whole.user_properties = [("k".into(), "v".into())].into();
-        let system = whole.system_properties.get_or_insert_default();
+        let mut full = message("t", "x");
+        full.user_properties = [("k".into(), "v".into())].into();
+        let system = full.system_properties.get_or_insert_default();
         (system.tag, system.keys) = (Some("tag".into()), vec!["key".into()]);
         system.body_encoding = v2::Encoding::Identity as i32;
         system.born_timestamp = Some(prost_types::Timestamp { seconds: 1, nanos: 0 });
-        whole
+        full
     }
 }
 
-/// One field of an encoded message: its number and where its bytes lie.
+/// The number and byte range of one field in an encoded message.
 struct Field {
     number: u64,
-    whole: std::ops::Range<usize>,
-    /// Of a field with a length: what is in it.
+    range: std::ops::Range<usize>,
+    /// The payload range, if the field is length-delimited.
     inner: Option<std::ops::Range<usize>>,
 }
 
@@ -222,7 +222,7 @@ fn varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
     None
 }
 
-/// The fields of a message; `None` of what is none.
+/// Splits an encoded message into fields. Returns `None` if the bytes are not a valid message.
 fn fields(bytes: &[u8]) -> Option<Vec<Field>> {
     let (mut at, mut all) = (0, Vec::new());
     while at < bytes.len() {
@@ -241,7 +241,7 @@ fn fields(bytes: &[u8]) -> Option<Vec<Field>> {
             _ => return None,
         }
         bytes.get(begin..at)?;
-        all.push(Field { number: key >> 3, whole: begin..at, inner });
+        all.push(Field { number: key >> 3, range: begin..at, inner });
     }
     Some(all)
 }
@@ -259,11 +259,12 @@ fn length_prefixed(number: u64, inner: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The message without each of its fields in turn, down to `depth` levels, with the path of what is missing.
+/// Returns copies of the message with one field removed, down to `depth` levels, each with the path of the
+/// removed field.
 fn without_each(bytes: &[u8], depth: u32) -> Vec<(String, Vec<u8>)> {
     let mut all = Vec::new();
-    for Field { number, whole, inner } in fields(bytes).unwrap_or_default() {
-        let around = |middle: &[u8]| [&bytes[..whole.start], middle, &bytes[whole.end..]].concat();
+    for Field { number, range, inner } in fields(bytes).unwrap_or_default() {
+        let around = |middle: &[u8]| [&bytes[..range.start], middle, &bytes[range.end..]].concat();
         all.push((number.to_string(), around(&[])));
         let Some(inner) = inner.filter(|_| depth > 1) else { continue };
         for (path, shorter) in without_each(&bytes[inner], depth - 1) {
@@ -273,97 +274,96 @@ fn without_each(bytes: &[u8], depth: u32) -> Vec<(String, Vec<u8>)> {
     all
 }
 
-async fn one_node(folder: &std::path::Path) -> (Config, Vec<mq_broker::Broker>, Client, Whole) {
-    let config = cluster(folder, 1).remove(0);
+async fn one_node(dir: &std::path::Path) -> (Config, Vec<mq_broker::Broker>, Client, FullRequests) {
+    let config = cluster(dir, 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     client.store(message("t", "x")).await;
     let (_, got) = client.receive(receive("g", "t", 1_000)).await;
-    (config, brokers, client, Whole { handle: handle(&got[0]) })
+    (config, brokers, client, FullRequests { handle: handle(&got[0]) })
 }
 
-/// RB-53
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_without_a_field_is_answered_or_refused_with_a_sentence() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let (_, brokers, client, whole) = one_node(folder.path()).await;
-    let mut refused = 0;
-    for call in Call::ALL {
-        let empty = call.send(&client, &[]).await.expect("a status in the answer");
-        assert!(call.when_empty().contains(&empty.code), "empty {call:?}: {empty:?}");
-        for (path, bytes) in without_each(&whole.of(*call), 4) {
-            let status = call.send(&client, &bytes).await.expect("a status in the answer");
-            let fine = status.code == OK
+async fn request_with_a_missing_field_succeeds_or_is_rejected_with_a_message() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, brokers, client, requests) = one_node(dir.path()).await;
+    let mut rejected = 0;
+    for rpc in Rpc::ALL {
+        let empty = rpc.send(&client, &[]).await.expect("a status in the response");
+        assert!(rpc.when_empty().contains(&empty.code), "empty {rpc:?}: {empty:?}");
+        for (path, bytes) in without_each(&requests.encode(*rpc), 4) {
+            let status = rpc.send(&client, &bytes).await.expect("a status in the response");
+            let accepted = status.code == OK
                 || status.code == 40_401
-                || (status.code == 50_100 && matches!(call, Call::Lite));
-            let told = (40_000..50_000).contains(&status.code) && status.message.len() > 10;
-            assert!(fine || told, "{call:?} without field {path}: {status:?}");
-            refused += u32::from(!fine);
+                || (status.code == 50_100 && matches!(rpc, Rpc::Lite));
+            let explained = (40_000..50_000).contains(&status.code) && status.message.len() > 10;
+            assert!(accepted || explained, "{rpc:?} without field {path}: {status:?}");
+            rejected += u32::from(!accepted);
         }
     }
-    assert!(refused > 40, "{refused} were refused");
+    assert!(rejected > 40, "{rejected} were rejected");
     client.store(message("t", "the connection goes on")).await;
     crate::support::stop(brokers).await;
 }
 
-/// Check 1
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_needs_a_client_id() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let (_, brokers, client, whole) = one_node(folder.path()).await;
+async fn every_rpc_requires_a_client_id() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, brokers, client, requests) = one_node(dir.path()).await;
     for id in ["", " "] {
-        let nameless = Client { id: String::new(), ..client.clone() }.with("x-mq-client-id", id);
-        for call in Call::ALL {
-            let status = call.send(&nameless, &whole.of(*call)).await.expect("gRPC says OK");
-            assert_eq!(status.code, 40_017, "{call:?}");
+        let anonymous = Client { id: String::new(), ..client.clone() }.with("x-mq-client-id", id);
+        for rpc in Rpc::ALL {
+            let status = rpc.send(&anonymous, &requests.encode(*rpc)).await.expect("the gRPC status is OK");
+            assert_eq!(status.code, 40_017, "{rpc:?}");
         }
     }
     crate::support::stop(brokers).await;
 }
 
-/// Codes that the Rust crate 5.0.0 knows: those of the first release.
-const FIRST_CODES: [i32; 42] = [
+/// The codes known to version 5.0.0 of the official Rust client: those of the first protocol release.
+const RUST_5_0_0_CODES: [i32; 42] = [
     20_000, 30_000, 40_000, 40_001, 40_002, 40_003, 40_004, 40_005, 40_006, 40_007, 40_008, 40_009, 40_010,
     40_011, 40_012, 40_013, 40_014, 40_015, 40_016, 40_017, 40_018, 40_100, 40_200, 40_300, 40_400, 40_401,
     40_402, 40_403, 40_800, 41_300, 41_301, 42_800, 42_900, 43_100, 43_101, 50_000, 50_001, 50_002, 50_100,
     50_400, 50_401, 50_402,
 ];
 
-/// Check 75: nothing that is wrong with a call makes a code that kills the Rust client.
+/// That client crashes on unknown codes, so no invalid request may produce one.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_rust_client_gets_codes_that_it_knows() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let (config, brokers, client, whole) = one_node(folder.path()).await;
+async fn rust_client_5_0_0_gets_only_codes_that_it_knows() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let (config, brokers, client, requests) = one_node(dir.path()).await;
     let rust = client.clone().with("x-mq-language", "RUST").with("x-mq-client-version", "5.0.0");
-    for call in Call::ALL {
+    for rpc in Rpc::ALL {
         for (path, bytes) in
-            without_each(&whole.of(*call), 4).into_iter().chain([("all".to_owned(), Vec::new())])
+            without_each(&requests.encode(*rpc), 4).into_iter().chain([("all".to_owned(), Vec::new())])
         {
-            let status = call.send(&rust, &bytes).await.expect("a status in the answer");
-            assert!(FIRST_CODES.contains(&status.code), "{call:?} without field {path}: {status:?}");
+            let status = rpc.send(&rust, &bytes).await.expect("a status in the response");
+            assert!(RUST_5_0_0_CODES.contains(&status.code), "{rpc:?} without field {path}: {status:?}");
         }
     }
-    for (what, _, change) in crate::bad_input::SENDS {
+    for (case, _, change) in crate::bad_input::SENDS {
         let mut bad = message("t", "x");
         change(&mut bad);
         let status = rust.send(bad).await.status.expect("a status");
-        assert!(FIRST_CODES.contains(&status.code), "{what}: {status:?}");
+        assert!(RUST_5_0_0_CODES.contains(&status.code), "{case}: {status:?}");
     }
-    // The newer ones by their own calls: no position yet, and one that is not there.
+    // Newer codes need specific requests: no committed offset, and an offset out of range.
     let get = v2::GetOffsetRequest { group: resource("g"), message_queue: named_queue("t", 3) };
     let mut stub: MessagingServiceClient<Channel> = rust.stub.clone();
-    let plain = stub.get_offset(client.request(get.clone())).await.expect("answered").into_inner();
-    let mapped = stub.get_offset(rust.request(get)).await.expect("answered").into_inner();
+    let plain = stub.get_offset(client.request(get.clone())).await.expect("a response").into_inner();
+    let mapped = stub.get_offset(rust.request(get)).await.expect("a response").into_inner();
     assert_eq!((code(&plain.status), code(&mapped.status)), (40_404, 40_400));
-    let far =
+    let out_of_range =
         v2::UpdateOffsetRequest { group: resource("g"), message_queue: named_queue("t", 0), offset: 99 };
-    let plain = stub.update_offset(client.request(far.clone())).await.expect("answered").into_inner();
-    let mapped = stub.update_offset(rust.request(far)).await.expect("answered").into_inner();
+    let plain =
+        stub.update_offset(client.request(out_of_range.clone())).await.expect("a response").into_inner();
+    let mapped = stub.update_offset(rust.request(out_of_range)).await.expect("a response").into_inner();
     assert_eq!((code(&plain.status), code(&mapped.status)), (40_019, 40_000));
     assert_eq!(code(&rust.send(message("t", "")).await.status), 40_000, "{}", config.node);
     crate::support::stop(brokers).await;

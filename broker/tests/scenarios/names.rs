@@ -1,27 +1,28 @@
-//! Names of topics and groups, names and values of properties: what is taken comes back as it was, the rest is refused.
+//! Topic and group names and user properties either round-trip unchanged or are rejected.
 
 use mq_protocol::cluster::{ListSubscriptionGroupsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2;
 
 use crate::pop::bodies;
 use crate::sending::{one_queue, stored, system};
-use crate::support::{Client, OK, admin, cluster, code, dev, message, put_group, put_topic, receive, start};
+use crate::support::{
+    Client, OK, admin, cluster, code, dev_config, message, put_group, put_topic, receive, start,
+};
 
 fn with_properties(topic: &str, properties: &[(&str, &str)]) -> v2::Message {
     let pairs = properties.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
     v2::Message { user_properties: pairs.collect(), ..message(topic, "x") }
 }
 
-/// RB-101: what comes back is what was sent, or it was refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn properties_come_back_as_they_were_sent() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+async fn properties_round_trip_or_are_rejected() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     one_queue(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let texts = [
         "\u{1}",
         "a\u{1}b",
@@ -57,43 +58,44 @@ async fn properties_come_back_as_they_were_sent() {
         "null",
         "0",
     ];
-    let mut kept = Vec::new();
+    let mut accepted = Vec::new();
     for (at, text) in texts.iter().enumerate() {
         for properties in
             [[("before", "1"), ("k", text), ("z", "2")], [("before", "1"), (text, "v"), ("z", "2")]]
         {
             let mut sent = with_properties("t", &properties);
             system(&mut sent).keys = vec![at.to_string()];
-            let answer = client.send(sent.clone()).await;
-            match code(&answer.status) {
-                OK => kept.push(sent.user_properties),
-                refused => assert!(
-                    [40_007, 40_000].contains(&refused) && !answer.status.expect("set").message.is_empty(),
-                    "{text:?}: {refused}"
+            let response = client.send(sent.clone()).await;
+            match code(&response.status) {
+                OK => accepted.push(sent.user_properties),
+                rejected => assert!(
+                    [40_007, 40_000].contains(&rejected)
+                        && !response.status.expect("field is set").message.is_empty(),
+                    "{text:?}: {rejected}"
                 ),
             }
         }
     }
-    assert!(kept.len() > 30, "{} of {} are kept", kept.len(), 2 * texts.len());
+    assert!(accepted.len() > 30, "only {} of {} were accepted", accepted.len(), 2 * texts.len());
     let mut got = Vec::new();
-    while got.len() < kept.len() {
+    while got.len() < accepted.len() {
         let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
-        assert_eq!(status, OK, "{} of {}", got.len(), kept.len());
+        assert_eq!(status, OK, "{} of {}", got.len(), accepted.len());
         got.extend(messages.into_iter().map(|message| message.user_properties));
     }
-    assert_eq!(got, kept);
+    assert_eq!(got, accepted);
     crate::support::stop(brokers).await;
 }
 
-/// RB-102: names that mean something to the server are no user properties.
+/// System property names cannot be used as user properties.
 #[tokio::test(flavor = "multi_thread")]
-async fn reserved_property_names_are_refused() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+async fn reserved_property_names_are_rejected() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for name in [
         "DELAY",
         "REAL_TOPIC",
@@ -128,21 +130,21 @@ async fn reserved_property_names_are_refused() {
         "DLQ_ORIGIN_TOPIC",
         "DLQ_ORIGIN_MESSAGE_ID",
     ] {
-        let answer = client.send(with_properties("t", &[(name, "3")])).await;
-        assert_eq!(code(&answer.status), 40_007, "{name}: {:?}", answer.status);
+        let response = client.send(with_properties("t", &[(name, "3")])).await;
+        assert_eq!(code(&response.status), 40_007, "{name}: {:?}", response.status);
     }
     assert_eq!(stored(&config, "t").await, 0);
     crate::support::stop(brokers).await;
 }
 
-/// RB-103: internal topics, retry topics and dead letter topics are not sent to; dead letters are read by anybody.
+/// Clients cannot send to internal, retry or dead-letter topics. Any group can read a dead-letter topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn internal_topics_are_closed_to_clients() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let internal = [
         "RMQ_SYS_TRANS_HALF_TOPIC",
         "RMQ_SYS_TRANS_OP_HALF_TOPIC",
@@ -152,8 +154,8 @@ async fn internal_topics_are_closed_to_clients() {
         "OFFSET_MOVED_EVENT",
     ];
     for topic in internal.into_iter().chain(["%RETRY%g", "%DLQ%g", "%RETRY%other"]) {
-        let answer = client.send(message(topic, "x")).await;
-        assert_eq!(code(&answer.status), 40_002, "send to {topic}: {:?}", answer.status);
+        let response = client.send(message(topic, "x")).await;
+        assert_eq!(code(&response.status), 40_002, "send to {topic}: {:?}", response.status);
     }
     for topic in internal.into_iter().chain(["%RETRY%other"]) {
         assert_eq!(client.receive(receive("g", topic, 100)).await.0, 40_002, "receive from {topic}");
@@ -167,23 +169,23 @@ async fn internal_topics_are_closed_to_clients() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-104, check 10: the rule for names, at a send, a receive, a route and the administrator's calls alike.
+/// Send, receive, route and admin requests apply the same naming rules.
 #[tokio::test(flavor = "multi_thread")]
-async fn names_follow_one_rule_everywhere() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn names_are_validated_consistently() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let put_topic = async |name: &str| {
         let request = PutTopicRequest { name: name.into(), ..Default::default() };
-        let result = admin(&config).put_topic(request).await.expect("answered").into_inner();
+        let result = admin(&config).put_topic(request).await.expect("a response").into_inner();
         assert!(result.code == OK || !result.message.is_empty());
         result.code
     };
     let put_group = async |name: &str| {
         let request = PutSubscriptionGroupRequest { name: name.into(), ..Default::default() };
-        let result = admin(&config).put_subscription_group(request).await.expect("answered").into_inner();
+        let result = admin(&config).put_subscription_group(request).await.expect("a response").into_inner();
         assert!(result.code == OK || !result.message.is_empty());
         result.code
     };
@@ -199,13 +201,13 @@ async fn names_follow_one_rule_everywhere() {
             put_topic(&name).await,
         );
         assert_eq!(got, (40_002, 40_002, 40_002, 40_002), "topic {name:?}");
-        assert!(!sent.status.expect("set").message.is_empty());
+        assert!(!sent.status.expect("field is set").message.is_empty());
     }
     for name in bad.into_iter().map(str::to_owned).chain([long(121)]) {
         let got = (client.receive(receive(&name, "t", 100)).await.0, put_group(&name).await);
         assert_eq!(got, (40_003, 40_003), "group {name:?}");
     }
-    // The longest, and those that differ in case only: all are there, side by side, and none sees another's messages.
+    // The longest names, and names that differ only in case, coexist without sharing messages.
     for name in ["T".to_owned(), "t".to_owned(), "a%b|c-d_e9".to_owned(), long(127), long(120).to_uppercase()]
     {
         assert_eq!(put_topic(&name).await, OK, "{name}");
@@ -219,9 +221,9 @@ async fn names_follow_one_rule_everywhere() {
         }
     }
     let listed = admin(&config).list_subscription_groups(ListSubscriptionGroupsRequest::default()).await;
-    let names: Vec<_> = listed.expect("answered").into_inner().groups.into_iter().map(|g| g.name).collect();
+    let names: Vec<_> = listed.expect("a response").into_inner().groups.into_iter().map(|g| g.name).collect();
     assert!(names.contains(&"g".to_owned()) && names.contains(&"G".to_owned()), "{names:?}");
-    let outside: Vec<_> = std::fs::read_dir(folder.path()).expect("a folder").flatten().collect();
-    assert_eq!(outside.len(), 1, "nothing beside the node's data folder: {outside:?}");
+    let outside: Vec<_> = std::fs::read_dir(dir.path()).expect("a directory").flatten().collect();
+    assert_eq!(outside.len(), 1, "files were created outside the data directory: {outside:?}");
     crate::support::stop(brokers).await;
 }

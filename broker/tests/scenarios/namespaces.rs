@@ -1,4 +1,4 @@
-//! Namespaces: a topic or group is its namespace and its name; equal names in different ones have nothing in common.
+//! A topic or group is identified by namespace and name. Equal names in different namespaces are unrelated.
 
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::v2;
@@ -14,32 +14,34 @@ fn queue(id: i32) -> Option<v2::MessageQueue> {
     Some(v2::MessageQueue { topic: in_namespace("", "t"), id, ..Default::default() })
 }
 
-async fn settle(client: &Client, namespace: &str, message: &v2::Message) -> i32 {
+async fn ack_in(client: &Client, namespace: &str, message: &v2::Message) -> i32 {
     let entry = v2::AckMessageEntry { receipt_handle: handle(message), ..Default::default() };
     let ack = v2::AckMessageRequest {
         group: in_namespace(namespace, "g"),
         topic: message.topic.clone(),
         entries: vec![entry],
     };
-    code(&client.stub.clone().ack_message(client.request(ack)).await.expect("answered").into_inner().status)
+    code(&client.stub.clone().ack_message(client.request(ack)).await.expect("a response").into_inner().status)
 }
 
-async fn position(client: &Client, namespace: &str, id: i32) -> (i32, i64) {
-    let asked = v2::GetOffsetRequest { group: in_namespace(namespace, "g"), message_queue: queue(id) };
-    let answer = client.stub.clone().get_offset(client.request(asked)).await.expect("answered").into_inner();
-    (code(&answer.status), answer.offset)
+async fn committed_offset(client: &Client, namespace: &str, id: i32) -> (i32, i64) {
+    let request = v2::GetOffsetRequest { group: in_namespace(namespace, "g"), message_queue: queue(id) };
+    let response =
+        client.stub.clone().get_offset(client.request(request)).await.expect("a response").into_inner();
+    (code(&response.status), response.offset)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn same_group_name_in_two_namespaces_is_two_groups() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let theirs =
+    let namespaced =
         PutSubscriptionGroupRequest { namespace: "a".into(), name: "g".into(), ..Default::default() };
-    let made = admin(&configs[0]).put_subscription_group(theirs).await.expect("answered").into_inner();
-    assert_eq!(made.code, OK, "{}", made.message);
-    let client = Client::of(&configs[0]);
+    let created =
+        admin(&configs[0]).put_subscription_group(namespaced).await.expect("a response").into_inner();
+    assert_eq!(created.code, OK, "{}", created.message);
+    let client = Client::for_node(&configs[0]);
     client.store(message("t", "m")).await;
 
     let mut got = Vec::new();
@@ -51,9 +53,12 @@ async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
         got.push(messages[0].clone());
     }
     let id = got[0].system_properties.clone().unwrap_or_default().queue_id;
-    assert_eq!(settle(&client, "", &got[0]).await, 40_013, "a handle of another group");
-    assert_eq!(settle(&client, "a", &got[0]).await, OK);
-    assert_eq!((position(&client, "a", id).await, position(&client, "", id).await), ((OK, 1), (OK, 0)));
+    assert_eq!(ack_in(&client, "", &got[0]).await, 40_013, "a handle of another group");
+    assert_eq!(ack_in(&client, "a", &got[0]).await, OK);
+    assert_eq!(
+        (committed_offset(&client, "a", id).await, committed_offset(&client, "", id).await),
+        ((OK, 1), (OK, 0))
+    );
 
     let change = v2::ChangeInvisibleDurationRequest {
         group: in_namespace("", "g"),
@@ -63,7 +68,7 @@ async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
         ..Default::default()
     };
     let changed =
-        client.stub.clone().change_invisible_duration(client.request(change)).await.expect("answered");
+        client.stub.clone().change_invisible_duration(client.request(change)).await.expect("a response");
     assert_eq!(code(&changed.get_ref().status), OK);
     let forward = v2::ForwardMessageToDeadLetterQueueRequest {
         group: in_namespace("", "g"),
@@ -73,13 +78,17 @@ async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
     };
     let mut stub = client.stub.clone();
     let forwarded =
-        stub.forward_message_to_dead_letter_queue(client.request(forward)).await.expect("answered");
+        stub.forward_message_to_dead_letter_queue(client.request(forward)).await.expect("a response");
     assert_eq!(code(&forwarded.into_inner().status), OK);
 
-    let back = v2::UpdateOffsetRequest { group: in_namespace("a", "g"), message_queue: queue(id), offset: 0 };
-    let updated = stub.update_offset(client.request(back)).await.expect("answered").into_inner();
+    let rewind =
+        v2::UpdateOffsetRequest { group: in_namespace("a", "g"), message_queue: queue(id), offset: 0 };
+    let updated = stub.update_offset(client.request(rewind)).await.expect("a response").into_inner();
     assert_eq!(code(&updated.status), OK);
-    assert_eq!((position(&client, "a", id).await, position(&client, "", id).await), ((OK, 0), (OK, 1)));
+    assert_eq!(
+        (committed_offset(&client, "a", id).await, committed_offset(&client, "", id).await),
+        ((OK, 0), (OK, 1))
+    );
 
     for (namespace, expected) in [("a", OK), ("nobody", 40_403)] {
         let pull = v2::PullMessageRequest {
@@ -88,7 +97,7 @@ async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
             batch_size: 1,
             ..Default::default()
         };
-        let mut pulled = stub.pull_message(client.request(pull)).await.expect("answered").into_inner();
+        let mut pulled = stub.pull_message(client.request(pull)).await.expect("a response").into_inner();
         let first = pulled.message().await.expect("a stream").expect("a status").content;
         let Some(Content::Status(status)) = first else { panic!("a status comes first: {first:?}") };
         assert_eq!(status.code, expected, "namespace {namespace:?}");
@@ -96,23 +105,22 @@ async fn groups_of_one_name_in_two_namespaces_are_two_groups_in_every_call() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-103: a group has nothing to do in the retry topic of another one, whatever it asks there.
 #[tokio::test(flavor = "multi_thread")]
-async fn retry_topics_of_others_are_refused_by_every_call_that_reads() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+async fn another_groups_retry_topic_is_rejected_by_pull_and_offset_requests() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let mut stub = client.stub.clone();
     let queue =
         |topic: &str| Some(v2::MessageQueue { topic: in_namespace("", topic), id: 0, ..Default::default() });
     for (topic, expected) in [("%RETRY%h", 40_002), ("%RETRY%g", 40_402)] {
         let group = in_namespace("", "g");
         let get = v2::GetOffsetRequest { group: group.clone(), message_queue: queue(topic) };
-        let got = stub.get_offset(client.request(get)).await.expect("answered").into_inner();
+        let got = stub.get_offset(client.request(get)).await.expect("a response").into_inner();
         let put = v2::UpdateOffsetRequest { group: group.clone(), message_queue: queue(topic), offset: 0 };
-        let put = stub.update_offset(client.request(put)).await.expect("answered").into_inner();
+        let put = stub.update_offset(client.request(put)).await.expect("a response").into_inner();
         let pull = v2::PullMessageRequest { group, message_queue: queue(topic), ..Default::default() };
-        let mut pulled = stub.pull_message(client.request(pull)).await.expect("answered").into_inner();
+        let mut pulled = stub.pull_message(client.request(pull)).await.expect("a response").into_inner();
         let first = pulled.message().await.expect("a stream").expect("a status").content;
         let Some(Content::Status(status)) = first else { panic!("a status comes first: {first:?}") };
         assert_eq!([code(&got.status), code(&put.status), status.code], [expected; 3], "{topic}");

@@ -10,8 +10,8 @@ use mq_broker::Config;
 use mq_runtime::config_file::Sources;
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::processes::{Killed, formed, mqbroker};
-use crate::support::{cluster, free_ports, turn};
+use crate::processes::{ChildGuard, mqbroker, wait_until_formed};
+use crate::support::{cluster, free_ports, test_permit};
 
 fn settings() -> (TempDir, Config) {
     let directory = tempfile::tempdir().expect("a directory");
@@ -37,10 +37,11 @@ fn broker(settings: &NamedTempFile) -> Command {
 
 /// Starts the process and waits until its standard error contains every expected text.
 #[track_caller]
-fn logs(command: &mut Command, expected: &[&str]) -> Killed {
+fn logs(command: &mut Command, expected: &[&str]) -> ChildGuard {
     let log = file("");
-    let process =
-        Killed(command.stdout(Stdio::null()).stderr(log.reopen().expect("exists")).spawn().expect("runs"));
+    let process = ChildGuard(
+        command.stdout(Stdio::null()).stderr(log.reopen().expect("exists")).spawn().expect("runs"),
+    );
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let text = std::fs::read_to_string(log.path()).expect("readable");
@@ -62,8 +63,8 @@ fn malformed_settings_are_rejected_with_the_cause() {
     let (_directory, config) = settings();
     let valid = settings_file(&config);
     for (setting, reason) in [
-        ("retention.file_reserved_s=72h", "whole numbers without a suffix"),
-        ("retention.file_reserved_s=60\na=1", "expected u64"),
+        ("retention.file_reserved_s=1500ms", "not a whole number of seconds"),
+        ("retention.file_reserved_s=60\na=1", "is not a duration"),
         ("retention.delete_when=04;05", "write a TOML list"),
         ("name.members=['http://localhost:1']", "remove the URL scheme"),
         ("name.members=['localhost:1 localhost:2']", "not host:port"),
@@ -103,7 +104,7 @@ fn questionable_settings_stay_valid_and_cause_warnings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn input_without_effect_is_logged_and_does_not_prevent_the_start() {
-    let _turn = turn().await;
+    let _permit = test_permit().await;
     let (_directory, mut config) = settings();
     let environment = [
         ("MQ_RETENTION_FILE_RESERVED", "60"),
@@ -118,7 +119,7 @@ async fn input_without_effect_is_logged_and_does_not_prevent_the_start() {
         "\"verbose\" is read as a module name",
     ];
     let process = logs(broker(&settings_file(&config)).envs(environment), &expected);
-    formed(std::slice::from_ref(&config)).await;
+    wait_until_formed(std::slice::from_ref(&config)).await;
     drop(process);
 
     config.broker.group[0].members[0].client = format!("127.0.0.1:{}", free_ports::<1>()[0]);

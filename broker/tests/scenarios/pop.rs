@@ -1,4 +1,4 @@
-//! Push consumers, ordered groups, dead letters and pulls through every node of a group, and across a change of leaders.
+//! Assignments, ordered groups, dead letters and pulls, through every node and across leader changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,17 +9,17 @@ use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
 
 use crate::support::{
-    Client, OK, admin, attempt, cluster, code, handle, lead, leader, message, put_group, put_ordered_group,
-    put_topic, receive, resource, start,
+    Client, OK, admin, attempt, cluster, code, handle, leader, make_leader, message, put_group,
+    put_ordered_group, put_topic, receive, resource, start,
 };
 
 pub fn duration(ms: u64) -> Option<prost_types::Duration> {
-    let nanos = i32::try_from(ms % 1_000 * 1_000_000).expect("small");
-    Some(prost_types::Duration { seconds: i64::try_from(ms / 1_000).expect("small"), nanos })
+    let nanos = i32::try_from(ms % 1_000 * 1_000_000).expect("in range");
+    Some(prost_types::Duration { seconds: i64::try_from(ms / 1_000).expect("in range"), nanos })
 }
 
 pub async fn put(config: &Config, request: PutSubscriptionGroupRequest) {
-    let result = admin(config).put_subscription_group(request).await.expect("answered").into_inner();
+    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
@@ -51,22 +51,23 @@ pub async fn forward(client: &Client, group: &str, message: &v2::Message) -> i32
         ..Default::default()
     };
     let mut stub = client.stub.clone();
-    let answer = stub.forward_message_to_dead_letter_queue(client.request(request)).await.expect("answered");
-    code(&answer.into_inner().status)
+    let response =
+        stub.forward_message_to_dead_letter_queue(client.request(request)).await.expect("a response");
+    code(&response.into_inner().status)
 }
 
-/// RB-51 (assignments name a broker group, at the address of its leader), RB-55
+/// An assignment names a broker group at its leader's address.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_assigns_the_same_queues() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     put_ordered_group(&configs[0], "o").await;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for config in &configs {
-        let client = Client::of(config);
-        // A node may hear of topic and group a moment later.
-        crate::support::until("the node knows both", async || {
+        let client = Client::for_node(config);
+        // Followers may apply the topic and group slightly later.
+        crate::support::wait_until("every node has the topic and group", async || {
             brokers.iter().all(|broker| {
                 let mut groups = broker.groups().iter();
                 groups.all(|group| {
@@ -75,7 +76,7 @@ async fn every_node_assigns_the_same_queues() {
             })
         })
         .await;
-        let ask = async |group: &str, topic: &str| {
+        let query = async |group: &str, topic: &str| {
             let request = v2::QueryAssignmentRequest {
                 topic: resource(topic),
                 group: resource(group),
@@ -86,40 +87,40 @@ async fn every_node_assigns_the_same_queues() {
                 .clone()
                 .query_assignment(client.request(request))
                 .await
-                .expect("answered")
+                .expect("a response")
                 .into_inner()
         };
-        let all = ask("g", "t").await;
+        let all = query("g", "t").await;
         assert_eq!((code(&all.status), all.assignments.len()), (OK, 1));
-        let one_by_one = ask("o", "t").await;
-        assert_eq!((code(&one_by_one.status), one_by_one.assignments.len()), (OK, 4));
-        assert_eq!(code(&ask("g", "nowhere").await.status), 40_402);
-        assert_eq!(code(&ask("", "t").await.status), 40_003);
-        answers.push((all.assignments, one_by_one.assignments));
+        let per_queue = query("o", "t").await;
+        assert_eq!((code(&per_queue.status), per_queue.assignments.len()), (OK, 4));
+        assert_eq!(code(&query("g", "nowhere").await.status), 40_402);
+        assert_eq!(code(&query("", "t").await.status), 40_003);
+        responses.push((all.assignments, per_queue.assignments));
     }
-    assert!(answers.iter().all(|answer| *answer == answers[0]), "{answers:?}");
-    let queue = answers[0].0[0].message_queue.clone().expect("a queue");
+    assert!(responses.iter().all(|response| *response == responses[0]), "{responses:?}");
+    let queue = responses[0].0[0].message_queue.clone().expect("a queue");
     assert_eq!((queue.id, queue.permission()), (-1, v2::Permission::ReadWrite));
     crate::support::stop(brokers).await;
 }
 
-/// A poll that waits gets the next message of the group when the one before it is acked, not when its time is over.
+/// A pending long poll gets the next message as soon as the previous one is acked, not at its timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ack_of_an_ordered_group_wakes_who_waits() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+async fn ack_in_an_ordered_group_wakes_a_long_poll() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "f", v2::MessageType::Fifo).await;
     put_ordered_group(&config, "o").await;
-    let mut client = Client::of(&config);
+    let mut client = Client::for_node(&config);
     client.timeout = Duration::from_secs(25);
     for number in 0..2 {
         client.store(grouped("f", "only", &number.to_string())).await;
     }
     let (_, held) = client.receive(receive("o", "f", 3_000)).await;
     assert_eq!(bodies(&held), ["0"]);
-    let began = std::time::Instant::now();
+    let start_time = std::time::Instant::now();
     let waiting = client.receive(receive("o", "f", 20_000));
     let acking = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -127,17 +128,16 @@ async fn an_ack_of_an_ordered_group_wakes_who_waits() {
     };
     let ((status, next), ()) = tokio::join!(waiting, acking);
     assert_eq!((status, bodies(&next)), (OK, vec!["1".to_owned()]));
-    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    assert!(start_time.elapsed() < Duration::from_secs(8), "{:?}", start_time.elapsed());
     crate::support::stop(brokers).await;
 }
 
-/// P7, RB-73, RB-75, check 54: order is kept across a change of leaders while a block is held.
 #[tokio::test(flavor = "multi_thread")]
-async fn order_is_kept_when_leadership_changes_under_a_held_block() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn order_is_kept_across_a_leader_change_with_a_message_in_flight() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "f", v2::MessageType::Fifo).await;
     put_ordered_group(&configs[0], "o").await;
-    let clients: Vec<_> = configs.iter().map(Client::of).collect();
+    let clients: Vec<_> = configs.iter().map(Client::for_node).collect();
     // One request with several messages, then one by one through every node.
     let first = clients[0].send_all((0..3).map(|n| grouped("f", "only", &n.to_string())).collect()).await;
     assert_eq!(code(&first.into_inner().status), OK);
@@ -148,10 +148,14 @@ async fn order_is_kept_when_leadership_changes_under_a_held_block() {
     assert_eq!(code(&conflict.status), 40_014);
     let old = leader(&brokers).expect("a leader");
     let held = clients[(old + 1) % 3].receive(receive("o", "f", 3_000)).await;
-    assert_eq!((held.0, bodies(&held.1)), (OK, vec!["0".to_owned()]), "one of the message group");
-    lead(&configs, &brokers, (old + 1) % 3).await;
+    assert_eq!(
+        (held.0, bodies(&held.1)),
+        (OK, vec!["0".to_owned()]),
+        "one in-flight message per message group"
+    );
+    make_leader(&configs, &brokers, (old + 1) % 3).await;
     let (status, none) = clients[old].receive(receive("o", "f", 600)).await;
-    assert_eq!((status, none.len()), (40_401, 0), "held, under the new leader, too");
+    assert_eq!((status, none.len()), (40_401, 0), "still locked under the new leader");
     assert_eq!(code(&clients[old].ack("o", &held.1[0]).await.status), OK);
     for number in 1..9 {
         let client = &clients[number % 3];
@@ -162,14 +166,14 @@ async fn order_is_kept_when_leadership_changes_under_a_held_block() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-80, RB-82, check 61: given up twice, with another leader in between: one copy, with its origin.
+/// The leader changes between the two requests. The single dead letter keeps its origin.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_is_given_up_twice_is_one_dead_letter() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn dead_lettering_a_message_twice_stores_one_copy() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     put_group(&configs[0], "reader").await;
-    let clients: Vec<_> = configs.iter().map(Client::of).collect();
+    let clients: Vec<_> = configs.iter().map(Client::for_node).collect();
     let mut sent = message("t", "give up");
     sent.user_properties.insert("price".into(), "7".into());
     if let Some(system) = &mut sent.system_properties {
@@ -180,18 +184,21 @@ async fn a_message_that_is_given_up_twice_is_one_dead_letter() {
     assert_eq!(messages.len(), 1);
     let old = leader(&brokers).expect("a leader");
     assert_eq!(forward(&clients[(old + 1) % 3], "g", &messages[0]).await, OK);
-    lead(&configs, &brokers, (old + 1) % 3).await;
-    assert_eq!(forward(&clients[old], "g", &messages[0]).await, OK, "again, at another leader");
-    assert_eq!(code(&clients[0].ack("g", &messages[0]).await.status), OK, "it is settled");
+    make_leader(&configs, &brokers, (old + 1) % 3).await;
+    assert_eq!(forward(&clients[old], "g", &messages[0]).await, OK, "retried under a new leader");
+    assert_eq!(code(&clients[0].ack("g", &messages[0]).await.status), OK, "the delivery is already complete");
     let (status, dead) = clients[2].receive(receive("reader", "%DLQ%g", 5_000)).await;
     assert_eq!((status, dead.len()), (OK, 1));
-    let (was, is) =
+    let (original, copy) =
         (sent.system_properties.unwrap_or_default(), dead[0].system_properties.clone().unwrap_or_default());
-    let origin = is.dead_letter_queue.expect("an origin");
-    assert_eq!((origin.topic.as_str(), &origin.message_id), ("t", &was.message_id));
-    assert_eq!((&is.tag, &is.keys, &is.message_id), (&was.tag, &was.keys, &was.message_id));
+    let origin = copy.dead_letter_queue.expect("an origin");
+    assert_eq!((origin.topic.as_str(), &origin.message_id), ("t", &original.message_id));
+    assert_eq!(
+        (&copy.tag, &copy.keys, &copy.message_id),
+        (&original.tag, &original.keys, &original.message_id)
+    );
     assert_eq!((&dead[0].body, &dead[0].user_properties), (&sent.body, &sent.user_properties));
-    assert_eq!(is.delivery_attempt, Some(2), "one there, one here");
+    assert_eq!(copy.delivery_attempt, Some(2), "one attempt on the original topic plus this one");
     assert_eq!(code(&clients[0].ack("reader", &dead[0]).await.status), OK);
     let (status, none) = clients[0].receive(receive("reader", "%DLQ%g", 600)).await;
     assert_eq!((status, none.len()), (40_401, 0), "one copy");
@@ -202,12 +209,12 @@ async fn a_message_that_is_given_up_twice_is_one_dead_letter() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-67, RB-79, check 47: three deliveries, then the dead letter queue, though nobody receives.
+/// After three deliveries the message is dead-lettered without a further receive from its group.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_failed_as_often_as_allowed_is_in_the_dead_letter_queue_at_once() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut configs = cluster(folder.path(), 1);
+async fn message_is_dead_lettered_when_its_attempts_are_exhausted() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = cluster(dir.path(), 1);
     configs[0].limits.invisible_ms_min = 200;
     let brokers = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
@@ -217,7 +224,7 @@ async fn what_failed_as_often_as_allowed_is_in_the_dead_letter_queue_at_once() {
     )
     .await;
     put_group(&configs[0], "reader").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     client.store(message("t", "m")).await;
     for number in 1..=3 {
         let short =
@@ -225,16 +232,16 @@ async fn what_failed_as_often_as_allowed_is_in_the_dead_letter_queue_at_once() {
         let (_, messages) = client.receive(short).await;
         assert_eq!(messages.iter().map(attempt).collect::<Vec<_>>(), [number]);
     }
-    let began = std::time::Instant::now();
+    let start_time = std::time::Instant::now();
     let (status, dead) = client.receive(receive("reader", "%DLQ%g", 4_000)).await;
-    // The topic is made with its first dead letter.
+    // The dead-letter topic is created with its first message.
     let dead = if status == 40_402 {
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         client.receive(receive("reader", "%DLQ%g", 3_000)).await.1
     } else {
         dead
     };
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     assert_eq!(bodies(&dead), ["m"]);
     let (status, none) = client.receive(receive("g", "t", 600)).await;
     assert_eq!((status, none.len()), (40_401, 0));
@@ -255,7 +262,7 @@ pub async fn pull(
         long_polling_timeout: duration(300),
     };
     let mut stream =
-        client.stub.clone().pull_message(client.request(request)).await.expect("answered").into_inner();
+        client.stub.clone().pull_message(client.request(request)).await.expect("a response").into_inner();
     let (mut status, mut messages, mut next) = (0, Vec::new(), -1);
     while let Some(item) = stream.message().await.expect("a stream") {
         match item.content {
@@ -268,43 +275,46 @@ pub async fn pull(
     (status, messages, next)
 }
 
-/// The group may not be pulled from any more, through whatever node.
-async fn only_shares(config: &Config, clients: &[Client]) {
-    let sharing = mq_protocol::cluster::PutSubscriptionGroupRequest {
+/// Disables broadcasting for the group and checks that every node rejects pulls.
+async fn check_pull_requires_broadcast(config: &Config, clients: &[Client]) {
+    let request = mq_protocol::cluster::PutSubscriptionGroupRequest {
         name: "g".into(),
         broadcast_enabled: Some(false),
         ..Default::default()
     };
-    let done = admin(config).put_subscription_group(sharing).await.expect("answered").into_inner();
-    assert_eq!((done.code, done.changed), (OK, true), "{}", done.message);
+    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
+    assert_eq!((result.code, result.changed), (OK, true), "{}", result.message);
     for client in clients {
-        assert_eq!(pull(client, 0, None).await.0, 40_300, "each pulling consumer would get all of it");
+        assert_eq!(
+            pull(client, 0, None).await.0,
+            40_300,
+            "pulling would deliver every message to each consumer"
+        );
     }
 }
 
-/// P12: the pull family through every node; check 46 (the refusal) and 73.
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_are_pulled_and_offsets_kept_through_every_node() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn pull_and_offset_requests_work_through_every_node() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     let queues =
         mq_protocol::cluster::PutTopicRequest { name: "t".into(), queues: Some(1), ..Default::default() };
-    assert_eq!(admin(&configs[0]).put_topic(queues).await.expect("answered").into_inner().code, OK);
+    assert_eq!(admin(&configs[0]).put_topic(queues).await.expect("a response").into_inner().code, OK);
     put_group(&configs[0], "g").await;
-    let clients: Vec<_> = configs.iter().map(Client::of).collect();
+    let clients: Vec<_> = configs.iter().map(Client::for_node).collect();
     for number in 0..4 {
         clients[0].store(message("t", number.to_string())).await;
     }
     let get = async |client: &Client| {
         let request = v2::GetOffsetRequest { group: resource("g"), message_queue: named_queue("t", 0) };
-        let answer =
-            client.stub.clone().get_offset(client.request(request)).await.expect("answered").into_inner();
-        (code(&answer.status), answer.offset)
+        let response =
+            client.stub.clone().get_offset(client.request(request)).await.expect("a response").into_inner();
+        (code(&response.status), response.offset)
     };
     let update = async |client: &Client, offset| {
         let request =
             v2::UpdateOffsetRequest { group: resource("g"), message_queue: named_queue("t", 0), offset };
-        let answer = client.stub.clone().update_offset(client.request(request)).await.expect("answered");
-        code(&answer.into_inner().status)
+        let response = client.stub.clone().update_offset(client.request(request)).await.expect("a response");
+        code(&response.into_inner().status)
     };
     let query = async |client: &Client, policy: v2::QueryOffsetPolicy| {
         let request = v2::QueryOffsetRequest {
@@ -312,9 +322,9 @@ async fn messages_are_pulled_and_offsets_kept_through_every_node() {
             query_offset_policy: policy as i32,
             timestamp: None,
         };
-        let answer =
-            client.stub.clone().query_offset(client.request(request)).await.expect("answered").into_inner();
-        (code(&answer.status), answer.offset)
+        let response =
+            client.stub.clone().query_offset(client.request(request)).await.expect("a response").into_inner();
+        (code(&response.status), response.offset)
     };
     assert_eq!(get(&clients[0]).await.0, 40_404);
     for (number, client) in (0..).zip(&clients) {
@@ -324,7 +334,11 @@ async fn messages_are_pulled_and_offsets_kept_through_every_node() {
         assert_eq!(pull(client, 7, None).await, (40_019, vec![], 4));
         assert_eq!(query(client, v2::QueryOffsetPolicy::Beginning).await, (OK, 0));
         assert_eq!(query(client, v2::QueryOffsetPolicy::End).await, (OK, 4));
-        assert_eq!(query(client, v2::QueryOffsetPolicy::Timestamp).await.0, 40_000, "without a time");
+        assert_eq!(
+            query(client, v2::QueryOffsetPolicy::Timestamp).await.0,
+            40_000,
+            "the timestamp is missing"
+        );
         assert_eq!(update(client, number + 1).await, OK);
         for other in &clients {
             assert_eq!(get(other).await, (OK, number + 1));
@@ -334,18 +348,18 @@ async fn messages_are_pulled_and_offsets_kept_through_every_node() {
         let broken =
             v2::FilterExpression { r#type: v2::FilterType::Sql as i32, expression: "price >".into() };
         assert_eq!(pull(client, 0, Some(broken.clone())).await.0, 40_010);
-        let refused = v2::ReceiveMessageRequest { filter_expression: Some(broken), ..receive("g", "t", 300) };
-        assert_eq!(client.receive(refused).await.0, 40_010);
+        let invalid = v2::ReceiveMessageRequest { filter_expression: Some(broken), ..receive("g", "t", 300) };
+        assert_eq!(client.receive(invalid).await.0, 40_010);
         let lite = v2::SyncLiteSubscriptionRequest { topic: resource("t"), ..Default::default() };
-        let answer =
-            client.stub.clone().sync_lite_subscription(client.request(lite)).await.expect("answered");
-        assert_eq!(code(&answer.into_inner().status), 50_100);
+        let response =
+            client.stub.clone().sync_lite_subscription(client.request(lite)).await.expect("a response");
+        assert_eq!(code(&response.into_inner().status), 50_100);
     }
     let (_, rest) = clients[1].receive(receive("g", "t", 2_000)).await;
-    assert_eq!(bodies(&rest), ["3"], "what is handed out goes on at the offset");
+    assert_eq!(bodies(&rest), ["3"], "delivery resumes at the committed offset");
     let ids: BTreeSet<_> = rest.iter().map(handle).collect();
     assert_eq!(ids.len(), 1);
-    only_shares(&configs[0], &clients).await;
-    assert_eq!(code(&clients[1].ack("g", &rest[0]).await.status), OK, "receives and acks go on");
+    check_pull_requires_broadcast(&configs[0], &clients).await;
+    assert_eq!(code(&clients[1].ack("g", &rest[0]).await.status), OK, "receives and acks still work");
     crate::support::stop(brokers).await;
 }

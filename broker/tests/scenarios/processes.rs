@@ -1,4 +1,5 @@
-//! Brokers as processes of their own, some on a small volume: a tmpfs in a mount namespace made for the test.
+//! Helpers that run brokers as child processes, optionally on a small tmpfs volume in a private mount
+//! namespace.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use mq_broker::Config;
 use mq_protocol::cluster::{GetStatusRequest, GroupStatus};
 
-use crate::support::{admin, until};
+use crate::support::{admin, wait_until};
 
 pub fn mqbroker() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mqbroker"));
@@ -16,70 +17,71 @@ pub fn mqbroker() -> Command {
     command
 }
 
-/// A process that ends with this value.
-pub struct Killed(pub Child);
+/// A child process that is killed on drop.
+pub struct ChildGuard(pub Child);
 
-impl Killed {
-    /// Sends SIGTERM; the code that the process ends with within that time.
-    pub async fn terminated(&mut self, limit: Duration) -> Option<i32> {
+impl ChildGuard {
+    /// Sends SIGTERM and returns the exit code. Panics if the process does not exit within `limit`.
+    pub async fn terminate(&mut self, limit: Duration) -> Option<i32> {
         let pid = i32::try_from(self.0.id()).expect("a pid");
         let pid = rustix::process::Pid::from_raw(pid).expect("not 0");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("still there");
-        let began = Instant::now();
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process is running");
+        let start_time = Instant::now();
         loop {
             if let Some(status) = self.0.try_wait().expect("our child") {
                 return status.code();
             }
-            assert!(began.elapsed() < limit, "SIGTERM does not end it within {limit:?}");
+            assert!(start_time.elapsed() < limit, "still running {limit:?} after SIGTERM");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-impl Drop for Killed {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Runs a command that ends with the broker's program, on these settings.
-fn run_by(mut command: Command, config: &Config) -> Killed {
+/// Spawns `command`, whose last argument must be the broker binary, with the given config.
+fn spawn_with_config(mut command: Command, config: &Config) -> ChildGuard {
     let any_port = || "127.0.0.1:0".to_owned();
     let config = Config { metrics_listen: any_port(), admin_listen: any_port(), ..config.clone() };
     let file = config.data.with_extension("toml");
     let mut out = std::fs::File::options().create_new(true).write(true).open(&file).expect("a file");
     out.write_all(toml::to_string(&config).expect("settings").as_bytes()).expect("written");
-    Killed(
-        command.arg("--config").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("runs"),
+    ChildGuard(
+        command.arg("--config").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("spawns"),
     )
 }
 
-pub fn run(config: &Config) -> Killed {
-    run_by(mqbroker(), config)
+pub fn run(config: &Config) -> ChildGuard {
+    spawn_with_config(mqbroker(), config)
 }
 
-/// A broker whose data folder is a volume of so many MiB, and where that volume is seen from here.
-pub fn run_on_a_volume(config: &Config, mib: u64) -> (Killed, PathBuf) {
-    std::fs::create_dir(&config.data).expect("a folder");
+/// Spawns a broker whose data directory is a volume of `mib` MiB. Also returns the volume's path as seen from
+/// this process.
+pub fn run_on_a_volume(config: &Config, mib: u64) -> (ChildGuard, PathBuf) {
+    std::fs::create_dir(&config.data).expect("a directory");
     let script = format!(r#"mount -t tmpfs -o size={mib}m volume "$1" && shift && exec "$@""#);
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script, "sh"]);
     command.arg(&config.data).arg(env!("CARGO_BIN_EXE_mqbroker"));
-    let process = run_by(command, config);
+    let process = spawn_with_config(command, config);
     let volume = format!("/proc/{}/root{}", process.0.id(), config.data.display());
     (process, volume.into())
 }
 
-/// What a member says of its group; all zero while it does not answer.
+/// Returns a member's group status, or the default value if it does not respond.
 pub async fn status(config: &Config) -> GroupStatus {
-    let answer = admin(config).get_status(GetStatusRequest::default()).await;
-    answer.ok().and_then(|answer| answer.into_inner().groups.pop()).unwrap_or_default()
+    let response = admin(config).get_status(GetStatusRequest::default()).await;
+    response.ok().and_then(|response| response.into_inner().groups.pop()).unwrap_or_default()
 }
 
 /// Waits until all members have applied their leader's first entry.
-pub async fn formed(configs: &[Config]) {
+pub async fn wait_until_formed(configs: &[Config]) {
     for config in configs {
-        until("the group is formed", async || status(config).await.applied_index > 0).await;
+        wait_until("the group is formed", async || status(config).await.applied_index > 0).await;
     }
 }

@@ -1,53 +1,54 @@
-//! Derived files that are gone or wrong: the node starts, makes them again from the log, and shows what it showed before.
+//! Missing or corrupt consume queue files are rebuilt from the log with the same contents.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Client, OK, admin, dev, digests, message, put_topic, start};
+use crate::support::{Client, OK, admin, dev_config, digests, message, put_topic, start};
 use mq_broker::Config;
 use mq_protocol::cluster::{DeleteTopicRequest, DigestPart, ReadQueueRequest};
 use mq_protocol::v2;
 
-/// Everything but the log, which gets a blank entry from each new term.
+/// Returns the node's digests, except for the log, which gains a blank entry in each new term.
 async fn served(config: &Config) -> BTreeMap<String, DigestPart> {
     let mut parts = digests(std::slice::from_ref(config)).await.remove(0);
     parts.retain(|name, _| !name.starts_with("log"));
     parts
 }
 
-/// The bodies of all queues of a topic, read by position.
+/// Returns the bodies in all queues of a topic, in offset order.
 async fn bodies(config: &Config, topic: &str) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     for queue in 0..4 {
         let mut from = 0;
         loop {
             let request = ReadQueueRequest { topic: topic.into(), queue, from, ..Default::default() };
-            let answer = admin(config).read_queue(request).await.expect("answered").into_inner();
-            assert_eq!(answer.result.map(|result| result.code), Some(OK));
-            let Some(last) = answer.records.last() else { break };
+            let response = admin(config).read_queue(request).await.expect("a response").into_inner();
+            assert_eq!(response.result.map(|result| result.code), Some(OK));
+            let Some(last) = response.records.last() else { break };
             from = last.offset + 1;
-            all.extend(answer.records.into_iter().map(|record| record.body.to_vec()));
+            all.extend(response.records.into_iter().map(|record| record.body.to_vec()));
         }
     }
     all
 }
 
 fn queue_files(config: &Config) -> Vec<PathBuf> {
-    fn below(folder: &Path, found: &mut Vec<PathBuf>) {
-        for entry in std::fs::read_dir(folder).expect("a folder") {
+    fn collect_files(dir: &Path, found: &mut Vec<PathBuf>) {
+        for entry in std::fs::read_dir(dir).expect("a directory") {
             let path = entry.expect("an entry").path();
-            if path.is_dir() { below(&path, found) } else { found.push(path) }
+            if path.is_dir() { collect_files(&path, found) } else { found.push(path) }
         }
     }
     let mut found = Vec::new();
-    below(&config.data.join("broker-a/consumequeue"), &mut found);
+    collect_files(&config.data.join("broker-a/consumequeue"), &mut found);
     found.sort();
     found
 }
 
-/// A log of several segments in which messages got offsets and messages got none: repeats, and those of an ended topic.
-async fn use_it(config: &Config) {
-    let client = Client::of(config);
+/// Writes several log segments, including records that are in no queue: duplicates and messages of a deleted
+/// topic.
+async fn populate(config: &Config) {
+    let client = Client::for_node(config);
     put_topic(config, "t", v2::MessageType::Normal).await;
     put_topic(config, "gone", v2::MessageType::Normal).await;
     for round in 0..40_u8 {
@@ -55,57 +56,60 @@ async fn use_it(config: &Config) {
         assert_eq!(client.send_all(sent.clone()).await.into_inner().entries.len(), 8);
         client.store(message("gone", vec![round; 5_000])).await;
         if round % 5 == 0 {
-            // Repeated by the client: nothing is added to a queue.
+            // A duplicate send adds nothing to a queue.
             client.store(sent[0].clone()).await;
         }
         if round == 20 {
             let request = DeleteTopicRequest { name: "gone".into(), ..Default::default() };
-            let result = admin(config).delete_topic(request).await.expect("answered").into_inner();
+            let result = admin(config).delete_topic(request).await.expect("a response").into_inner();
             assert_eq!(result.code, OK, "{}", result.message);
             put_topic(config, "gone", v2::MessageType::Normal).await;
         }
     }
 }
 
-/// RB-31
 #[tokio::test(flavor = "multi_thread")]
-async fn queue_files_that_are_gone_short_or_random_are_made_again_from_the_log() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+async fn missing_truncated_or_corrupt_queue_files_are_rebuilt_from_the_log() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     (config.log.frame_limit, config.log.segment_size) = (256 << 10, 512 << 10);
     config.limits.body_bytes_max = 64 << 10;
     let broker = start(std::slice::from_ref(&config)).await.remove(0);
-    use_it(&config).await;
+    populate(&config).await;
     let (parts, mut before) = (served(&config).await, Vec::new());
     for topic in ["t", "gone"] {
         before.push(bodies(&config, topic).await);
     }
-    assert_eq!((before[0].len(), before[1].len()), (320, 19), "repeats and an ended life added nothing");
+    assert_eq!(
+        (before[0].len(), before[1].len()),
+        (320, 19),
+        "duplicates and the deleted incarnation add nothing"
+    );
     broker.stop().await;
-    let segments = std::fs::read_dir(config.data.join("broker-a/commitlog")).expect("there").count();
+    let segments = std::fs::read_dir(config.data.join("broker-a/commitlog")).expect("exists").count();
     assert!(segments > 5, "{segments} segments");
 
-    for case in ["one emptied", "all gone", "all random", "one short and one a folder"] {
+    for case in ["one emptied", "all gone", "all random", "one truncated and one a directory"] {
         let files = queue_files(&config);
         assert!(files.len() >= 8, "{files:?}");
-        #[expect(clippy::disallowed_methods, reason = "the damage is done behind the file layer's back")]
+        #[expect(clippy::disallowed_methods, reason = "the test corrupts the files outside the file layer")]
         match case {
             "one emptied" => std::fs::write(&files[0], []).expect("written"),
             "all gone" => {
                 std::fs::remove_dir_all(config.data.join("broker-a/consumequeue")).expect("removed");
             }
             "all random" => files.iter().for_each(|file| {
-                let len = std::fs::metadata(file).expect("there").len();
+                let len = std::fs::metadata(file).expect("exists").len();
                 let bytes: Vec<u8> = (0..len).map(|_| mq_runtime::random::u64() as u8).collect();
                 std::fs::write(file, bytes).expect("written");
             }),
             _ => {
-                let half = std::fs::metadata(&files[1]).expect("there").len() / 2;
+                let half = std::fs::metadata(&files[1]).expect("exists").len() / 2;
                 let bytes = std::fs::read(&files[1]).expect("read");
                 std::fs::write(&files[1], &bytes[..half as usize]).expect("written");
                 std::fs::remove_file(&files[2]).expect("removed");
-                std::fs::create_dir(&files[2]).expect("a folder");
+                std::fs::create_dir(&files[2]).expect("a directory");
             }
         }
         let broker = start(std::slice::from_ref(&config)).await.remove(0);

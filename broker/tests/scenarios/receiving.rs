@@ -1,4 +1,4 @@
-//! Receives: when a poll is answered, how many messages it brings, and what becomes of those that are not settled.
+//! Receives: batch sizes, invisible durations, redelivery and defaults.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,32 +8,33 @@ use mq_protocol::v2;
 
 use crate::pop::{bodies, duration, grouped, put};
 use crate::support::{
-    Client, OK, admin, attempt, cluster, code, dev, handle, message, put_group, put_topic, receive, start,
+    Client, OK, admin, attempt, cluster, code, dev_config, handle, message, put_group, put_topic, receive,
+    start,
 };
 
-/// How long a receive took, its code and its messages.
-pub async fn timed(client: &Client, ask: v2::ReceiveMessageRequest) -> (Duration, i32, Vec<v2::Message>) {
-    let began = Instant::now();
-    let (status, messages) = client.receive(ask).await;
-    (began.elapsed(), status, messages)
+/// Performs a receive and returns its duration, status code and messages.
+pub async fn timed(client: &Client, request: v2::ReceiveMessageRequest) -> (Duration, i32, Vec<v2::Message>) {
+    let start_time = Instant::now();
+    let (status, messages) = client.receive(request).await;
+    (start_time.elapsed(), status, messages)
 }
 
-pub fn after(took: Duration, from_ms: u64, to_ms: u64) -> bool {
+pub fn in_range_ms(took: Duration, from_ms: u64, to_ms: u64) -> bool {
     (Duration::from_millis(from_ms)..Duration::from_millis(to_ms)).contains(&took)
 }
 
-/// RB-58, RB-71: a receive looks into every queue, and brings no more than was asked for.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receive_reaches_every_queue_and_is_bounded_by_its_batch_size() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let wide = PutTopicRequest { name: "wide".into(), queues: Some(16), ..Default::default() };
-    assert_eq!(admin(&config).put_topic(wide).await.expect("answered").into_inner().code, OK);
+    assert_eq!(admin(&config).put_topic(wide).await.expect("a response").into_inner().code, OK);
     client.receive(receive("g", "wide", 100)).await;
-    // They take turns, so that the sixteen lie in sixteen queues; what is left for `g` lies in the last one.
+    // Round-robin selection puts one message in each of the 16 queues, so the last receive must find the only
+    // non-empty one.
     for number in 0..16 {
         client.store(message("wide", number.to_string())).await;
     }
@@ -53,41 +54,41 @@ async fn a_receive_reaches_every_queue_and_is_bounded_by_its_batch_size() {
         let ten = (0..10).map(|number| message("many", number.to_string())).collect();
         assert_eq!(code(&client.send_all(ten).await.into_inner().status), OK);
     }
-    for (asked, got) in [(1, 1), (32, 32), (0, 32), (1_000, 32), (i32::MAX, 32)] {
-        let ask =
-            v2::ReceiveMessageRequest { batch_size: asked, ..receive(&format!("b{asked}"), "many", 500) };
-        let (status, messages) = client.receive(ask).await;
-        assert_eq!((status, messages.len()), (OK, got), "batch size {asked}");
+    for (batch_size, expected) in [(1, 1), (32, 32), (0, 32), (1_000, 32), (i32::MAX, 32)] {
+        let request =
+            v2::ReceiveMessageRequest { batch_size, ..receive(&format!("b{batch_size}"), "many", 500) };
+        let (status, messages) = client.receive(request).await;
+        assert_eq!((status, messages.len()), (OK, expected), "batch size {batch_size}");
     }
     for negative in [-1, i32::MIN] {
-        let ask = v2::ReceiveMessageRequest { batch_size: negative, ..receive("b", "many", 500) };
-        assert_eq!(client.receive(ask).await, (40_000, vec![]), "batch size {negative}");
+        let request = v2::ReceiveMessageRequest { batch_size: negative, ..receive("b", "many", 500) };
+        assert_eq!(client.receive(request).await, (40_000, vec![]), "batch size {negative}");
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-70, checks 40, 58, 59: the allowed durations, and that they are kept.
 #[tokio::test(flavor = "multi_thread")]
-async fn invisible_durations_have_limits_and_end_when_they_say() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn invisible_durations_are_bounded_and_expire_on_time() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
-    let (second, half_a_day) = (1_000, 12 * 3_600_000);
+    let client = Client::for_node(&config);
+    let (second, max_ms) = (1_000, 12 * 3_600_000);
     let signed = |ms: i64| {
-        let nanos = i32::try_from(ms % 1_000 * 1_000_000).expect("small");
+        let nanos = i32::try_from(ms % 1_000 * 1_000_000).expect("in range");
         Some(prost_types::Duration { seconds: ms / 1_000, nanos })
     };
     client.store(message("t", "x")).await;
-    let receives = [0, -second, 1, 5 * second, 10 * second - 1, half_a_day + 1, half_a_day + 3_600_000];
+    let receives = [0, -second, 1, 5 * second, 10 * second - 1, max_ms + 1, max_ms + 3_600_000];
     for ms in receives.into_iter().chain([i64::MAX, i64::MIN]) {
-        let ask = v2::ReceiveMessageRequest { invisible_duration: signed(ms), ..receive("g", "t", 100) };
-        assert_eq!(client.receive(ask).await.0, 40_011, "a receive with {ms} ms");
+        let request = v2::ReceiveMessageRequest { invisible_duration: signed(ms), ..receive("g", "t", 100) };
+        assert_eq!(client.receive(request).await.0, 40_011, "a receive with {ms} ms");
     }
-    for (group, ms) in [("shortest", 10 * second), ("longest", half_a_day)] {
-        let ask = v2::ReceiveMessageRequest { invisible_duration: signed(ms), ..receive(group, "t", 500) };
-        let (status, messages) = client.receive(ask).await;
+    for (group, ms) in [("shortest", 10 * second), ("longest", max_ms)] {
+        let request =
+            v2::ReceiveMessageRequest { invisible_duration: signed(ms), ..receive(group, "t", 500) };
+        let (status, messages) = client.receive(request).await;
         assert_eq!((status, messages.len()), (OK, 1), "{group}");
         let granted = messages[0].system_properties.clone().unwrap_or_default().invisible_duration;
         assert_eq!(granted, signed(ms));
@@ -101,51 +102,52 @@ async fn invisible_durations_have_limits_and_end_when_they_say() {
             invisible_duration: signed(ms),
             ..Default::default()
         };
-        let answer = client.stub.clone().change_invisible_duration(client.request(request)).await;
-        let answer = answer.expect("answered").into_inner();
-        (code(&answer.status), answer.receipt_handle)
+        let response = client.stub.clone().change_invisible_duration(client.request(request)).await;
+        let response = response.expect("a response").into_inner();
+        (code(&response.status), response.receipt_handle)
     };
     let mut latest = handle(&got[0]);
-    for ms in [-second, -1, half_a_day + 1, 13 * 3_600_000, i64::MAX] {
+    for ms in [-second, -1, max_ms + 1, 13 * 3_600_000, i64::MAX] {
         assert_eq!(change(&latest, ms).await.0, 40_011, "a change to {ms} ms");
     }
-    // To the limits; then to what can be waited for, twice: a new handle each time, and the one before is void.
-    let mut asked = Instant::now();
-    for ms in [half_a_day, 3_000] {
-        asked = Instant::now();
+    // Change to the maximum, then to a duration short enough to wait for. Each change invalidates the
+    // previous handle.
+    let mut requested_at = Instant::now();
+    for ms in [max_ms, 3_000] {
+        requested_at = Instant::now();
         let (status, next) = change(&latest, ms).await;
         assert!(status == OK && !next.is_empty() && next != latest);
         assert_eq!(change(&latest, ms).await.0, 40_013, "replaced");
         latest = next;
     }
     let mut expected = 3_000;
-    for (number, then) in [(2, Some(1)), (3, Some(0)), (4, None)] {
+    for (number, next_ms) in [(2, Some(1)), (3, Some(0)), (4, None)] {
         let changed = Instant::now();
-        let patient = Client { timeout: Duration::from_secs(10), ..client.clone() };
-        let (status, again) = patient.receive(receive("g", "t", 8_000)).await;
-        assert_eq!((status, again.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]));
-        // The broker's time began between the question and its answer.
-        let (least, most) = (changed.elapsed(), asked.elapsed());
+        let long_poller = Client { timeout: Duration::from_secs(10), ..client.clone() };
+        let (status, redelivered) = long_poller.receive(receive("g", "t", 8_000)).await;
+        assert_eq!((status, redelivered.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]));
+        // The broker started the timer between the request and its response.
+        let (least, most) = (changed.elapsed(), requested_at.elapsed());
         assert!(most >= Duration::from_millis(u64::max(expected, 150) - 150), "{expected} ms: {most:?}");
-        assert!(after(least, 0, expected + 1_000), "{expected} ms: {least:?}");
-        if let Some(ms) = then {
-            asked = Instant::now();
-            assert_eq!(change(&handle(&again[0]), ms).await.0, OK);
+        assert!(in_range_ms(least, 0, expected + 1_000), "{expected} ms: {least:?}");
+        if let Some(ms) = next_ms {
+            requested_at = Instant::now();
+            assert_eq!(change(&handle(&redelivered[0]), ms).await.0, OK);
             expected = u64::try_from(ms).expect("not negative");
         }
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-60 to RB-62, RB-64 (scaled: a tenth of the times), check 56
+/// Scaled down to a tenth of the durations.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_leaves_one_redelivery_and_a_stale_handle_settles_nothing() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+async fn duration_change_causes_one_redelivery_and_invalidates_the_old_handle() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     config.limits.invisible_ms_min = 200;
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client { timeout: Duration::from_secs(8), ..Client::of(&config) };
+    let client = Client { timeout: Duration::from_secs(8), ..Client::for_node(&config) };
     let invisible = |topic: &str, ms| v2::ReceiveMessageRequest {
         invisible_duration: duration(ms),
         ..receive("g", topic, 5_000)
@@ -160,9 +162,9 @@ async fn a_change_leaves_one_redelivery_and_a_stale_handle_settles_nothing() {
         let (_, first) = client.receive(invisible("end", 3_000)).await;
         tokio::time::sleep(Duration::from_millis(1_000)).await;
         assert_eq!(code(&client.change("g", &first[0], &handle(&first[0]), 2).await.status), OK);
-        let (status, again) = client.receive(invisible("end", 60_000)).await;
-        assert_eq!((status, again.len(), attempt(&again[0])), (OK, 1, 2));
-        assert!(after(received.elapsed(), 2_800, 4_000), "{:?}", received.elapsed());
+        let (status, redelivered) = client.receive(invisible("end", 60_000)).await;
+        assert_eq!((status, redelivered.len(), attempt(&redelivered[0])), (OK, 1, 2));
+        assert!(in_range_ms(received.elapsed(), 2_800, 4_000), "{:?}", received.elapsed());
         assert_eq!(client.receive(short_poll("end")).await, (40_401, vec![]), "one redelivery");
     };
     let new_handle = async {
@@ -175,14 +177,14 @@ async fn a_change_leaves_one_redelivery_and_a_stale_handle_settles_nothing() {
             latest = changed.receipt_handle;
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        // Visible in between it never was, and five extensions are no attempts.
-        let (_, again) = client.receive(invisible("new", 1_000)).await;
-        assert_eq!(again.iter().map(attempt).collect::<Vec<_>>(), [2]);
-        let changed = client.change("g", &again[0], &handle(&again[0]), 2).await;
-        let mut renamed = again[0].clone();
-        renamed.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
-        assert_eq!(code(&client.ack("g", &again[0]).await.status), 40_013, "replaced by the change");
-        assert_eq!(code(&client.ack("g", &renamed).await.status), OK);
+        // The message never became visible in between, and the five extensions do not count as attempts.
+        let (_, redelivered) = client.receive(invisible("new", 1_000)).await;
+        assert_eq!(redelivered.iter().map(attempt).collect::<Vec<_>>(), [2]);
+        let changed = client.change("g", &redelivered[0], &handle(&redelivered[0]), 2).await;
+        let mut updated = redelivered[0].clone();
+        updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
+        assert_eq!(code(&client.ack("g", &redelivered[0]).await.status), 40_013, "replaced by the change");
+        assert_eq!(code(&client.ack("g", &updated).await.status), OK);
         tokio::time::sleep(Duration::from_millis(2_200)).await;
         assert_eq!(client.receive(short_poll("new")).await, (40_401, vec![]), "acked by the new handle");
     };
@@ -192,42 +194,43 @@ async fn a_change_leaves_one_redelivery_and_a_stale_handle_settles_nothing() {
         let (_, first) = one.receive(invisible("stale", 500)).await;
         let (_, second) = two.receive(invisible("stale", 1_500)).await;
         assert_eq!((attempt(&first[0]), attempt(&second[0])), (1, 2));
-        let answer = one.ack("g", &first[0]).await;
-        assert_eq!((code(&answer.status), code(&answer.entries[0].status)), (40_013, 40_013));
+        let response = one.ack("g", &first[0]).await;
+        assert_eq!((code(&response.status), code(&response.entries[0].status)), (40_013, 40_013));
         let (_, third) = one.receive(invisible("stale", 60_000)).await;
-        assert_eq!(third.iter().map(attempt).collect::<Vec<_>>(), [3], "the late ack settled nothing");
+        assert_eq!(third.iter().map(attempt).collect::<Vec<_>>(), [3], "the stale ack had no effect");
     };
     tokio::join!(same_end, new_handle, stale);
     crate::support::stop(brokers).await;
 }
 
-/// RB-63: batches of 32, of which a half is acked in any order in each round.
+/// Receives batches of 32 and acks a random half of each.
 #[tokio::test(flavor = "multi_thread")]
-async fn exactly_what_was_not_acked_comes_again() {
+async fn only_unacked_messages_are_redelivered() {
     const MESSAGES: usize = 1_000;
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     config.limits.invisible_ms_min = 200;
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for from in (0..MESSAGES).step_by(100) {
-        let some = (from..from + 100).map(|number| message("t", number.to_string())).collect();
-        assert_eq!(code(&client.send_all(some).await.into_inner().status), OK);
+        let batch = (from..from + 100).map(|number| message("t", number.to_string())).collect();
+        assert_eq!(code(&client.send_all(batch).await.into_inner().status), OK);
     }
     let random = mq_runtime::random::Random::seeded(63);
-    // How often each was received before its ack, and after it.
+    // By body: the number of deliveries and whether the message was acked.
     let mut received: BTreeMap<String, (u32, bool)> = BTreeMap::new();
-    let began = Instant::now();
+    let start_time = Instant::now();
     while received.values().filter(|(_, acked)| *acked).count() < MESSAGES {
-        assert!(began.elapsed() < Duration::from_secs(40), "not done after {:?}", began.elapsed());
-        let ask = v2::ReceiveMessageRequest { invisible_duration: duration(700), ..receive("g", "t", 1_500) };
-        let (_, mut messages) = client.receive(ask).await;
+        assert!(start_time.elapsed() < Duration::from_secs(40), "not done after {:?}", start_time.elapsed());
+        let request =
+            v2::ReceiveMessageRequest { invisible_duration: duration(700), ..receive("g", "t", 1_500) };
+        let (_, mut messages) = client.receive(request).await;
         for message in &messages {
             let (times, acked) = received.entry(bodies(std::slice::from_ref(message)).remove(0)).or_default();
-            assert!(!*acked, "acked before");
+            assert!(!*acked, "redelivered after its ack");
             *times += 1;
-            assert_eq!(attempt(message), i32::try_from(*times).expect("small"));
+            assert_eq!(attempt(message), i32::try_from(*times).expect("in range"));
         }
         let half = messages.len() / 2;
         while messages.len() > half {
@@ -238,24 +241,24 @@ async fn exactly_what_was_not_acked_comes_again() {
         }
     }
     assert_eq!(received.len(), MESSAGES);
-    assert!(received.values().any(|(times, _)| *times > 1), "some came again");
-    let ask = receive("g", "t", 1_000);
-    assert_eq!(client.receive(ask).await, (40_401, vec![]));
+    assert!(received.values().any(|(times, _)| *times > 1), "some messages were redelivered");
+    let request = receive("g", "t", 1_000);
+    assert_eq!(client.receive(request).await, (40_401, vec![]));
     crate::support::stop(brokers).await;
 }
 
-/// Check 44: one message, one consumer of a group; each group gets all.
+/// Each message goes to one consumer of a group, and every group gets all messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_of_a_group_share_and_groups_do_not() {
+async fn consumers_share_messages_within_a_group_but_not_across_groups() {
     const MESSAGES: usize = 1_000;
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for from in (0..MESSAGES).step_by(100) {
-        let some = (from..from + 100).map(|number| message("t", number.to_string())).collect();
-        assert_eq!(code(&client.send_all(some).await.into_inner().status), OK);
+        let batch = (from..from + 100).map(|number| message("t", number.to_string())).collect();
+        assert_eq!(code(&client.send_all(batch).await.into_inner().status), OK);
     }
     let consume = async |group: &'static str, id: &str| {
         let client = Client { id: id.into(), ..client.clone() };
@@ -283,14 +286,14 @@ async fn consumers_of_a_group_share_and_groups_do_not() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-68, check 48: what a client leaves out is the server's default, and so is what nobody ever set.
+/// Omitted request fields and unconfigured group settings take the server's defaults.
 #[tokio::test(flavor = "multi_thread")]
-async fn zero_and_nothing_mean_the_default() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn zero_and_absent_fields_use_the_defaults() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     client.store(message("t", "x")).await;
     let bare = v2::ReceiveMessageRequest {
         group: crate::support::resource("unheard-of"),
@@ -300,7 +303,11 @@ async fn zero_and_nothing_mean_the_default() {
     let (took, status, first) = timed(&client, bare.clone()).await;
     assert_eq!((status, first.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![1]), "{took:?}");
     let granted = first[0].system_properties.clone().unwrap_or_default().invisible_duration;
-    assert_eq!(granted, Some(prost_types::Duration { seconds: 60, nanos: 0 }), "not 0, which would spin");
+    assert_eq!(
+        granted,
+        Some(prost_types::Duration { seconds: 60, nanos: 0 }),
+        "a duration of 0 would redeliver in a loop"
+    );
     let mut last = first;
     for number in 2..=16 {
         assert_eq!(code(&client.change("unheard-of", &last[0], &handle(&last[0]), 0).await.status), OK);
@@ -308,22 +315,22 @@ async fn zero_and_nothing_mean_the_default() {
         assert_eq!(last.iter().map(attempt).collect::<Vec<_>>(), [number]);
     }
     let groups = admin(&config).list_subscription_groups(ListSubscriptionGroupsRequest::default()).await;
-    let groups = groups.expect("answered").into_inner().groups;
-    let made = groups.iter().find(|group| group.name == "unheard-of").expect("made at its first receive");
-    assert_eq!((made.max_attempts, made.ordered, made.consume_enabled), (17, false, true));
-    let topics = admin(&config).list_topics(ListTopicsRequest::default()).await.expect("answered");
+    let groups = groups.expect("a response").into_inner().groups;
+    let group = groups.iter().find(|group| group.name == "unheard-of").expect("created by its first receive");
+    assert_eq!((group.max_attempts, group.ordered, group.consume_enabled), (17, false, true));
+    let topics = admin(&config).list_topics(ListTopicsRequest::default()).await.expect("a response");
     let dead = topics.into_inner().topics.into_iter().find(|topic| topic.name.starts_with("%DLQ%"));
-    assert_eq!(dead, None, "16 of 17 attempts are no dead letter");
+    assert_eq!(dead, None, "16 of 17 attempts must not dead-letter");
     crate::support::stop(brokers).await;
 }
 
-/// RB-74: the answer to the settings names the order, and what waits comes in it from the first message on.
+/// The settings response carries the FIFO flag, and the backlog is delivered in order from the first message.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ordered_group_is_told_so_first_and_gets_what_waits_in_order() {
+async fn ordered_group_gets_the_fifo_setting_and_its_backlog_in_order() {
     const MESSAGES: usize = 50;
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "f", v2::MessageType::Fifo).await;
     let ordered = mq_protocol::cluster::PutSubscriptionGroupRequest {
@@ -333,7 +340,7 @@ async fn an_ordered_group_is_told_so_first_and_gets_what_waits_in_order() {
     };
     put(&config, ordered).await;
     put_group(&config, "plain").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for number in 0..MESSAGES {
         client.store(grouped("f", "only", &number.to_string())).await;
     }
@@ -346,25 +353,26 @@ async fn an_ordered_group_is_told_so_first_and_gets_what_waits_in_order() {
             ..v2::Settings::default()
         };
         let stream = tokio_stream::iter([crate::telemetry::command(settings)]);
-        let began = Instant::now();
-        let mut answers =
+        let start_time = Instant::now();
+        let mut responses =
             client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
-        let first = answers.message().await.expect("a stream").expect("an answer");
-        assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
-        let Some(v2::settings::PubSub::Subscription(told)) = crate::telemetry::settings_of(first).pub_sub
+        let first = responses.message().await.expect("a stream").expect("a response");
+        assert!(start_time.elapsed() < Duration::from_millis(500), "{:?}", start_time.elapsed());
+        let Some(v2::settings::PubSub::Subscription(subscription)) =
+            crate::telemetry::settings_of(first).pub_sub
         else {
-            panic!("a subscription is answered as one");
+            panic!("expected subscription settings");
         };
-        assert_eq!(told.fifo, Some(fifo), "group {group}");
+        assert_eq!(subscription.fifo, Some(fifo), "group {group}");
     }
     let mut got = Vec::new();
     while got.len() < MESSAGES {
-        let ask = v2::ReceiveMessageRequest {
+        let request = v2::ReceiveMessageRequest {
             auto_renew: true,
             invisible_duration: None,
             ..receive("o", "f", 2_000)
         };
-        let (status, messages) = client.receive(ask).await;
+        let (status, messages) = client.receive(request).await;
         assert_eq!(status, OK, "after {} messages", got.len());
         for message in messages {
             got.extend(bodies(std::slice::from_ref(&message)));

@@ -1,4 +1,4 @@
-//! A stand-in for the name servers: it lists broker groups, and says of every topic that it is in `broker-a`.
+//! A mock name server that lists broker groups and routes every topic to `broker-a`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use tonic::{Request, Response, Status};
 
 use crate::support::{OK, cluster};
 
-/// A name server that knows two broker groups, and nothing else.
+/// Knows only the broker groups of the given configs.
 #[derive(Clone)]
-struct Names(Vec<Config>, ReportReply);
+struct MockNameServer(Vec<Config>, ReportReply);
 
-/// The response to every report; `None` leaves reports unserved.
+/// The response to every report. With `None`, reports fail as unimplemented.
 pub type ReportReply = Arc<Mutex<Option<ReportResponse>>>;
 
-impl Names {
+impl MockNameServer {
     fn groups(&self) -> Vec<BrokerGroupInfo> {
         let group = |config: &Config| {
             let section = &config.broker.group[0];
@@ -43,14 +43,14 @@ impl Names {
     }
 }
 
-fn unserved<T>() -> Result<Response<T>, Status> {
+fn unimplemented<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("a stand-in"))
 }
 
 #[tonic::async_trait]
-impl Registry for Names {
+impl Registry for MockNameServer {
     async fn report(&self, _: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        self.1.lock().clone().map_or_else(unserved, |response| Ok(Response::new(response)))
+        self.1.lock().clone().map_or_else(unimplemented, |response| Ok(Response::new(response)))
     }
 
     async fn get_cluster(
@@ -81,34 +81,35 @@ impl Registry for Names {
         &self,
         _: Request<ListTopicRoutesRequest>,
     ) -> Result<Response<ListTopicRoutesResponse>, Status> {
-        unserved()
+        unimplemented()
     }
 
     async fn get_name_status(
         &self,
         _: Request<GetNameStatusRequest>,
     ) -> Result<Response<GetNameStatusResponse>, Status> {
-        unserved()
+        unimplemented()
     }
 
     async fn mark_name_digest(
         &self,
         _: Request<MarkDigestRequest>,
     ) -> Result<Response<MarkDigestResponse>, Status> {
-        unserved()
+        unimplemented()
     }
 
     async fn read_name_digest(
         &self,
         _: Request<ReadDigestRequest>,
     ) -> Result<Response<ReadDigestResponse>, Status> {
-        unserved()
+        unimplemented()
     }
 }
 
-/// Settings of the only member of `broker-a` and of the only one of `broker-b`, which know of each other by it.
-pub async fn two_nodes_apart(folder: &Path) -> Vec<Config> {
-    let mut configs = [cluster(&folder.join("a"), 1), cluster(&folder.join("b"), 1)].concat();
+/// Returns configs for two single-node broker groups, `broker-a` and `broker-b`, that discover each other
+/// through the mock.
+pub async fn two_nodes_apart(dir: &Path) -> Vec<Config> {
+    let mut configs = [cluster(&dir.join("a"), 1), cluster(&dir.join("b"), 1)].concat();
     configs[1].node = "other".into();
     configs[1].broker.group[0].name = "broker-b".into();
     configs[1].broker.group[0].members[0].node = "other".into();
@@ -116,12 +117,12 @@ pub async fn two_nodes_apart(folder: &Path) -> Vec<Config> {
     configs
 }
 
-/// Starts the stand-in and configures it as the name server of these brokers.
+/// Starts the mock and configures it as the name server of these brokers.
 pub async fn serve(configs: &mut [Config], reply: ReportReply) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let names = listener.local_addr().expect("bound").to_string();
     configs.iter_mut().for_each(|config| config.name.members = vec![names.clone()]);
-    let registry = RegistryServer::new(Names(configs.to_vec(), reply));
+    let registry = RegistryServer::new(MockNameServer(configs.to_vec(), reply));
     let serving = tonic::transport::Server::builder().add_service(registry);
     let serving = serving.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
     mq_runtime::tasks::spawn("a name server", async move { drop(serving.await) });

@@ -1,4 +1,4 @@
-//! Where a group goes on is moved by an administrator, whether its consumers run or not.
+//! Resetting consumer offsets through the admin API, with and without active consumers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use mq_protocol::v2;
 
 use crate::pop::{bodies, grouped, put};
 use crate::support::{
-    Client, OK, admin, cluster, code, lead, leader, message, put_group, put_topic, receive, start,
+    Client, OK, admin, cluster, code, leader, make_leader, message, put_group, put_topic, receive, start,
 };
 
-/// Moves group `g` of topic `t`, or of what `change` makes of it.
+/// Resets the offsets of group `g` on topic `t`, after applying `change` to the request.
 pub async fn reset(
     config: &Config,
     change: impl FnOnce(&mut ResetOffsetRequest),
@@ -24,18 +24,18 @@ pub async fn reset(
     let mut request =
         ResetOffsetRequest { topic: "t".into(), subscription_group: "g".into(), ..Default::default() };
     change(&mut request);
-    let answer = admin(config).reset_offset(request).await.expect("answered").into_inner();
-    let result = answer.result.clone().expect("set");
+    let response = admin(config).reset_offset(request).await.expect("a response").into_inner();
+    let result = response.result.clone().expect("field is set");
     assert!(result.code == OK || !result.message.is_empty());
-    (result.code, answer)
+    (result.code, response)
 }
 
 pub fn to_time(ms: u64) -> impl FnOnce(&mut ResetOffsetRequest) {
     move |request| request.to = Some(To::StoreTime(ms))
 }
 
-/// What a group gets until there is nothing more; each acked.
-pub async fn drained(client: &Client, group: &str, topic: &str) -> Vec<String> {
+/// Receives and acks messages until none are left, and returns their bodies.
+pub async fn drain_topic(client: &Client, group: &str, topic: &str) -> Vec<String> {
     let mut got = Vec::new();
     loop {
         let (status, messages) = client.receive(receive(group, topic, 700)).await;
@@ -50,14 +50,14 @@ pub async fn drained(client: &Client, group: &str, topic: &str) -> Vec<String> {
     }
 }
 
-fn numbers(of: impl IntoIterator<Item = usize>) -> BTreeSet<String> {
-    of.into_iter().map(|number| number.to_string()).collect()
+fn numbers(values: impl IntoIterator<Item = usize>) -> BTreeSet<String> {
+    values.into_iter().map(|number| number.to_string()).collect()
 }
 
 type Change = fn(&mut ResetOffsetRequest);
 
-async fn what_cannot_be_is_refused(config: &Config) {
-    let wrong: [(i32, Change); 7] = [
+async fn check_invalid_resets(config: &Config) {
+    let cases: [(i32, Change); 7] = [
         (40_000, |_| ()),
         (40_000, |request| request.to = Some(To::Offset(1))),
         (40_019, |request| (request.queue, request.to) = (Some(0), Some(To::Offset(26)))),
@@ -66,21 +66,21 @@ async fn what_cannot_be_is_refused(config: &Config) {
         (40_403, |request| (request.subscription_group, request.to) = ("u".into(), Some(To::StoreTime(0)))),
         (40_003, |request| (request.subscription_group, request.to) = ("a b".into(), Some(To::StoreTime(0)))),
     ];
-    for (expected, change) in wrong {
+    for (expected, change) in cases {
         assert_eq!(reset(config, change).await.0, expected);
     }
 }
 
-/// RB-69: at any node, also while a consumer waits; late acks of before move nothing; a new leader knows it.
+/// Resets work through any node and during a long poll, and survive a leader change.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reset_by_time_begins_there_and_what_was_handed_out_before_settles_nothing() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn reset_by_time_redelivers_from_that_time_and_invalidates_old_handles() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let store = async |numbers: std::ops::Range<usize>| {
-        let some = numbers.map(|number| message("t", number.to_string())).collect();
-        assert_eq!(code(&client.send_all(some).await.into_inner().status), OK);
+        let batch = numbers.map(|number| message("t", number.to_string())).collect();
+        assert_eq!(code(&client.send_all(batch).await.into_inner().status), OK);
     };
     store(0..60).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -89,8 +89,8 @@ async fn a_reset_by_time_begins_there_and_what_was_handed_out_before_settles_not
     store(60..100).await;
 
     let mut held = Vec::new();
-    let mut settled = 0;
-    while settled + held.len() < 100 {
+    let mut acked = 0;
+    while acked + held.len() < 100 {
         let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
         assert_eq!(status, OK);
         for message in messages {
@@ -99,60 +99,61 @@ async fn a_reset_by_time_begins_there_and_what_was_handed_out_before_settles_not
                 continue;
             }
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
-            settled += 1;
+            acked += 1;
         }
     }
-    // A consumer waits at one follower, the reset comes by the other one.
-    let led = leader(&brokers).expect("a leader");
-    let (one, other) = (&configs[(led + 1) % 3], &configs[(led + 2) % 3]);
-    let waiter = Client { timeout: Duration::from_secs(9), ..Client::of(one) };
+    // A consumer long-polls at one follower while the reset goes through the other.
+    let leader_index = leader(&brokers).expect("a leader");
+    let (one, other) = (&configs[(leader_index + 1) % 3], &configs[(leader_index + 2) % 3]);
+    let waiter = Client { timeout: Duration::from_secs(9), ..Client::for_node(one) };
     let waiting = waiter.receive(receive("g", "t", 6_000));
     let resetting = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         reset(other, to_time(0)).await
     };
-    let ((status, first), (done, answer)) = tokio::join!(waiting, resetting);
-    assert_eq!((done, answer.queues.len()), (OK, 4));
-    assert!(answer.queues.iter().all(|queue| queue.after == 0 && queue.before.is_some()));
-    assert!(status == OK && !first.is_empty(), "who waits is woken");
+    let ((status, first), (reset_code, response)) = tokio::join!(waiting, resetting);
+    assert_eq!((reset_code, response.queues.len()), (OK, 4));
+    assert!(response.queues.iter().all(|queue| queue.after == 0 && queue.before.is_some()));
+    assert!(status == OK && !first.is_empty(), "the long poll is woken");
     for message in &held {
-        assert_eq!(code(&client.ack("g", message).await.status), 40_013, "of before the reset");
+        assert_eq!(code(&client.ack("g", message).await.status), 40_013, "issued before the reset");
     }
-    let mut again: BTreeSet<String> = bodies(&first).into_iter().collect();
+    let mut redelivered: BTreeSet<String> = bodies(&first).into_iter().collect();
     for message in &first {
         assert_eq!(code(&waiter.ack("g", message).await.status), OK);
     }
-    again.extend(drained(&client, "g", "t").await);
-    assert_eq!(again, numbers(0..100), "all of them, those acked before, too");
+    redelivered.extend(drain_topic(&client, "g", "t").await);
+    assert_eq!(redelivered, numbers(0..100), "includes messages acked before the reset");
 
     assert_eq!(reset(one, to_time(middle)).await.0, OK);
-    lead(&configs, &brokers, (led + 1) % 3).await;
-    let from_middle: BTreeSet<String> = drained(&client, "g", "t").await.into_iter().collect();
-    assert_eq!(from_middle, numbers(60..100), "stored at that time or later; the next leader knows it");
-    // To the end, and one queue to an offset.
+    make_leader(&configs, &brokers, (leader_index + 1) % 3).await;
+    let from_middle: BTreeSet<String> = drain_topic(&client, "g", "t").await.into_iter().collect();
+    assert_eq!(from_middle, numbers(60..100), "the new leader resumes at the reset time");
+    // Reset to the end, then reset one queue to an offset.
     assert_eq!(reset(one, to_time(0)).await.0, OK);
     assert_eq!(reset(other, to_time(u64::MAX)).await.0, OK);
-    assert_eq!(drained(&client, "g", "t").await, Vec::<String>::new());
+    assert_eq!(drain_topic(&client, "g", "t").await, Vec::<String>::new());
     let one_queue = |offset| {
         move |request: &mut ResetOffsetRequest| {
             (request.queue, request.to) = (Some(2), Some(To::Offset(offset)));
         }
     };
-    let (done, answer) = reset(&configs[led], one_queue(20)).await;
-    assert_eq!((done, answer.queues.len(), answer.queues[0].after), (OK, 1, 20));
-    assert_eq!(drained(&client, "g", "t").await.len(), 5);
+    let (reset_code, response) = reset(&configs[leader_index], one_queue(20)).await;
+    assert_eq!((reset_code, response.queues.len(), response.queues[0].after), (OK, 1, 20));
+    assert_eq!(drain_topic(&client, "g", "t").await.len(), 5);
 
-    what_cannot_be_is_refused(&configs[0]).await;
-    assert_eq!(drained(&client, "g", "t").await, Vec::<String>::new(), "refused is without effect");
+    check_invalid_resets(&configs[0]).await;
+    assert_eq!(drain_topic(&client, "g", "t").await, Vec::<String>::new(), "rejected resets have no effect");
     crate::support::stop(brokers).await;
 }
 
-/// RB-69 of an ordered group, RB-73: what is held is free again, and comes in its order; a group without order is named.
+/// A reset releases the FIFO lock and redelivers in order. An unordered group that reads a FIFO topic is
+/// reported.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ordered_group_is_reset_and_one_that_loses_the_order_is_shown() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+async fn reset_unlocks_an_ordered_group_and_unordered_fifo_reads_are_reported() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "f", v2::MessageType::Fifo).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
@@ -163,7 +164,7 @@ async fn an_ordered_group_is_reset_and_one_that_loses_the_order_is_shown() {
     };
     put(&config, ordered(true)).await;
     put_group(&config, "g").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for number in 0..5 {
         client.store(grouped("f", "only", &number.to_string())).await;
     }
@@ -171,39 +172,39 @@ async fn an_ordered_group_is_reset_and_one_that_loses_the_order_is_shown() {
     assert_eq!(code(&client.ack("o", &first[0]).await.status), OK);
     let (_, held) = client.receive(receive("o", "f", 1_000)).await;
     assert_eq!(bodies(&held), ["1"]);
-    let of_f = |request: &mut ResetOffsetRequest| {
+    let rewind_fifo = |request: &mut ResetOffsetRequest| {
         (request.topic, request.subscription_group) = ("f".into(), "o".into());
         request.to = Some(To::StoreTime(0));
     };
-    assert_eq!(reset(&config, of_f).await.0, OK);
-    assert_eq!(drained(&client, "o", "f").await, ["0", "1", "2", "3", "4"], "nothing is held any more");
-    assert_eq!(code(&client.ack("o", &held[0]).await.status), OK, "it is settled by now");
+    assert_eq!(reset(&config, rewind_fifo).await.0, OK);
+    assert_eq!(drain_topic(&client, "o", "f").await, ["0", "1", "2", "3", "4"], "the lock is released");
+    assert_eq!(code(&client.ack("o", &held[0]).await.status), OK, "the message is already acked");
 
-    let shown = async |name: &str| {
+    let unordered_topics = async |name: &str| {
         let list = admin(&config).list_subscription_groups(ListSubscriptionGroupsRequest::default()).await;
-        let groups = list.expect("answered").into_inner().groups;
+        let groups = list.expect("a response").into_inner().groups;
         groups.into_iter().find(|group| group.name == name).expect("listed").unordered_fifo_topics
     };
     client.store(message("t", "x")).await;
-    drained(&client, "g", "t").await;
-    assert_eq!((shown("o").await, shown("g").await), (vec![], vec![]));
+    drain_topic(&client, "g", "t").await;
+    assert_eq!((unordered_topics("o").await, unordered_topics("g").await), (vec![], vec![]));
     client.receive(receive("g", "f", 300)).await;
-    assert_eq!(shown("g").await, ["f"], "it reads a FIFO topic without order");
+    assert_eq!(unordered_topics("g").await, ["f"], "it reads a FIFO topic without order");
     put(&config, ordered(false)).await;
-    assert_eq!(shown("o").await, ["f"]);
+    assert_eq!(unordered_topics("o").await, ["f"]);
     put(&config, ordered(true)).await;
-    assert_eq!(shown("o").await, Vec::<String>::new());
+    assert_eq!(unordered_topics("o").await, Vec::<String>::new());
     crate::support::stop(brokers).await;
 }
 
-/// D20: one broker group, unless somebody says that several are meant; other types are free.
+/// Spanning several broker groups needs an explicit flag. Other topic types are unrestricted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fifo_topic_lives_in_one_broker_group() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = crate::support::two_groups(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = crate::support::two_groups(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let make = async |group: &str, name: &str, kind: Option<v2::MessageType>, several| {
+    let create = async |group: &str, name: &str, kind: Option<v2::MessageType>, several| {
         let request = PutTopicRequest {
             group: group.into(),
             name: name.into(),
@@ -211,19 +212,19 @@ async fn a_fifo_topic_lives_in_one_broker_group() {
             allow_several_broker_groups: several,
             ..Default::default()
         };
-        let result = admin(&config).put_topic(request).await.expect("answered").into_inner();
+        let result = admin(&config).put_topic(request).await.expect("a response").into_inner();
         assert!(result.code == OK || result.message.contains("broker-"), "{}", result.message);
         result.code
     };
     let fifo = Some(v2::MessageType::Fifo);
-    assert_eq!(make("broker-a", "f", fifo, false).await, OK);
-    assert_eq!(make("broker-b", "f", fifo, false).await, 40_000);
-    assert_eq!(make("broker-a", "f", fifo, false).await, OK, "again where it is");
-    assert_eq!(make("broker-b", "f", fifo, true).await, OK, "meant");
-    assert_eq!(make("broker-b", "f", None, false).await, OK, "it is one already");
+    assert_eq!(create("broker-a", "f", fifo, false).await, OK);
+    assert_eq!(create("broker-b", "f", fifo, false).await, 40_000);
+    assert_eq!(create("broker-a", "f", fifo, false).await, OK, "updating in the same broker group");
+    assert_eq!(create("broker-b", "f", fifo, true).await, OK, "explicitly allowed");
+    assert_eq!(create("broker-b", "f", None, false).await, OK, "already a FIFO topic");
     for group in ["broker-a", "broker-b"] {
-        assert_eq!(make(group, "n", None, false).await, OK);
+        assert_eq!(create(group, "n", None, false).await, OK);
     }
-    assert_eq!(make("broker-b", "n", fifo, false).await, 40_000, "becoming one is the same");
+    assert_eq!(create("broker-b", "n", fifo, false).await, 40_000, "converting to FIFO is checked too");
     crate::support::stop(brokers).await;
 }

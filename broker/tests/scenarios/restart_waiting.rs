@@ -1,5 +1,5 @@
-//! As `restart`: after every kind of call about what waits, what is ordered, what is given up, and what is set, the node is
-//! killed; queues and state are the same, and what the clients hold is still good.
+//! Like `restart`, for delayed messages, transactions, FIFO, dead letters, offsets and settings: killing the
+//! node after each request leaves queues and state unchanged and handles valid.
 
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{
@@ -11,9 +11,11 @@ use mq_protocol::v2::TransactionResolution::{Commit, Rollback};
 
 use crate::pop::{bodies, forward, grouped, named_queue, put};
 use crate::restart::state;
-use crate::support::{Client, OK, admin, code, dev, message, put_group, put_topic, receive, resource, start};
+use crate::support::{
+    Client, OK, admin, code, dev_config, message, put_group, put_topic, receive, resource, start,
+};
 
-/// The node, killed after each step.
+/// A node that is killed and restarted after each step.
 struct Node {
     broker: Vec<Broker>,
     config: Config,
@@ -21,7 +23,7 @@ struct Node {
 }
 
 impl Node {
-    async fn killed(&mut self, after: &str) {
+    async fn check_restart(&mut self, after: &str) {
         let before = state(&self.config).await;
         self.broker.remove(0).kill().await;
         self.broker = start(std::slice::from_ref(&self.config)).await;
@@ -29,49 +31,49 @@ impl Node {
         self.steps += 1;
     }
 
-    async fn topic(&mut self, change: PutTopicRequest, what: &str) {
-        let result = admin(&self.config).put_topic(change).await.expect("answered").into_inner();
-        assert_eq!((result.code, result.changed), (OK, true), "{what}: {}", result.message);
-        self.killed(what).await;
+    async fn topic(&mut self, change: PutTopicRequest, step: &str) {
+        let result = admin(&self.config).put_topic(change).await.expect("a response").into_inner();
+        assert_eq!((result.code, result.changed), (OK, true), "{step}: {}", result.message);
+        self.check_restart(step).await;
     }
 
-    async fn group(&mut self, change: PutSubscriptionGroupRequest, what: &str) {
+    async fn group(&mut self, change: PutSubscriptionGroupRequest, step: &str) {
         put(&self.config, change).await;
-        self.killed(what).await;
+        self.check_restart(step).await;
     }
 }
 
-fn of_kind(topic: &str, kind: v2::MessageType) -> v2::Message {
+fn typed_message(topic: &str, kind: v2::MessageType) -> v2::Message {
     let mut message = message(topic, kind.as_str_name());
     message.system_properties.get_or_insert_default().message_type = kind as i32;
     message
 }
 
-async fn delayed_and_taken_back(node: &mut Node, client: &Client) {
+async fn delay_and_recall(node: &mut Node, client: &Client) {
     put_topic(&node.config, "d", v2::MessageType::Delay).await;
-    let mut delayed = of_kind("d", v2::MessageType::Delay);
+    let mut delayed = typed_message("d", v2::MessageType::Delay);
     let due = prost_types::Timestamp { seconds: crate::delay::now_ms() / 1_000 + 3_600, nanos: 0 };
     delayed.system_properties.get_or_insert_default().delivery_timestamp = Some(due);
     let sent = client.send(delayed).await;
     assert_eq!(code(&sent.status), OK);
-    node.killed("a delayed send").await;
+    node.check_restart("a delayed send").await;
     let recall = v2::RecallMessageRequest {
         topic: resource("d"),
         recall_handle: sent.entries[0].recall_handle.clone(),
     };
-    for again in ["a recall", "the same again"] {
-        let answer = client.stub.clone().recall_message(client.request(recall.clone())).await;
-        assert_eq!(code(&answer.expect("answered").into_inner().status), OK, "{again}");
-        node.killed(again).await;
+    for step in ["a recall", "a duplicate recall"] {
+        let response = client.stub.clone().recall_message(client.request(recall.clone())).await;
+        assert_eq!(code(&response.expect("a response").into_inner().status), OK, "{step}");
+        node.check_restart(step).await;
     }
 }
 
 async fn transactions(node: &mut Node, client: &Client) {
     put_topic(&node.config, "x", v2::MessageType::Transaction).await;
     for (resolution, other) in [(Commit, Rollback), (Rollback, Commit)] {
-        let sent = client.send(of_kind("x", v2::MessageType::Transaction)).await;
+        let sent = client.send(typed_message("x", v2::MessageType::Transaction)).await;
         assert_eq!(code(&sent.status), OK);
-        node.killed("a half message").await;
+        node.check_restart("a half message").await;
         let end = async |resolution| {
             let request = v2::EndTransactionRequest {
                 topic: resource("x"),
@@ -79,18 +81,18 @@ async fn transactions(node: &mut Node, client: &Client) {
                 resolution: resolution as i32,
                 ..Default::default()
             };
-            let answer = client.stub.clone().end_transaction(client.request(request)).await;
-            code(&answer.expect("answered").into_inner().status)
+            let response = client.stub.clone().end_transaction(client.request(request)).await;
+            code(&response.expect("a response").into_inner().status)
         };
         assert_eq!(end(resolution).await, OK);
-        node.killed("the end of a transaction").await;
-        assert_eq!((end(resolution).await, end(other).await), (OK, 40_008), "the first end counts");
+        node.check_restart("the end of a transaction").await;
+        assert_eq!((end(resolution).await, end(other).await), (OK, 40_008), "the first resolution wins");
     }
-    let (_, shown) = client.receive(receive("g", "x", 500)).await;
-    assert_eq!(shown.len(), 1, "the committed one");
+    let (_, visible) = client.receive(receive("g", "x", 500)).await;
+    assert_eq!(visible.len(), 1, "the committed one");
 }
 
-async fn ordered_and_given_up(node: &mut Node, client: &Client) {
+async fn fifo_and_dead_letters(node: &mut Node, client: &Client) {
     put_topic(&node.config, "f", v2::MessageType::Fifo).await;
     put_topic(&node.config, "p", v2::MessageType::Priority).await;
     let ordered = PutSubscriptionGroupRequest { name: "o".into(), ordered: Some(true), ..Default::default() };
@@ -98,19 +100,19 @@ async fn ordered_and_given_up(node: &mut Node, client: &Client) {
     for body in ["1", "2", "3"] {
         client.store(grouped("f", "only", body)).await;
     }
-    let mut urgent = of_kind("p", v2::MessageType::Priority);
+    let mut urgent = typed_message("p", v2::MessageType::Priority);
     urgent.system_properties.get_or_insert_default().priority = Some(7);
     client.store(urgent).await;
-    node.killed("sends with message group and priority").await;
+    node.check_restart("sends with message group and priority").await;
     let attempt = v2::ReceiveMessageRequest { attempt_id: Some("a".into()), ..receive("o", "f", 500) };
     let (_, held) = client.receive(attempt.clone()).await;
     assert_eq!(bodies(&held), ["1"]);
-    node.killed("a receive of an ordered group").await;
+    node.check_restart("a receive of an ordered group").await;
     let (_, same) = client.receive(attempt).await;
     assert_eq!((bodies(&same), crate::support::attempt(&same[0])), (vec!["1".to_owned()], 1));
-    for again in ["a dead letter", "the same again"] {
-        assert_eq!(forward(client, "o", &same[0]).await, OK, "{again}");
-        node.killed(again).await;
+    for step in ["a dead letter", "a duplicate dead-letter request"] {
+        assert_eq!(forward(client, "o", &same[0]).await, OK, "{step}");
+        node.check_restart(step).await;
     }
     let (_, dead) = client.receive(receive("g", "%DLQ%o", 500)).await;
     assert_eq!(bodies(&dead), ["1"]);
@@ -118,25 +120,26 @@ async fn ordered_and_given_up(node: &mut Node, client: &Client) {
     assert_eq!(bodies(&next), ["2"]);
 }
 
-async fn positions(node: &mut Node, client: &Client) {
+async fn offsets(node: &mut Node, client: &Client) {
     put_topic(&node.config, "t", v2::MessageType::Normal).await;
     for number in 0..8 {
         client.store(message("t", number.to_string())).await;
     }
     let update =
         v2::UpdateOffsetRequest { group: resource("g"), message_queue: named_queue("t", 1), offset: 1 };
-    let answer = client.stub.clone().update_offset(client.request(update)).await.expect("answered");
-    assert_eq!(code(&answer.into_inner().status), OK);
-    node.killed("an offset").await;
+    let response = client.stub.clone().update_offset(client.request(update)).await.expect("a response");
+    assert_eq!(code(&response.into_inner().status), OK);
+    node.check_restart("an offset").await;
     let (status, pulled, _) = crate::pop::pull(client, 0, None).await;
     assert_eq!((status, pulled.len()), (OK, 2));
-    node.killed("a pull").await;
+    node.check_restart("a pull").await;
     let get = v2::GetOffsetRequest { group: resource("g"), message_queue: named_queue("t", 1) };
-    let kept = client.stub.clone().get_offset(client.request(get)).await.expect("answered").into_inner();
-    assert_eq!((code(&kept.status), kept.offset), (OK, 1));
-    let (done, _) = crate::reset::reset(&node.config, crate::reset::to_time(u64::MAX)).await;
-    assert_eq!(done, OK);
-    node.killed("a reset by time").await;
+    let committed =
+        client.stub.clone().get_offset(client.request(get)).await.expect("a response").into_inner();
+    assert_eq!((code(&committed.status), committed.offset), (OK, 1));
+    let (reset_code, _) = crate::reset::reset(&node.config, crate::reset::to_time(u64::MAX)).await;
+    assert_eq!(reset_code, OK);
+    node.check_restart("a reset by time").await;
     assert_eq!(client.receive(receive("g", "t", 300)).await.0, 40_401);
 }
 
@@ -148,41 +151,42 @@ async fn settings(node: &mut Node) {
     node.topic(more, "more queues of a FIFO topic").await;
     let group = || PutSubscriptionGroupRequest { name: "s".into(), ..Default::default() };
     let exponential = ExponentialPolicy { initial_ms: 1_000, max_ms: 9_000, multiplier_percent: 300 };
-    for (change, what) in [
+    for (change, step) in [
         (
             PutSubscriptionGroupRequest { from_latest: Some(true), ..group() },
             "a group that begins at the end",
         ),
         (PutSubscriptionGroupRequest { max_attempts: Some(5), ..group() }, "the attempts of a group"),
-        (PutSubscriptionGroupRequest { retry_pauses_ms: vec![1_000, 7_000], ..group() }, "its pauses"),
-        (PutSubscriptionGroupRequest { exponential: Some(exponential), ..group() }, "growing pauses"),
-        (PutSubscriptionGroupRequest { ordered: Some(true), ..group() }, "its order"),
-        (PutSubscriptionGroupRequest { consume_enabled: Some(false), ..group() }, "consuming forbidden"),
+        (PutSubscriptionGroupRequest { retry_pauses_ms: vec![1_000, 7_000], ..group() }, "a custom backoff"),
+        (PutSubscriptionGroupRequest { exponential: Some(exponential), ..group() }, "an exponential backoff"),
+        (PutSubscriptionGroupRequest { ordered: Some(true), ..group() }, "ordered consumption"),
+        (PutSubscriptionGroupRequest { consume_enabled: Some(false), ..group() }, "disabling consumption"),
     ] {
-        node.group(change, what).await;
+        node.group(change, step).await;
     }
-    let gone = DeleteSubscriptionGroupRequest { name: "s".into(), ..Default::default() };
-    let result = admin(&node.config).delete_subscription_group(gone).await.expect("answered").into_inner();
+    let request = DeleteSubscriptionGroupRequest { name: "s".into(), ..Default::default() };
+    let result =
+        admin(&node.config).delete_subscription_group(request).await.expect("a response").into_inner();
     assert_eq!(result.code, OK);
-    node.killed("a group deleted").await;
-    let gone = DeleteTopicRequest { name: "f".into(), ..Default::default() };
-    assert_eq!(admin(&node.config).delete_topic(gone).await.expect("answered").into_inner().code, OK);
-    node.killed("a topic deleted with what is in flight").await;
+    node.check_restart("a group deleted").await;
+    let request = DeleteTopicRequest { name: "f".into(), ..Default::default() };
+    assert_eq!(admin(&node.config).delete_topic(request).await.expect("a response").into_inner().code, OK);
+    node.killed("a topic deleted with messages in flight").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_after_every_kind_of_call_about_what_waits_or_is_set_changes_nothing() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+async fn restart_preserves_pending_messages_offsets_and_settings() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let broker = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let mut node = Node { broker, config, steps: 0 };
     put_group(&node.config, "g").await;
-    delayed_and_taken_back(&mut node, &client).await;
+    delay_and_recall(&mut node, &client).await;
     transactions(&mut node, &client).await;
-    ordered_and_given_up(&mut node, &client).await;
-    positions(&mut node, &client).await;
+    fifo_and_dead_letters(&mut node, &client).await;
+    offsets(&mut node, &client).await;
     settings(&mut node).await;
     assert_eq!(node.steps, 26);
     node.broker.remove(0).stop().await;

@@ -1,11 +1,11 @@
-//! What QueryRoute says, whoever asks which node, before and after the death of a leader.
+//! QueryRoute responses by node and client language, before and after a leader failure.
 
 use std::time::{Duration, Instant};
 
 use mq_broker::Config;
 use mq_protocol::v2;
 
-use crate::support::{Client, OK, code, leader, put_topic, resource, until};
+use crate::support::{Client, OK, code, leader, put_topic, resource, wait_until};
 
 fn addresses(queue: &v2::MessageQueue) -> Vec<String> {
     let endpoints = queue.broker.as_ref().and_then(|broker| broker.endpoints.as_ref()).expect("endpoints");
@@ -21,20 +21,25 @@ fn brokers_of(route: &v2::QueryRouteResponse) -> Vec<(String, i32)> {
     route.message_queues.iter().map(broker).collect()
 }
 
-/// Checks 8, 11 and 13: what a client without a language of its own is told.
-async fn told_by_every_node(configs: &[Config], leads: usize) {
+/// Checks the routes that every node returns to a client without a language header.
+async fn check_routes_on_every_node(configs: &[Config], leader_index: usize) {
     for (topic, message_type) in TYPES {
         for config in configs {
-            let route = Client::of(config).route(topic).await;
+            let route = Client::for_node(config).route(topic).await;
             assert_eq!(code(&route.status), OK, "{topic} at {}", config.node);
-            assert_eq!(route, Client::of(config).route(topic).await, "twice the same, in the same order");
+            assert_eq!(route, Client::for_node(config).route(topic).await, "routes are deterministic");
             assert_eq!(route.message_queues.iter().map(|queue| queue.id).collect::<Vec<_>>(), [0, 1, 2, 3]);
             assert_eq!(brokers_of(&route), vec![("broker-a".to_owned(), 0); 4]);
             for queue in &route.message_queues {
                 assert_eq!(queue.topic, resource(topic));
                 assert_eq!(queue.permission, v2::Permission::ReadWrite as i32);
                 assert_eq!(queue.accept_message_types, [message_type as i32]);
-                assert_eq!(addresses(queue), [configs[leads].client_listen.clone()], "at {}", config.node);
+                assert_eq!(
+                    addresses(queue),
+                    [configs[leader_index].client_listen.clone()],
+                    "at {}",
+                    config.node
+                );
             }
         }
     }
@@ -48,46 +53,53 @@ const TYPES: [(&str, v2::MessageType); 5] = [
     ("priority", v2::MessageType::Priority),
 ];
 
-/// The first queue's addresses, as a client of this language that came through `point` is told them.
-async fn told(config: &Config, language: (&'static str, &str), point: &str) -> Vec<String> {
-    let (host, port) = point.rsplit_once(':').expect("an address");
-    let client = Client::of(config).with("x-mq-language", language.0).with("x-mq-client-version", language.1);
+/// Returns the first queue's addresses for a client of this language and version that connected through
+/// `access_point`.
+async fn route_addresses(config: &Config, language: (&'static str, &str), access_point: &str) -> Vec<String> {
+    let (host, port) = access_point.rsplit_once(':').expect("an address");
+    let client =
+        Client::for_node(config).with("x-mq-language", language.0).with("x-mq-client-version", language.1);
     let address = v2::Address { host: host.into(), port: port.parse().expect("a port") };
     let endpoints = v2::Endpoints { scheme: v2::AddressScheme::IPv4 as i32, addresses: vec![address] };
     let request = v2::QueryRouteRequest { topic: resource("normal"), endpoints: Some(endpoints) };
-    let answer = client.stub.clone().query_route(client.request(request)).await.expect("answered");
-    addresses(&answer.into_inner().message_queues[0])
+    let response = client.stub.clone().query_route(client.request(request)).await.expect("a response");
+    addresses(&response.into_inner().message_queues[0])
 }
 
-/// Checks 8, 11, 12 and 13, and the ways past a dead leader (`docs/adr/0045`)
+/// Also checks how clients get past a dead leader: Java is given every member, leader first, and other
+/// clients the access point they used.
 #[tokio::test(flavor = "multi_thread")]
-async fn routes_name_the_leader_and_the_next_one_after_its_death() {
-    let (_kept, configs, mut brokers) = crate::support::started(3).await;
+async fn routes_point_to_the_leader_before_and_after_failover() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
     for (topic, message_type) in TYPES {
         put_topic(&configs[0], topic, message_type).await;
     }
-    let leads = leader(&brokers).expect("there is one");
-    told_by_every_node(&configs, leads).await;
+    let leader_index = leader(&brokers).expect("a leader");
+    check_routes_on_every_node(&configs, leader_index).await;
 
     let mut leader_first: Vec<String> = configs.iter().map(|config| config.client_listen.clone()).collect();
-    let first = leader_first.remove(leads);
+    let first = leader_first.remove(leader_index);
     leader_first.insert(0, first);
     for config in &configs {
-        assert_eq!(told(config, ("JAVA", "5.2.0"), "10.0.0.1:80").await, leader_first);
+        assert_eq!(route_addresses(config, ("JAVA", "5.2.0"), "10.0.0.1:80").await, leader_first);
         for language in [("PYTHON", "5.1.2"), ("GO", "5.1.3"), ("HTTP", "1.0.8"), ("RUST", "5.0.0")] {
-            assert_eq!(told(config, language, "10.0.0.1:80").await, ["10.0.0.1:80"], "{language:?}");
+            assert_eq!(
+                route_addresses(config, language, "10.0.0.1:80").await,
+                ["10.0.0.1:80"],
+                "{language:?}"
+            );
         }
     }
 
-    brokers.remove(leads).kill().await;
+    brokers.remove(leader_index).kill().await;
     let killed = Instant::now();
     let survivors: Vec<_> =
-        (0..3).filter(|place| *place != leads).map(|place| configs[place].clone()).collect();
-    until("another one leads", async || leader(&brokers).is_some()).await;
-    let next = leader(&brokers).expect("there is one");
+        (0..3).filter(|index| *index != leader_index).map(|index| configs[index].clone()).collect();
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    let next = leader(&brokers).expect("a leader");
     for config in &survivors {
-        until("a survivor names the next leader", async || {
-            let route = Client::of(config).route("normal").await;
+        wait_until("a survivor names the next leader", async || {
+            let route = Client::for_node(config).route("normal").await;
             code(&route.status) == OK
                 && brokers_of(&route) == vec![("broker-a".to_owned(), 0); 4]
                 && route

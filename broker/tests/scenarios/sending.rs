@@ -1,4 +1,4 @@
-//! Sends: what is stored arrives as it was sent, and what is refused leaves nothing behind, at any node.
+//! Sends through any node: accepted messages arrive unchanged and rejected ones leave no trace.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ pub fn system(message: &mut v2::Message) -> &mut v2::SystemProperties {
     message.system_properties.get_or_insert_default()
 }
 
-/// Messages in all queues of a topic.
+/// Returns the number of messages in all queues of a topic.
 pub async fn stored(config: &Config, topic: &str) -> u64 {
     let request = QueueOffsetsRequest { topic: topic.into(), ..Default::default() };
-    let answer = admin(config).queue_offsets(request).await.expect("answered").into_inner();
-    answer.topic.expect("known").queue_info.iter().map(|queue| queue.max_offset).sum()
+    let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
+    response.topic.expect("the topic exists").queue_info.iter().map(|queue| queue.max_offset).sum()
 }
 
 pub async fn one_queue(config: &Config, name: &str, kind: v2::MessageType) {
@@ -29,88 +29,87 @@ pub async fn one_queue(config: &Config, name: &str, kind: v2::MessageType) {
         message_type: Some(kind as u32),
         ..Default::default()
     };
-    let made = admin(config).put_topic(request).await.expect("answered").into_inner();
-    assert_eq!(made.code, OK, "{}", made.message);
+    let created = admin(config).put_topic(request).await.expect("a response").into_inner();
+    assert_eq!(created.code, OK, "{}", created.message);
 }
 
-/// Checks 2, 25, 26, 32
 #[tokio::test(flavor = "multi_thread")]
-async fn a_send_has_an_entry_per_message_and_keeps_what_it_does_not_understand() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+async fn send_returns_an_entry_per_message_and_keeps_opaque_bodies() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     one_queue(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
-    // Times in any form, ids and namespaces that are missing, credentials although nobody asked for them.
+    // Any timestamp format, missing request ids and namespaces, and unneeded credentials are all accepted.
     let headers = [
         ("x-mq-date-time", "2026-11-29T21:03:11.146574318Z"),
         ("x-mq-language", "RUST"),
         ("x-mq-protocol-version", "2.0.0"),
         ("authorization", "MQv2-HMAC-SHA1 Credential=, SignedHeaders=x-mq-date-time, Signature=00"),
     ];
-    let plain = Client::of(&config);
+    let plain = Client::for_node(&config);
     let client = headers.into_iter().fold(plain.clone(), |client, (name, value)| client.with(name, value));
     for expected in 0..3 {
         let sent = message("t", expected.to_string());
         let id = sent.system_properties.clone().unwrap_or_default().message_id;
-        let answer = client.send(sent).await;
-        assert_eq!((code(&answer.status), answer.entries.len()), (OK, 1));
-        let entry = &answer.entries[0];
+        let response = client.send(sent).await;
+        assert_eq!((code(&response.status), response.entries.len()), (OK, 1));
+        let entry = &response.entries[0];
         assert_eq!((code(&entry.status), &entry.message_id, entry.offset), (OK, &id, expected));
         assert!(entry.transaction_id.is_empty() && entry.recall_handle.is_empty());
     }
     let three: Vec<_> = (3..6).map(|number| message("t", number.to_string())).collect();
     let ids: Vec<_> =
         three.iter().map(|sent| sent.system_properties.clone().unwrap_or_default().message_id).collect();
-    let answer = plain.send_all(three).await.into_inner();
-    let entries: Vec<_> = answer
+    let response = plain.send_all(three).await.into_inner();
+    let entries: Vec<_> = response
         .entries
         .iter()
         .map(|entry| (code(&entry.status), entry.message_id.clone(), entry.offset))
         .collect();
     let expected: Vec<_> = ids.into_iter().zip(3..).map(|(id, offset)| (OK, id, offset)).collect();
-    assert_eq!((code(&answer.status), entries), (OK, expected));
+    assert_eq!((code(&response.status), entries), (OK, expected));
 
-    // A body that says it is packed is nobody's business here.
-    let packed: &[u8] = &[0x1F, 0x8B, 8, 0, 0, 0, 0, 0, 0, 3, 0x4B, 0x4C, 0x4A, 6, 0];
-    let mut gzip = message("t", packed);
+    // A compressed body is passed through unchanged.
+    let compressed: &[u8] = &[0x1F, 0x8B, 8, 0, 0, 0, 0, 0, 0, 3, 0x4B, 0x4C, 0x4A, 6, 0];
+    let mut gzip = message("t", compressed);
     system(&mut gzip).body_encoding = v2::Encoding::Gzip as i32;
     plain.store(gzip).await;
     let (_, got) = plain.receive(receive("g", "t", 1_000)).await;
     assert_eq!(bodies(&got[..6]), ["0", "1", "2", "3", "4", "5"]);
     let last = got[6].system_properties.clone().unwrap_or_default();
-    assert_eq!((got[6].body.as_ref(), last.body_encoding), (packed, v2::Encoding::Gzip as i32));
+    assert_eq!((got[6].body.as_ref(), last.body_encoding), (compressed, v2::Encoding::Gzip as i32));
     let digest = last.body_digest.expect("a digest");
     assert_eq!(digest.checksum, "AD2B45AB063C48543403B9494C323BD0");
     crate::support::stop(brokers).await;
 }
 
-/// RB-75: several messages of one request, of one message group and of two.
+/// Covers batches with one message group and with two.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_keeps_the_order_of_its_message_groups() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "f", v2::MessageType::Fifo).await;
     put_ordered_group(&config, "o").await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     for request in 0..20 {
         let three = (0..3).map(|number| grouped("f", "one", &(request * 3 + number).to_string())).collect();
-        let answer = client.send_all(three).await.into_inner();
-        assert_eq!((code(&answer.status), answer.entries.len()), (OK, 3));
-        let offsets: Vec<_> = answer.entries.iter().map(|entry| entry.offset).collect();
+        let response = client.send_all(three).await.into_inner();
+        assert_eq!((code(&response.status), response.entries.len()), (OK, 3));
+        let offsets: Vec<_> = response.entries.iter().map(|entry| entry.offset).collect();
         assert_eq!(offsets, (request * 3..request * 3 + 3).collect::<Vec<i64>>());
     }
-    // Two groups in one request: each goes its own way, in its order.
+    // Two message groups in one request each keep their own order.
     let mixed = [("one", "60"), ("two", "a"), ("one", "61"), ("two", "b")];
     let mixed = mixed.map(|(group, body)| grouped("f", group, body)).to_vec();
     assert_eq!(code(&client.send_all(mixed).await.into_inner().status), OK);
-    // One of them is wrong: nothing of the request is stored.
-    let mut wrong = vec![grouped("f", "one", "no"), grouped("f", "one", "no")];
-    system(&mut wrong[1]).message_group = Some("\u{7}".into());
-    assert_eq!(code(&client.send_all(wrong).await.into_inner().status), 40_006);
+    // One invalid message rejects the whole batch.
+    let mut invalid = vec![grouped("f", "one", "no"), grouped("f", "one", "no")];
+    system(&mut invalid[1]).message_group = Some("\u{7}".into());
+    assert_eq!(code(&client.send_all(invalid).await.into_inner().status), 40_006);
     assert_eq!(stored(&config, "f").await, 64);
 
     let mut order: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -129,36 +128,37 @@ async fn a_batch_keeps_the_order_of_its_message_groups() {
     crate::support::stop(brokers).await;
 }
 
-async fn largest_body_told(client: &Client) -> i32 {
+async fn advertised_max_body_size(client: &Client) -> i32 {
     let publishing = v2::settings::PubSub::Publishing(v2::Publishing::default());
     let settings = v2::Settings { pub_sub: Some(publishing), ..v2::Settings::default() };
     let stream = tokio_stream::iter([crate::telemetry::command(settings)]);
-    let mut answers = client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
-    let answer = answers.message().await.expect("a stream").expect("an answer");
-    match crate::telemetry::settings_of(answer).pub_sub {
-        Some(v2::settings::PubSub::Publishing(told)) => told.max_body_size,
+    let mut responses =
+        client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
+    let response = responses.message().await.expect("a stream").expect("a response");
+    match crate::telemetry::settings_of(response).pub_sub {
+        Some(v2::settings::PubSub::Publishing(publishing)) => publishing.max_body_size,
         other => panic!("{other:?}"),
     }
 }
 
-/// RB-100, checks 6, 27: exactly the limit is a body, one byte more is none, and the client is told the limit in force.
+/// A body at the limit is accepted, one byte more is rejected, and the limit is advertised to clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_largest_body_is_as_large_as_the_settings_say() {
-    let _turn = crate::support::turn().await;
+async fn body_size_limit_follows_the_setting() {
+    let _permit = crate::support::test_permit().await;
     for limit in [4 << 20, 1 << 20] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut config = cluster(folder.path(), 1).remove(0);
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut config = cluster(dir.path(), 1).remove(0);
         config.limits.body_bytes_max = limit;
         let brokers = start(std::slice::from_ref(&config)).await;
         one_queue(&config, "t", v2::MessageType::Normal).await;
         put_group(&config, "g").await;
-        let client = Client::of(&config);
-        assert_eq!(u32::try_from(largest_body_told(&client).await), Ok(limit));
+        let client = Client::for_node(&config);
+        assert_eq!(u32::try_from(advertised_max_body_size(&client).await), Ok(limit));
         for (bytes, expected) in [(limit - 1, OK), (limit, OK), (limit + 1, 41_301), (0, 41_302), (1, OK)] {
             let mut sent = message("t", vec![5; bytes as usize]);
             sent.user_properties = [("k".into(), "v".repeat((16 << 10) - 1))].into();
-            let answer = client.send(sent).await;
-            assert_eq!(code(&answer.status), expected, "{bytes} of {limit}: {:?}", answer.status);
+            let response = client.send(sent).await;
+            assert_eq!(code(&response.status), expected, "{bytes} of {limit}: {:?}", response.status);
         }
         assert_eq!(stored(&config, "t").await, 3);
         let (_, got) = client.receive(receive("g", "t", 2_000)).await;
@@ -168,16 +168,16 @@ async fn the_largest_body_is_as_large_as_the_settings_say() {
     }
 }
 
-/// RB-99, check 33 (sends at followers): refused by every node, and the client's other messages are not disturbed.
+/// The rejection does not affect the client's other requests.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_body_is_refused_by_every_node() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn empty_body_is_rejected_by_every_node() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for config in &configs {
-        let client = Client::of(config);
-        let answer = client.send(message("t", "")).await;
-        assert_eq!(code(&answer.status), 41_302, "{:?}", answer.status);
-        assert!(answer.status.expect("set").message.contains("body"));
+        let client = Client::for_node(config);
+        let response = client.send(message("t", "")).await;
+        assert_eq!(code(&response.status), 41_302, "{:?}", response.status);
+        assert!(response.status.expect("field is set").message.contains("body"));
         client.store(message("t", "1")).await;
         let both = vec![message("t", "1"), message("t", "")];
         assert_eq!(code(&client.send_all(both).await.into_inner().status), 41_302);
@@ -186,15 +186,15 @@ async fn an_empty_body_is_refused_by_every_node() {
     crate::support::stop(brokers).await;
 }
 
-/// RB-105, check 11: each of the types on each of the kinds of topic, and what contradicts itself.
+/// Tries every message type on every topic type, and messages with contradictory properties.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_takes_messages_of_its_type_only() {
+async fn topic_accepts_only_its_message_type() {
     use v2::MessageType as T;
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = cluster(folder.path(), 1).remove(0);
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = cluster(dir.path(), 1).remove(0);
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::of(&config);
+    let client = Client::for_node(&config);
     let kinds = [T::Normal, T::Fifo, T::Delay, T::Transaction, T::Priority];
     for kind in kinds {
         one_queue(&config, kind.as_str_name(), kind).await;
@@ -212,9 +212,9 @@ async fn a_topic_takes_messages_of_its_type_only() {
             system.message_group = (sent == T::Fifo).then(|| "g".to_owned());
             system.delivery_timestamp = (sent == T::Delay).then_some(due);
             system.priority = (sent == T::Priority).then_some(1);
-            let answer = client.send(message).await;
+            let response = client.send(message).await;
             let expected = if topic == sent { OK } else { 40_014 };
-            assert_eq!(code(&answer.status), expected, "{sent:?} to {topic:?}: {:?}", answer.status);
+            assert_eq!(code(&response.status), expected, "{sent:?} to {topic:?}: {:?}", response.status);
         }
     }
     let mut both = grouped("FIFO", "g", "x");
@@ -223,32 +223,34 @@ async fn a_topic_takes_messages_of_its_type_only() {
     system(&mut no_group).message_type = T::Fifo as i32;
     let mut no_time = message("DELAY", "x");
     system(&mut no_time).message_type = T::Delay as i32;
-    for wrong in [both, no_group, no_time] {
-        assert_eq!(code(&client.send(wrong.clone()).await.status), 40_014, "{wrong:?}");
+    for invalid in [both, no_group, no_time] {
+        assert_eq!(code(&client.send(invalid.clone()).await.status), 40_014, "{invalid:?}");
     }
     crate::support::stop(brokers).await;
 }
 
-/// Check 11
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mixed_topic_takes_four_types_and_keeps_its_queues_as_a_fifo_topic_does() {
+async fn mixed_topic_accepts_four_types_and_has_a_fixed_queue_count() {
     use v2::MessageType as T;
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+    let (_env, configs, brokers) = crate::support::started(1).await;
     let put = async |queues| {
         let (queues, message_type) = (Some(queues), Some(mq_protocol::topic_type::MIXED));
         let request = PutTopicRequest { name: "t".into(), queues, message_type, ..Default::default() };
-        admin(&configs[0]).put_topic(request).await.expect("answered").into_inner().code
+        admin(&configs[0]).put_topic(request).await.expect("a response").into_inner().code
     };
     assert_eq!([put(1).await, put(2).await], [OK, 40_000]);
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let accepted = client.route("t").await.message_queues.remove(0).accept_message_types;
     assert_eq!(accepted, [T::Normal, T::Fifo, T::Delay, T::Transaction].map(i32::from));
     let half = client.send(crate::transactions::half("t")).await.entries.remove(0).transaction_id;
     client.store(message("t", "normal")).await;
-    assert_eq!(client.store(grouped("t", "g", "fifo")).await, 1, "the half message has no place yet");
+    assert_eq!(client.store(grouped("t", "g", "fifo")).await, 1, "the half message has no queue offset yet");
     client.store(crate::delay::delayed("t", crate::delay::now_ms() + 300)).await;
     assert_eq!(crate::transactions::end_in("t", &client, &half, v2::TransactionResolution::Commit).await, OK);
-    crate::support::until("all four are shown", async || stored(&configs[0], "t").await == 4).await;
+    crate::support::wait_until("all four messages are visible", async || {
+        stored(&configs[0], "t").await == 4
+    })
+    .await;
     let mut urgent = message("t", "x");
     (system(&mut urgent).message_type, system(&mut urgent).priority) = (T::Priority as i32, Some(1));
     assert_eq!(code(&client.send(urgent).await.status), 40_014);

@@ -1,19 +1,19 @@
-//! Clients that do not read their answers.
+//! Clients that do not read their responses.
 
 use futures::StreamExt as _;
 use mq_protocol::v2;
 
 use crate::support::{Client, leader, message, put_group, put_topic, resource, started, stop};
 
-/// P12, P13: what a follower passes on shares one connection to the leader.
+/// All requests that a follower forwards share one connection to the leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_are_not_read_hold_up_no_other_call_of_a_follower() {
-    let (_kept, configs, brokers) = started(3).await;
-    let follower = &configs[(leader(&brokers).expect("there is one") + 1) % 3];
+async fn unread_responses_do_not_block_other_forwarded_requests() {
+    let (_env, configs, brokers) = started(3).await;
+    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
     crate::sending::one_queue(follower, "large", v2::MessageType::Normal).await;
     put_topic(follower, "t", v2::MessageType::Normal).await;
     put_group(follower, "g").await;
-    let client = Client::of(follower);
+    let client = Client::for_node(follower);
     for _ in 0..18 {
         client.store(message("large", vec![7; 1 << 20])).await;
     }
@@ -24,12 +24,12 @@ async fn answers_that_are_not_read_hold_up_no_other_call_of_a_follower() {
             message_queue: Some(v2::MessageQueue { topic: resource("large"), ..Default::default() }),
             ..Default::default()
         };
-        let mut slow = Client { timeout: std::time::Duration::from_secs(20), ..Client::of(follower) };
+        let mut slow = Client { timeout: std::time::Duration::from_secs(20), ..Client::for_node(follower) };
         let request = slow.request(pull);
-        unread.push(slow.stub.pull_message(request).await.expect("answered").into_inner());
+        unread.push(slow.stub.pull_message(request).await.expect("a response").into_inner());
     }
     client.store(message("t", "beside them")).await;
-    assert_eq!(unread.remove(0).count().await, 1 + 16 + 1, "status, 16 MiB at most, where to go on");
+    assert_eq!(unread.remove(0).count().await, 1 + 16 + 1, "status, at most 16 MiB of messages, next offset");
     drop(unread);
     stop(brokers).await;
 }

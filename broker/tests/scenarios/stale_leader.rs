@@ -1,17 +1,17 @@
-//! A leader that is cut off from the others and does not know that they have elected another one.
+//! A partitioned leader that does not know that the others have elected a new one.
 
 use std::time::Duration;
 
 use crate::pop::named_queue;
 use crate::support::{
-    Client, OK, admin, code, leader, message, put_group, put_topic, receive, resource, until,
+    Client, OK, admin, code, leader, message, put_group, put_topic, receive, resource, wait_until,
 };
 use mq_broker::Config;
 use mq_protocol::cluster::{PutTopicRequest, QueueOffsetsRequest};
 use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
 
-/// The code of a pull, which is not `OffsetOutOfRange`.
+/// Returns the status code of a pull at `offset`.
 async fn pull(client: &Client, offset: i64) -> i32 {
     let request = v2::PullMessageRequest {
         group: resource("g"),
@@ -22,7 +22,7 @@ async fn pull(client: &Client, offset: i64) -> i32 {
         ..Default::default()
     };
     let stream = client.stub.clone().pull_message(client.request(request)).await;
-    let first = stream.expect("answered").into_inner().message().await.expect("a stream").expect("an item");
+    let first = stream.expect("a response").into_inner().message().await.expect("a stream").expect("an item");
     match first.content {
         Some(Content::Status(status)) => status.code,
         other => panic!("the first item is {other:?}"),
@@ -31,28 +31,28 @@ async fn pull(client: &Client, offset: i64) -> i32 {
 
 async fn offset_of(client: &Client, group: &str) -> i32 {
     let get = v2::GetOffsetRequest { group: resource(group), message_queue: named_queue("t", 0) };
-    let answer = client.stub.clone().get_offset(client.request(get)).await.expect("answered");
-    code(&answer.into_inner().status)
+    let response = client.stub.clone().get_offset(client.request(get)).await.expect("a response");
+    code(&response.into_inner().status)
 }
 
 async fn queues_of(config: &Config, topic: &str) -> i32 {
     let mut request = tonic::Request::new(QueueOffsetsRequest { topic: topic.into(), ..Default::default() });
     request.set_timeout(Duration::from_secs(2));
-    let answer = admin(config).queue_offsets(request).await.expect("answered").into_inner();
-    answer.result.map_or(0, |result| result.code)
+    let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
+    response.result.map_or(0, |result| result.code)
 }
 
-/// A deposed leader says of nothing that it does not exist: others may have made it, and clients believe it (a pull
-/// would go back and hand out again).
+/// A deposed leader must not return "not found" or "offset out of range": the new leader may have created the
+/// resource, and clients act on the response (a pull would rewind and redeliver).
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_deposed_says_of_nothing_that_it_is_not_there() {
-    let (_kept, configs, brokers) = crate::support::started(3).await;
+async fn deposed_leader_never_reports_not_found() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
     let topic = PutTopicRequest { name: "t".into(), queues: Some(1), ..Default::default() };
-    assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("answered").into_inner().code, OK);
+    assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("a response").into_inner().code, OK);
     put_group(&configs[0], "g").await;
-    let old = leader(&brokers).expect("one leads");
-    let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
-    let mut stale = Client::of(&configs[old]);
+    let old = leader(&brokers).expect("a leader is elected");
+    let others: Vec<usize> = (0..3).filter(|index| *index != old).collect();
+    let mut stale = Client::for_node(&configs[old]);
     stale.timeout = Duration::from_secs(2);
     stale.store(message("t", "0")).await;
     assert_eq!(pull(&stale, 0).await, OK);
@@ -61,20 +61,20 @@ async fn a_leader_that_was_deposed_says_of_nothing_that_it_is_not_there() {
         brokers[old].faults().cut(*other as u64 + 1);
         brokers[*other].faults().cut(old as u64 + 1);
     }
-    let leads = |place: usize| brokers[place].groups().iter().all(|group| group.leads());
-    until("another one leads", async || others.iter().any(|other| leads(*other))).await;
-    let new = &configs[*others.iter().find(|other| leads(**other)).expect("it leads")];
-    let client = Client::of(new);
+    let is_leader = |index: usize| brokers[index].groups().iter().all(|group| group.is_leader());
+    wait_until("a new leader is elected", async || others.iter().any(|other| is_leader(*other))).await;
+    let new = &configs[*others.iter().find(|other| is_leader(**other)).expect("the node is the leader")];
+    let client = Client::for_node(new);
     put_topic(new, "new", v2::MessageType::Normal).await;
     put_group(new, "late").await;
     for number in 1..5 {
         client.store(message("t", number.to_string())).await;
     }
-    let (done, got) = client.receive(receive("late", "t", 500)).await;
-    assert_eq!((done, got.len()), (OK, 5));
-    assert!(leads(old), "it knows nothing of the other one, else this shows nothing");
+    let (status, got) = client.receive(receive("late", "t", 500)).await;
+    assert_eq!((status, got.len()), (OK, 5));
+    assert!(is_leader(old), "the old leader must still consider itself the leader");
 
-    let (route, (of_topic, _), (of_group, _), pulled, offset, acked, queues) = tokio::join!(
+    let (route, (topic_code, _), (group_code, _), pulled, offset, acked, queues) = tokio::join!(
         stale.route("new"),
         stale.receive(receive("g", "new", 100)),
         stale.receive(receive("late", "t", 100)),
@@ -83,23 +83,26 @@ async fn a_leader_that_was_deposed_says_of_nothing_that_it_is_not_there() {
         stale.ack("late", &got[0]),
         queues_of(&configs[old], "new"),
     );
-    // 40401 is "nothing new at the moment".
-    for (what, code) in [
+    // 40401 only means "no new message right now".
+    for (case, code) in [
         ("a route", code(&route.status)),
-        ("a receive from a topic", of_topic),
-        ("a receive of a group", of_group),
+        ("a receive from a topic", topic_code),
+        ("a receive of a group", group_code),
         ("a pull", pulled),
         ("an offset", offset),
         ("an ack", code(&acked.status)),
-        ("positions", queues),
+        ("queue offsets", queues),
     ] {
-        assert!(code >= 50_000 || code == 40_401, "{what} by the old leader: {code}");
+        assert!(code >= 50_000 || code == 40_401, "{case} by the old leader: {code}");
     }
-    assert!(leads(old), "nobody told it");
+    assert!(is_leader(old), "the old leader is still unaware");
 
     brokers.iter().for_each(|broker| broker.faults().heal());
-    until("it hears of the other one", async || !leads(old)).await;
-    until("all of it is there", async || queues_of(&configs[old], "new").await == OK).await;
+    wait_until("the old leader steps down", async || !is_leader(old)).await;
+    wait_until("the new topic is visible", async || {
+        queues_of(&configs[old], "new").await == OK
+    })
+    .await;
     assert_eq!(pull(&stale, 4).await, OK);
     assert_eq!(code(&stale.ack("late", &got[0]).await.status), OK);
     crate::support::stop(brokers).await;

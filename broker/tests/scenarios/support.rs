@@ -1,4 +1,4 @@
-//! Brokers in this process, on free ports, and a raw client.
+//! Test helpers: in-process brokers on free ports and a raw gRPC client.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,25 +24,25 @@ use tonic::transport::{Channel, Endpoint};
 
 pub const OK: i32 = 20_000;
 
-/// A scenario's turn: few at the same time, because they measure times on a machine that others use as well. They wait
-/// nine tenths of their time.
-pub async fn turn() -> tokio::sync::SemaphorePermit<'static> {
-    static TURNS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(4);
-    TURNS.acquire().await.expect("never closed")
+/// Limits how many scenarios run concurrently, because they measure time on a shared machine. Scenarios spend
+/// about 90 % of their time waiting.
+pub async fn test_permit() -> tokio::sync::SemaphorePermit<'static> {
+    static PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(4);
+    PERMITS.acquire().await.expect("never closed")
 }
 
-/// What a scenario holds until its end: its turn, and its folder.
-pub struct Kept {
-    pub folder: tempfile::TempDir,
-    _turn: tokio::sync::SemaphorePermit<'static>,
+/// The concurrency permit and temporary directory that a scenario holds until it ends.
+pub struct TestEnv {
+    pub dir: tempfile::TempDir,
+    _permit: tokio::sync::SemaphorePermit<'static>,
 }
 
-/// A scenario's turn and folder, and in it as many brokers that are one group, one of which leads.
-pub async fn started(count: usize) -> (Kept, Vec<Config>, Vec<Broker>) {
-    let kept = Kept { _turn: turn().await, folder: tempfile::tempdir().expect("a folder") };
-    let configs = cluster(kept.folder.path(), count);
+/// Starts a broker group of `count` nodes in a temporary directory and waits for a leader.
+pub async fn started(count: usize) -> (TestEnv, Vec<Config>, Vec<Broker>) {
+    let env = TestEnv { _permit: test_permit().await, dir: tempfile::tempdir().expect("a directory") };
+    let configs = cluster(env.dir.path(), count);
     let brokers = start(&configs).await;
-    (kept, configs, brokers)
+    (env, configs, brokers)
 }
 
 pub async fn stop(brokers: Vec<Broker>) {
@@ -60,8 +60,8 @@ pub fn deps() -> Deps {
     }
 }
 
-/// Settings of `count` nodes that are the members of one broker group, without name servers.
-pub fn cluster(folder: &Path, count: usize) -> Vec<Config> {
+/// Returns the configs of `count` nodes that form one broker group, without name servers.
+pub fn cluster(dir: &Path, count: usize) -> Vec<Config> {
     let members: Vec<_> = (1..=count)
         .map(|number| {
             let [raft, api, client] = free_ports::<3>().map(|port| format!("127.0.0.1:{port}"));
@@ -72,7 +72,7 @@ pub fn cluster(folder: &Path, count: usize) -> Vec<Config> {
         let mut config = Config {
             cluster: "test".into(),
             node: member.node.clone(),
-            data: folder.join(&member.node),
+            data: dir.join(&member.node),
             client_listen: member.client.clone(),
             api_listen: member.api.clone(),
             raft_listen: member.raft.clone(),
@@ -86,17 +86,17 @@ pub fn cluster(folder: &Path, count: usize) -> Vec<Config> {
     members.iter().map(config).collect()
 }
 
-/// One node that is a member of two broker groups, `broker-a` and `broker-b`.
-pub fn two_groups(folder: &Path) -> Config {
-    let mut config = cluster(folder, 1).remove(0);
+/// Returns the config of a single node that hosts two broker groups, `broker-a` and `broker-b`.
+pub fn two_groups(dir: &Path) -> Config {
+    let mut config = cluster(dir, 1).remove(0);
     let second = GroupSection { name: "broker-b".into(), ..config.broker.group[0].clone() };
     config.broker.group.push(second);
     config
 }
 
-/// One node that makes topics and groups at first use.
-pub fn dev(folder: &Path) -> Config {
-    let mut config = cluster(folder, 1).remove(0);
+/// Returns the config of a single node that auto-creates topics and consumer groups.
+pub fn dev_config(dir: &Path) -> Config {
+    let mut config = cluster(dir, 1).remove(0);
     config.auto_create_topics = true;
     config.auto_create_groups = true;
     config
@@ -105,7 +105,7 @@ pub fn dev(folder: &Path) -> Config {
 /// Starts the brokers of a group and waits until one of them leads.
 pub async fn start(configs: &[Config]) -> Vec<Broker> {
     let brokers = join(configs).await;
-    until("a leader is ready", async || leader(&brokers).is_some()).await;
+    wait_until("a leader is ready", async || leader(&brokers).is_some()).await;
     brokers
 }
 
@@ -116,36 +116,39 @@ pub async fn join(configs: &[Config]) -> Vec<Broker> {
         brokers.push(Broker::start(config.clone(), deps(), Shutdown::new()).await.expect("starts"));
     }
     for broker in &brokers {
-        until("a broker is ready", async || broker.readiness()().ready).await;
+        wait_until("a broker is ready", async || broker.readiness()().ready).await;
     }
     brokers
 }
 
-/// Place of the leader among the brokers.
+/// Returns the index of the leader in `brokers`.
 pub fn leader(brokers: &[Broker]) -> Option<usize> {
     brokers.iter().position(|broker| broker.groups().iter().all(|group| group.leads()))
 }
 
-/// Hands leadership over until the member at that place has it.
-pub async fn lead(configs: &[Config], brokers: &[Broker], place: usize) {
-    until("the member leads", async || {
-        let Some(now) = leader(brokers) else { return false };
-        if now == place {
+/// Transfers leadership until `brokers[index]` is the leader.
+pub async fn make_leader(configs: &[Config], brokers: &[Broker], index: usize) {
+    wait_until("the member leads", async || {
+        let Some(current) = leader(brokers) else { return false };
+        if current == index {
             return true;
         }
-        let request = TransferLeadershipRequest { group: String::new(), target: place as u64 + 1 };
-        let _ = admin(&configs[now]).transfer_leadership(request).await;
+        let request = TransferLeadershipRequest { group: String::new(), target: index as u64 + 1 };
+        let _ = admin(&configs[current]).transfer_leadership(request).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        leader(brokers) == Some(place)
+        leader(brokers) == Some(index)
     })
     .await;
 }
 
-/// Waits until a condition holds, at most 20 s.
-pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
+/// Polls `condition` until it holds. Panics after 20 s.
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start_time = Instant::current();
     while !condition().await {
-        assert!(began.elapsed() < Duration::from_secs(20), "waited 20 s until {what}");
+        assert!(
+            start_time.elapsed() < Duration::from_secs(20),
+            "timed out after 20 s waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -165,33 +168,33 @@ pub async fn put_topic(config: &Config, name: &str, message_type: v2::MessageTyp
         message_type: Some(message_type as u32),
         ..PutTopicRequest::default()
     };
-    let result = admin(config).put_topic(request).await.expect("answered").into_inner();
+    let result = admin(config).put_topic(request).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
 pub async fn put_group(config: &Config, name: &str) {
     let request = PutSubscriptionGroupRequest { name: name.into(), ..Default::default() };
-    let result = admin(config).put_subscription_group(request).await.expect("answered").into_inner();
+    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
-/// A group that receives in order.
+/// Creates a consumer group with ordered consumption.
 pub async fn put_ordered_group(config: &Config, name: &str) {
     let request =
         PutSubscriptionGroupRequest { name: name.into(), ordered: Some(true), ..Default::default() };
-    let result = admin(config).put_subscription_group(request).await.expect("answered").into_inner();
+    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
-/// Messages in the queues of a topic, as a node sees it.
+/// Returns the sum of the topic's maximum queue offsets, queried through the given node.
 pub async fn stored(config: &Config, topic: &str) -> u64 {
     let request = QueueOffsetsRequest { topic: topic.into(), ..Default::default() };
-    let answer = admin(config).queue_offsets(request).await.expect("answered").into_inner();
-    assert_eq!(answer.result.map(|result| result.code), Some(OK));
-    answer.topic.expect("a topic").queue_info.iter().map(|queue| queue.max_offset).sum()
+    let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
+    assert_eq!(response.result.map(|result| result.code), Some(OK));
+    response.topic.expect("a topic").queue_info.iter().map(|queue| queue.max_offset).sum()
 }
 
-/// The digest of each member at one mark.
+/// Returns every member's digest at the same digest mark.
 pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
     for _ in 0..10 {
         if let Some(all) = digests_at_new_mark(configs).await {
@@ -201,17 +204,17 @@ pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
     panic!("every mark was outdated");
 }
 
-/// `None` if retention or a topic deletion made the mark outdated.
+/// Returns `None` if retention or a topic deletion made the mark outdated.
 async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, DigestPart>>> {
     let marked =
-        admin(&configs[0]).mark_digest(MarkDigestRequest::default()).await.expect("answered").into_inner();
+        admin(&configs[0]).mark_digest(MarkDigestRequest::default()).await.expect("a response").into_inner();
     assert_eq!(marked.result.as_ref().map(|result| result.code), Some(OK), "{:?}", marked.result);
     let mut all: Vec<BTreeMap<String, DigestPart>> = Vec::new();
     for config in configs {
-        let began = Instant::now();
+        let start_time = Instant::current();
         loop {
             let request = ReadDigestRequest { mark: marked.mark, ..Default::default() };
-            let read = admin(config).read_digest(request).await.expect("answered").into_inner();
+            let read = admin(config).read_digest(request).await.expect("a response").into_inner();
             if read.result.as_ref().is_some_and(|result| result.code == OK) {
                 all.push(read.parts.into_iter().map(|part| (part.name.clone(), part)).collect());
                 break;
@@ -220,7 +223,7 @@ async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, 
                 return None;
             }
             assert!(
-                began.elapsed() < Duration::from_secs(20),
+                start_time.elapsed() < Duration::from_secs(20),
                 "no digest from {}: {:?}",
                 config.node,
                 read.result
@@ -228,10 +231,10 @@ async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, 
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    // Each member drops old segments of the log by itself.
-    let begins =
+    // Members purge log segments independently, so compare only the segments that all of them have.
+    let first_segment =
         |parts: &BTreeMap<String, DigestPart>| parts.keys().find(|name| name.starts_with("log/")).cloned();
-    let latest = all.iter().filter_map(begins).max().unwrap_or_default();
+    let latest = all.iter().filter_map(first_segment).max().unwrap_or_default();
     for parts in &mut all {
         parts.retain(|name, _| !name.starts_with("log/") || *name >= latest);
     }
@@ -242,7 +245,7 @@ pub fn resource(name: &str) -> Option<v2::Resource> {
     Some(v2::Resource { resource_namespace: String::new(), name: name.into() })
 }
 
-/// A message with a fresh id.
+/// Returns a normal message with a random id.
 pub fn message(topic: &str, body: impl Into<bytes::Bytes>) -> v2::Message {
     let id = format!("01{:032X}", u128::from(mq_runtime::random::u64()));
     let system = v2::SystemProperties {
@@ -259,7 +262,7 @@ pub fn message(topic: &str, body: impl Into<bytes::Bytes>) -> v2::Message {
     }
 }
 
-/// A client without any intelligence.
+/// A raw gRPC client without routing or retries.
 #[derive(Clone)]
 pub struct Client {
     pub stub: MessagingServiceClient<Channel>,
@@ -277,7 +280,7 @@ impl Client {
         Self { stub, id, headers: Vec::new(), timeout: Duration::from_secs(3) }
     }
 
-    pub fn of(config: &Config) -> Self {
+    pub fn for_node(config: &Config) -> Self {
         Self::new(&config.client_listen)
     }
 
@@ -306,39 +309,39 @@ impl Client {
 
     pub async fn send_all(&self, messages: Vec<v2::Message>) -> tonic::Response<v2::SendMessageResponse> {
         let request = self.request(v2::SendMessageRequest { messages });
-        self.stub.clone().send_message(request).await.expect("answered")
+        self.stub.clone().send_message(request).await.expect("a response")
     }
 
-    /// Sends and expects OK; the queue offset.
+    /// Sends a message, asserts success and returns its queue offset.
     pub async fn store(&self, message: v2::Message) -> i64 {
-        let answer = self.send(message).await;
-        assert_eq!(code(&answer.status), OK, "{:?}", answer.status);
-        assert_eq!(answer.entries.len(), 1);
-        answer.entries[0].offset
+        let response = self.send(message).await;
+        assert_eq!(code(&response.status), OK, "{:?}", response.status);
+        assert_eq!(response.entries.len(), 1);
+        response.entries[0].offset
     }
 
-    /// One receive: its code and its messages.
+    /// Performs one receive and returns the status code and the messages.
     pub async fn receive(&self, receive: v2::ReceiveMessageRequest) -> (i32, Vec<v2::Message>) {
         let mut stream =
-            self.stub.clone().receive_message(self.request(receive)).await.expect("answered").into_inner();
+            self.stub.clone().receive_message(self.request(receive)).await.expect("a response").into_inner();
         let first = stream.message().await.expect("a stream").expect("a status");
         let Some(Content::Status(status)) = first.content else { panic!("the first item is {first:?}") };
         let mut messages = Vec::new();
         let mut ended = false;
         while let Some(item) = stream.message().await.expect("a stream") {
-            assert!(!ended, "the delivery time is the last item");
+            assert!(!ended, "the delivery timestamp must be the last item");
             match item.content {
                 Some(Content::Message(message)) => messages.push(message),
                 Some(Content::DeliveryTimestamp(_)) => ended = true,
                 other => panic!("unexpected {other:?}"),
             }
         }
-        assert!(ended, "the delivery time is there");
+        assert!(ended, "the delivery timestamp is missing");
         (status.code, messages)
     }
 
     pub async fn ack(&self, group: &str, message: &v2::Message) -> v2::AckMessageResponse {
-        self.try_ack(group, message).await.expect("answered")
+        self.try_ack(group, message).await.expect("a response")
     }
 
     pub async fn try_ack(&self, group: &str, message: &v2::Message) -> tonic::Result<v2::AckMessageResponse> {
@@ -375,13 +378,13 @@ impl Client {
             .clone()
             .change_invisible_duration(self.request(request))
             .await
-            .expect("answered")
+            .expect("a response")
             .into_inner()
     }
 
     pub async fn route(&self, topic: &str) -> v2::QueryRouteResponse {
         let request = v2::QueryRouteRequest { topic: resource(topic), endpoints: None };
-        self.stub.clone().query_route(self.request(request)).await.expect("answered").into_inner()
+        self.stub.clone().query_route(self.request(request)).await.expect("a response").into_inner()
     }
 }
 
@@ -397,7 +400,7 @@ pub fn attempt(message: &v2::Message) -> i32 {
     message.system_properties.clone().unwrap_or_default().delivery_attempt.unwrap_or_default()
 }
 
-/// A receive of a simple consumer with 10 s invisible time.
+/// Builds a simple-consumer receive request with an invisible duration of 10 s.
 pub fn receive(group: &str, topic: &str, poll_ms: u64) -> v2::ReceiveMessageRequest {
     v2::ReceiveMessageRequest {
         group: resource(group),
@@ -405,14 +408,14 @@ pub fn receive(group: &str, topic: &str, poll_ms: u64) -> v2::ReceiveMessageRequ
         batch_size: 32,
         invisible_duration: Some(prost_types::Duration { seconds: 10, nanos: 0 }),
         long_polling_timeout: Some(prost_types::Duration {
-            seconds: i64::try_from(poll_ms / 1_000).expect("small"),
-            nanos: i32::try_from(poll_ms % 1_000 * 1_000_000).expect("small"),
+            seconds: i64::try_from(poll_ms / 1_000).expect("in range"),
+            nanos: i32::try_from(poll_ms % 1_000 * 1_000_000).expect("in range"),
         }),
         ..Default::default()
     }
 }
 
-/// A connection that sends `grpc-timeout` as it stands; the usual one would enforce it itself.
+/// A connection that passes `grpc-timeout` through. A tonic channel would enforce it on the client side.
 #[derive(Clone)]
 pub struct RawConnection(hyper::client::conn::http2::SendRequest<tonic::body::Body>);
 

@@ -1,4 +1,4 @@
-//! The stream of settings: complete answers, pushed again, never needed.
+//! The telemetry stream: the broker completes a client's settings and pushes them again.
 
 use std::time::Duration;
 
@@ -20,31 +20,31 @@ pub fn settings_of(command: v2::TelemetryCommand) -> v2::Settings {
     }
 }
 
-async fn a_producer_without_topics(client: &Client) {
+async fn check_producer_without_topics(client: &Client) {
     let producer = v2::Settings {
         pub_sub: Some(PubSub::Publishing(v2::Publishing::default())),
         ..v2::Settings::default()
     };
     let stream = tokio_stream::iter([command(producer)]);
-    let mut answers = client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
-    let got = settings_of(answers.message().await.expect("a stream").expect("an answer"));
+    let mut responses =
+        client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
+    let got = settings_of(responses.message().await.expect("a stream").expect("a response"));
     let Some(PubSub::Publishing(publishing)) = got.pub_sub else { panic!("publishing") };
     assert!(publishing.max_body_size == 4 << 20 && publishing.validate_message_type);
     let strategy = got.backoff_policy.and_then(|policy| policy.strategy);
     assert!(matches!(strategy, Some(v2::retry_policy::Strategy::ExponentialBackoff(_))));
 }
 
-/// RB-49, checks 14, 15, 16, 17, 20
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_are_completed_echoed_and_pushed_again() {
-    let (_kept, configs, brokers) = crate::support::started(1).await;
+    let (_env, configs, brokers) = crate::support::started(1).await;
     put_group(&configs[0], "g").await;
-    let client = Client::of(&configs[0]).with("x-mq-language", "PYTHON");
+    let client = Client::for_node(&configs[0]).with("x-mq-language", "PYTHON");
 
-    let (out, stream) = tokio::sync::mpsc::channel(8);
+    let (sender, stream) = tokio::sync::mpsc::channel(8);
     let mut request = client.request(ReceiverStream::new(stream));
     request.metadata_mut().remove("grpc-timeout");
-    let mut answers =
+    let mut responses =
         client.stub.clone().telemetry(request).await.expect("headers come at once").into_inner();
 
     let sent = v2::Settings {
@@ -53,8 +53,8 @@ async fn settings_are_completed_echoed_and_pushed_again() {
         pub_sub: Some(PubSub::Subscription(v2::Subscription { group: resource("g"), ..Default::default() })),
         ..v2::Settings::default()
     };
-    out.send(command(sent.clone())).await.expect("open");
-    let mut got = settings_of(answers.message().await.expect("a stream").expect("an answer"));
+    sender.send(command(sent.clone())).await.expect("open");
+    let mut got = settings_of(responses.message().await.expect("a stream").expect("a response"));
     assert_eq!((&got.client_type, &got.user_agent), (&sent.client_type, &sent.user_agent));
     assert!(got.request_timeout.is_some() && got.metric.as_ref().is_some_and(|metric| !metric.on));
     let endpoints = got.metric.as_ref().and_then(|metric| metric.endpoints.as_ref()).expect("endpoints");
@@ -67,36 +67,37 @@ async fn settings_are_completed_echoed_and_pushed_again() {
     assert_eq!((subscription.fifo, subscription.receive_batch_size), (Some(false), Some(32)));
     assert_eq!(subscription.long_polling_timeout, Some(prost_types::Duration { seconds: 20, nanos: 0 }));
 
-    // Again after 1 s and after 5 s, as the group is then.
-    let began = tokio::time::Instant::now();
+    // The settings are pushed again after 1 s and 5 s and reflect the group's current configuration.
+    let start_time = tokio::time::Instant::now();
     for (at, within) in [(1, 1_800), (5, 5_800)] {
-        let again = tokio::time::timeout(Duration::from_millis(within), answers.message()).await;
-        assert_eq!(settings_of(again.expect("pushed").expect("a stream").expect("settings")), got);
-        assert!(began.elapsed() > Duration::from_millis(at * 1_000 - 300));
+        let pushed = tokio::time::timeout(Duration::from_millis(within), responses.message()).await;
+        assert_eq!(settings_of(pushed.expect("pushed").expect("a stream").expect("settings")), got);
+        assert!(start_time.elapsed() > Duration::from_millis(at * 1_000 - 300));
         put_ordered_group(&configs[0], "g").await;
         if let Some(PubSub::Subscription(subscription)) = &mut got.pub_sub {
             subscription.fifo = Some(true);
         }
     }
     for _ in 0..10 {
-        out.send(command(sent.clone())).await.expect("open");
-        settings_of(answers.message().await.expect("a stream").expect("an answer"));
+        sender.send(command(sent.clone())).await.expect("open");
+        settings_of(responses.message().await.expect("a stream").expect("a response"));
     }
-    drop(out);
-    assert!(answers.message().await.expect("ends in good order").is_none());
+    drop(sender);
+    assert!(responses.message().await.expect("the stream ends cleanly").is_none());
 
-    a_producer_without_topics(&client).await;
+    check_producer_without_topics(&client).await;
 
-    // Nonsense ends the stream, the server stays.
+    // Invalid settings end the stream, and the server keeps running.
     let stream = tokio_stream::iter([command(v2::Settings::default())]);
-    let mut answers = client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
-    let error = answers.message().await.expect_err("refused");
+    let mut responses =
+        client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
+    let error = responses.message().await.expect_err("rejected");
     assert_eq!(error.code(), tonic::Code::InvalidArgument);
-    let mut nameless = client.clone();
-    nameless.id = String::new();
+    let mut anonymous = client.clone();
+    anonymous.id = String::new();
     let stream = tokio_stream::iter([command(v2::Settings::default())]);
-    let mut answers =
-        nameless.stub.clone().telemetry(nameless.request(stream)).await.expect("open").into_inner();
-    assert_eq!(code(&answers.message().await.expect("a stream").expect("a status").status), 40_017);
+    let mut responses =
+        anonymous.stub.clone().telemetry(anonymous.request(stream)).await.expect("open").into_inner();
+    assert_eq!(code(&responses.message().await.expect("a stream").expect("a status").status), 40_017);
     crate::support::stop(brokers).await;
 }

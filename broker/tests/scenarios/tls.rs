@@ -20,9 +20,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::Endpoint;
 
-use crate::support::{Client, OK, attempt, code, deps, dev, message, receive, start};
+use crate::support::{Client, OK, attempt, code, deps, dev_config, message, receive, start};
 
-/// A client that trusts the certificates of one file only.
+/// Returns a connector that trusts only the certificates in the given file.
 fn connector(trusted: &Path) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(trusted).expect("a file") {
@@ -50,63 +50,66 @@ async fn client_over_tls(config: &Config, trusted: &Path) -> Client {
     });
     let channel = Endpoint::from_static("http://localhost").connect_with_connector(connect).await;
     let stub = MessagingServiceClient::new(channel.expect("connected"));
-    Client { stub, ..Client::of(config) }
+    Client { stub, ..Client::for_node(config) }
 }
 
-/// Check 3 of the protocol's list.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_port_serves_tls_and_plaintext() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
     let generated = config.data.join("tls/certificate.pem");
-    let (plain, secure) = (Client::of(&config), client_over_tls(&config, &generated).await);
+    let (plain, secure) = (Client::for_node(&config), client_over_tls(&config, &generated).await);
     let sent = message("t", vec![7; 300_000]);
     secure.store(sent.clone()).await;
     plain.store(message("t", "x")).await;
-    // What one sent the other receives and acks.
+    // A message sent over TLS is received over plaintext and acked over TLS.
     let (got, messages) = plain.receive(receive("g", "t", 1_000)).await;
     assert_eq!(got, OK);
     let large = messages.iter().find(|got| got.body == sent.body).expect("the large one");
     assert_eq!((attempt(large), code(&secure.ack("g", large).await.status)), (1, OK));
-    let error = handshake(&config.client_listen, &generated, "other.example").await.expect_err("refused");
+    let error = handshake(&config.client_listen, &generated, "other.example").await.expect_err("rejected");
     assert!(error.to_string().contains("certificate"), "{error}");
     crate::support::stop(brokers).await;
 }
 
-/// Whoever connects and does not go on is let go after the same 5 s, in the middle of a handshake, too.
+/// An invalid handshake is closed immediately, and a stalled one after the same 5 s as a silent connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unfinished_handshake_is_closed() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = dev(folder.path());
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let mut rubbish = TcpStream::connect(&config.client_listen).await.expect("connected");
-    rubbish.write_all(&[22, 3, 1, 0, 5, 1, 2, 3, 4, 5]).await.expect("sent");
-    let mut half = TcpStream::connect(&config.client_listen).await.expect("connected");
-    half.write_all(&[22, 3, 1, 2, 0]).await.expect("sent");
-    let began = Instant::now();
+    let mut invalid = TcpStream::connect(&config.client_listen).await.expect("connected");
+    invalid.write_all(&[22, 3, 1, 0, 5, 1, 2, 3, 4, 5]).await.expect("sent");
+    let mut stalled = TcpStream::connect(&config.client_listen).await.expect("connected");
+    stalled.write_all(&[22, 3, 1, 2, 0]).await.expect("sent");
+    let start_time = Instant::now();
     let mut rest = Vec::new();
     let limit = Duration::from_secs(10);
-    tokio::time::timeout(limit, rubbish.read_to_end(&mut rest)).await.expect("closed").ok();
-    assert!(began.elapsed() < Duration::from_secs(2), "rubbish is no handshake: {:?}", began.elapsed());
+    tokio::time::timeout(limit, invalid.read_to_end(&mut rest)).await.expect("closed").ok();
+    assert!(
+        start_time.elapsed() < Duration::from_secs(2),
+        "an invalid handshake is closed immediately: {:?}",
+        start_time.elapsed()
+    );
     rest.clear();
-    tokio::time::timeout(limit, half.read_to_end(&mut rest)).await.expect("closed").ok();
-    let waited = began.elapsed();
+    tokio::time::timeout(limit, stalled.read_to_end(&mut rest)).await.expect("closed").ok();
+    let waited = start_time.elapsed();
     assert!((Duration::from_secs(4)..Duration::from_secs(9)).contains(&waited), "{waited:?}");
     crate::support::stop(brokers).await;
 }
 
-/// RB-120: with TLS required nothing falls back to plaintext, and without certificate or key nothing starts.
+/// With TLS required, plaintext is rejected and a missing key prevents startup.
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_required_has_no_fallback() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
-    let missing = folder.path().join("missing.key");
-    // Any certificate with its key will do: the one that another broker made for itself.
-    let donor = dev(&folder.path().join("donor"));
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
+    let missing = dir.path().join("missing.key");
+    // Any certificate and key will do, so use the pair that another broker generated.
+    let donor = dev_config(&dir.path().join("donor"));
     let donors = start(std::slice::from_ref(&donor)).await;
     for broker in donors {
         broker.stop().await;
@@ -118,7 +121,7 @@ async fn tls_required_has_no_fallback() {
         key: Some(key.to_owned()),
     };
     config.tls = required(&missing);
-    let error = Broker::start(config.clone(), deps(), Shutdown::new()).await.expect_err("refused");
+    let error = Broker::start(config.clone(), deps(), Shutdown::new()).await.expect_err("rejected");
     assert!(error.to_string().contains("missing.key"), "{error}");
     assert_eq!(error.exit(), mq_runtime::exit::Exit::Config);
 
@@ -131,6 +134,6 @@ async fn tls_required_has_no_fallback() {
     let mut rest = Vec::new();
     let closed = tokio::time::timeout(Duration::from_secs(2), plain.read_to_end(&mut rest)).await;
     closed.expect("closed at once").ok();
-    assert!(rest.is_empty(), "not one byte of an answer: {rest:?}");
+    assert!(rest.is_empty(), "expected no response bytes: {rest:?}");
     crate::support::stop(brokers).await;
 }

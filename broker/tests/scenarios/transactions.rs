@@ -1,4 +1,4 @@
-//! Transactions: invisible until committed, ended once, at any node, and checked back through any producer.
+//! Transactions: invisible until committed, resolved once through any node, and checked through any producer.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::support::{
-    Client, OK, admin, cluster, code, leader, message, put_group, put_topic, receive, resource, start, until,
+    Client, OK, admin, cluster, code, leader, message, put_group, put_topic, receive, resource, start,
+    wait_until,
 };
 
-const OVER: i32 = v2::Code::InvalidTransactionId as i32;
+const INVALID_TRANSACTION: i32 = v2::Code::InvalidTransactionId as i32;
 
 pub fn half(topic: &str) -> v2::Message {
     let mut message = message(topic, "half");
@@ -25,19 +26,19 @@ pub fn half(topic: &str) -> v2::Message {
     message
 }
 
-/// Sends a half message; its transaction id.
+/// Sends a half message and returns its transaction id.
 async fn prepare(client: &Client) -> String {
-    let answer = client.send(half("t")).await;
-    assert_eq!(code(&answer.status), OK, "{:?}", answer.status);
-    assert!(!answer.entries[0].transaction_id.is_empty());
-    answer.entries[0].transaction_id.clone()
+    let response = client.send(half("t")).await;
+    assert_eq!(code(&response.status), OK, "{:?}", response.status);
+    assert!(!response.entries[0].transaction_id.is_empty());
+    response.entries[0].transaction_id.clone()
 }
 
 async fn end(client: &Client, id: &str, resolution: v2::TransactionResolution) -> i32 {
     end_in("t", client, id, resolution).await
 }
 
-/// Ends a transaction of the topic; the code.
+/// Ends a transaction on `topic` and returns the status code.
 pub async fn end_in(topic: &str, client: &Client, id: &str, resolution: v2::TransactionResolution) -> i32 {
     let request = v2::EndTransactionRequest {
         topic: resource(topic),
@@ -46,26 +47,26 @@ pub async fn end_in(topic: &str, client: &Client, id: &str, resolution: v2::Tran
         resolution: resolution as i32,
         ..Default::default()
     };
-    let answer = client.stub.clone().end_transaction(client.request(request)).await.expect("answered");
-    code(&answer.into_inner().status)
+    let response = client.stub.clone().end_transaction(client.request(request)).await.expect("a response");
+    code(&response.into_inner().status)
 }
 
-/// Messages in the topic.
-async fn shown(config: &Config) -> u64 {
+/// Returns the number of visible messages in topic `t`.
+async fn visible_count(config: &Config) -> u64 {
     let request = QueueOffsetsRequest { topic: "t".into(), ..Default::default() };
-    let answer = admin(config).queue_offsets(request).await.expect("answered").into_inner();
-    answer.topic.expect("known").queue_info.iter().map(|queue| queue.max_offset).sum()
+    let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
+    response.topic.expect("the topic exists").queue_info.iter().map(|queue| queue.max_offset).sum()
 }
 
-/// A producer's stream; what the server asks comes out of the receiver.
+/// Opens a producer's telemetry stream. The receiver yields the time and transaction id of each check.
 async fn producer(
     config: &Config,
 ) -> (mpsc::Sender<v2::TelemetryCommand>, mpsc::Receiver<(Instant, String)>) {
-    let client = Client::of(config);
-    let (out, stream) = mpsc::channel(8);
+    let client = Client::for_node(config);
+    let (sender, stream) = mpsc::channel(8);
     let mut request = client.request(ReceiverStream::new(stream));
     request.metadata_mut().remove("grpc-timeout");
-    let mut answers = client.stub.clone().telemetry(request).await.expect("a stream").into_inner();
+    let mut responses = client.stub.clone().telemetry(request).await.expect("a stream").into_inner();
     let publishing = v2::Publishing { topics: resource("t").into_iter().collect(), ..Default::default() };
     let settings = v2::Settings {
         client_type: Some(v2::ClientType::Producer as i32),
@@ -73,27 +74,30 @@ async fn producer(
         ..v2::Settings::default()
     };
     let command = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
-    out.send(command).await.expect("open");
-    let first = answers.message().await.expect("a stream").expect("an answer");
+    sender.send(command).await.expect("open");
+    let first = responses.message().await.expect("a stream").expect("a response");
     assert_eq!(code(&first.status), OK);
-    let (asked, asks) = mpsc::channel(64);
+    let (check_sender, checks) = mpsc::channel(64);
     mq_runtime::tasks::spawn("a producer's stream", async move {
-        while let Ok(Some(command)) = answers.message().await {
+        while let Ok(Some(command)) = responses.message().await {
             let Some(Command::RecoverOrphanedTransactionCommand(recover)) = command.command else { continue };
             let message = recover.message.expect("the whole message");
             let system = message.system_properties.expect("its properties");
             assert!(message.body.starts_with(b"half") && system.body_digest.is_some());
             assert_eq!(system.message_type, v2::MessageType::Transaction as i32);
-            if asked.send((Instant::now(), recover.transaction_id)).await.is_err() {
+            if check_sender.send((Instant::now(), recover.transaction_id)).await.is_err() {
                 return;
             }
         }
     });
-    (out, asks)
+    (sender, checks)
 }
 
-async fn next(asks: &mut mpsc::Receiver<(Instant, String)>) -> (Instant, String) {
-    tokio::time::timeout(Duration::from_secs(5), asks.recv()).await.expect("asked in time").expect("open")
+async fn next_check(checks: &mut mpsc::Receiver<(Instant, String)>) -> (Instant, String) {
+    tokio::time::timeout(Duration::from_secs(5), checks.recv())
+        .await
+        .expect("a check arrives in time")
+        .expect("open")
 }
 
 fn with_checks(mut configs: Vec<Config>, after_ms: u64, max: u32) -> Vec<Config> {
@@ -105,92 +109,94 @@ fn with_checks(mut configs: Vec<Config>, after_ms: u64, max: u32) -> Vec<Config>
     configs
 }
 
-/// RB-92, RB-93, checks 65, 66, 70, 71: through any node, over a change of leaders, the first end counts.
+/// The first resolution wins, through any node and across a leader change.
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_is_ended_once_at_any_node_and_after_the_leader_is_gone() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = with_checks(cluster(folder.path(), 3), 60_000, 15);
+async fn transaction_is_resolved_once_through_any_node_and_across_failover() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = with_checks(cluster(dir.path(), 3), 60_000, 15);
     let mut brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
     put_group(&configs[0], "g").await;
-    let place = leader(&brokers).expect("a leader");
-    let survivors = [(place + 1) % 3, (place + 2) % 3];
-    let (client, other) = (Client::of(&configs[place]), Client::of(&configs[survivors[0]]));
+    let leader_index = leader(&brokers).expect("a leader");
+    let survivors = [(leader_index + 1) % 3, (leader_index + 2) % 3];
+    let (client, other) =
+        (Client::for_node(&configs[leader_index]), Client::for_node(&configs[survivors[0]]));
     let [committed, rolled_back, later] =
         [prepare(&client).await, prepare(&other).await, prepare(&client).await];
-    assert_eq!(shown(&configs[place]).await, 0, "half messages are invisible");
+    assert_eq!(visible_count(&configs[leader_index]).await, 0, "half messages are invisible");
     for (id, first, second) in [(&committed, Commit, Rollback), (&rolled_back, Rollback, Commit)] {
         assert_eq!(end(&other, id, first).await, OK);
-        assert_eq!(end(&client, id, first).await, OK, "repeated");
-        assert_eq!(end(&other, id, second).await, OVER, "the first end counts");
+        assert_eq!(end(&client, id, first).await, OK, "a retry succeeds");
+        assert_eq!(end(&other, id, second).await, INVALID_TRANSACTION, "the first resolution wins");
     }
-    assert_eq!(end(&client, "broken", Commit).await, OVER);
-    assert_eq!(shown(&configs[place]).await, 1);
-    brokers.remove(place).kill().await;
-    until("another leads", async || leader(&brokers).is_some()).await;
-    until("the old id commits", async || end(&other, &later, Commit).await == OK).await;
+    assert_eq!(end(&client, "broken", Commit).await, INVALID_TRANSACTION);
+    assert_eq!(visible_count(&configs[leader_index]).await, 1);
+    brokers.remove(leader_index).kill().await;
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    wait_until("the old id commits", async || end(&other, &later, Commit).await == OK).await;
     assert_eq!(end(&other, &committed, Commit).await, OK);
-    assert_eq!(end(&other, &committed, Rollback).await, OVER);
-    assert_eq!(shown(&configs[survivors[0]]).await, 2);
+    assert_eq!(end(&other, &committed, Rollback).await, INVALID_TRANSACTION);
+    assert_eq!(visible_count(&configs[survivors[0]]).await, 2);
     let (status, messages) = other.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages[0].body.as_ref()), (OK, b"half".as_slice()));
     crate::support::stop(brokers).await;
 }
 
-/// RB-90, RB-91, RB-94, checks 67, 68: a producer at another node is asked, not before the time, and no more after the end.
+/// A producer on another node is checked, not before the check delay and not after the transaction ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn any_connected_producer_is_asked_until_the_transaction_is_ended() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = with_checks(cluster(folder.path(), 3), 800, 15);
+async fn any_connected_producer_is_checked_until_the_transaction_ends() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = with_checks(cluster(dir.path(), 3), 800, 15);
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let place = leader(&brokers).expect("a leader");
-    let client = Client::of(&configs[place]);
-    let began = Instant::now();
+    let leader_index = leader(&brokers).expect("a leader");
+    let client = Client::for_node(&configs[leader_index]);
+    let start_time = Instant::now();
     let [id, ended] = [prepare(&client).await, prepare(&client).await];
     assert_eq!(end(&client, &ended, Rollback).await, OK);
-    // The sender has no stream; another producer of the topic is connected to a node that does not lead.
-    let (_stream, mut asks) = producer(&configs[(place + 1) % 3]).await;
-    let (first, asked) = next(&mut asks).await;
-    assert!(first - began >= Duration::from_millis(800), "asked after {:?}", first - began);
-    let (second, again) = next(&mut asks).await;
-    assert!(second - first >= Duration::from_millis(250), "asked again after {:?}", second - first);
-    assert_eq!((&asked, &again), (&id, &id), "an ended one is not asked for");
-    assert_eq!(end(&client, &asked, Commit).await, OK);
-    assert_eq!(shown(&configs[place]).await, 1);
+    // The sender has no telemetry stream. Another producer of the topic is connected to a follower.
+    let (_stream, mut checks) = producer(&configs[(leader_index + 1) % 3]).await;
+    let (first, checked) = next_check(&mut checks).await;
+    assert!(first - start_time >= Duration::from_millis(800), "checked after {:?}", first - start_time);
+    let (second, rechecked) = next_check(&mut checks).await;
+    assert!(second - first >= Duration::from_millis(250), "checked again after {:?}", second - first);
+    assert_eq!((&checked, &rechecked), (&id, &id), "an ended transaction is not checked");
+    assert_eq!(end(&client, &checked, Commit).await, OK);
+    assert_eq!(visible_count(&configs[leader_index]).await, 1);
     tokio::time::sleep(Duration::from_millis(400)).await;
-    while asks.try_recv().is_ok() {}
-    let more = tokio::time::timeout(Duration::from_secs(1), asks.recv()).await;
-    assert!(more.is_err(), "nobody is asked after the end: {more:?}");
+    while checks.try_recv().is_ok() {}
+    let more = tokio::time::timeout(Duration::from_secs(1), checks.recv()).await;
+    assert!(more.is_err(), "checked after the commit: {more:?}");
     crate::support::stop(brokers).await;
 }
 
-/// RB-90 (scaled: 60, checks every 300 ms): over the death of the leader and a restart of all nodes.
+/// Scaled down to 60 transactions, checked every 300 ms. Covers a leader failure and a full restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_asked_for_what_was_ended_whoever_leads() {
-    let _turn = crate::support::turn().await;
-    ended_ones_are_left_alone(60, 300).await;
+async fn ended_transactions_are_not_checked_after_failover() {
+    let _permit = crate::support::test_permit().await;
+    assert_only_open_transactions_are_checked(60, 300).await;
 }
 
-/// RB-90 in full: 1,000, checks every 2 s.
+/// Full scale: 1,000 transactions, checked every 2 s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes half a minute; part of `make long`"]
-async fn nobody_is_asked_for_a_thousand_that_were_ended() {
-    ended_ones_are_left_alone(1_000, 2_000).await;
+async fn thousand_ended_transactions_are_not_checked_after_failover() {
+    assert_only_open_transactions_are_checked(1_000, 2_000).await;
 }
 
-/// Commits and rolls back so many transactions at once, through all nodes; a few stay open, and only these are asked for.
-async fn ended_ones_are_left_alone(count: usize, interval_ms: u64) {
-    let folder = tempfile::tempdir().expect("a folder");
-    // None is due while they are ended.
+/// Ends `count` transactions concurrently through all nodes and asserts that only the three left open are
+/// checked.
+async fn assert_only_open_transactions_are_checked(count: usize, interval_ms: u64) {
+    let dir = tempfile::tempdir().expect("a directory");
+    // No check becomes due while the transactions are being ended.
     let after_ms = interval_ms + 20 * count as u64;
-    let mut configs = with_checks(cluster(folder.path(), 3), after_ms, 1_000);
+    let mut configs = with_checks(cluster(dir.path(), 3), after_ms, 1_000);
     configs.iter_mut().for_each(|config| config.limits.transaction_check_interval_ms = interval_ms);
     let mut brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let clients: Vec<Client> = configs.iter().map(Client::of).collect();
+    let clients: Vec<Client> = configs.iter().map(Client::for_node).collect();
     let ids = futures::future::join_all((0..count + 3).map(|n| prepare(&clients[n % 3]))).await;
     let (open, ended) = ids.split_at(3);
     let resolution = |n: usize| if n.is_multiple_of(2) { Commit } else { Rollback };
@@ -198,97 +204,100 @@ async fn ended_ones_are_left_alone(count: usize, interval_ms: u64) {
     assert_eq!(futures::future::join_all(ends).await, vec![OK; count]);
     let dead = leader(&brokers).expect("a leader");
     brokers.remove(dead).kill().await;
-    until("another leads", async || leader(&brokers).is_some()).await;
-    // Three periods of checks, beside the time until the first.
+    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    // The delay before the first check, plus three check intervals.
     let listen = Duration::from_millis(after_ms + 3 * interval_ms);
-    let asked_for = async |config: &Config, listen: Duration| {
-        let (_stream, mut asks) = producer(config).await;
-        let (until, mut asked) = (Instant::now() + listen, std::collections::BTreeSet::new());
-        while let Ok(Some((_, id))) = tokio::time::timeout_at(until.into(), asks.recv()).await {
-            asked.insert(id);
+    let checked_ids = async |config: &Config, listen: Duration| {
+        let (_stream, mut checks) = producer(config).await;
+        let (deadline, mut checked) = (Instant::now() + listen, std::collections::BTreeSet::new());
+        while let Ok(Some((_, id))) = tokio::time::timeout_at(deadline.into(), checks.recv()).await {
+            checked.insert(id);
         }
-        asked
+        checked
     };
     let all_open: std::collections::BTreeSet<String> = open.iter().cloned().collect();
-    assert_eq!(asked_for(&configs[(dead + 1) % 3], listen).await, all_open);
+    assert_eq!(checked_ids(&configs[(dead + 1) % 3], listen).await, all_open);
     for broker in brokers {
         broker.kill().await;
     }
     let brokers = crate::support::join(&configs).await;
-    until("one leads again", async || leader(&brokers).is_some()).await;
-    assert_eq!(asked_for(&configs[0], Duration::from_millis(3 * interval_ms + 500)).await, all_open);
-    assert_eq!(shown(&configs[leader(&brokers).expect("a leader")]).await, count.div_ceil(2) as u64);
+    wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
+    assert_eq!(checked_ids(&configs[0], Duration::from_millis(3 * interval_ms + 500)).await, all_open);
+    assert_eq!(visible_count(&configs[leader(&brokers).expect("a leader")]).await, count.div_ceil(2) as u64);
     crate::support::stop(brokers).await;
 }
 
-/// RB-89, RB-95, check 69 (scaled: 2 checks): nobody knows; given up after real checks, listed, counted, never shown.
+/// Scaled down to 2 checks. Only checks sent to a producer count. The expired transaction is listed and never
+/// becomes visible.
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_transaction_is_given_up_after_its_checks_and_listed() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = with_checks(cluster(folder.path(), 1), 200, 2);
+async fn unresolved_transaction_expires_after_its_checks_and_is_listed() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = with_checks(cluster(dir.path(), 1), 200, 2);
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let id = prepare(&client).await;
-    // Nobody is there to ask: that counts for nothing.
+    // Time without a connected producer uses up no checks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let listed = async || {
-        let answer = admin(&configs[0]).list_given_up(ListGivenUpRequest::default()).await.expect("answered");
-        answer.into_inner()
+        let response =
+            admin(&configs[0]).list_given_up(ListGivenUpRequest::default()).await.expect("a response");
+        response.into_inner()
     };
     assert_eq!(listed().await.total, 0);
-    let (_stream, mut asks) = producer(&configs[0]).await;
+    let (_stream, mut checks) = producer(&configs[0]).await;
     for _ in 0..2 {
-        assert_eq!(next(&mut asks).await.1, id);
+        assert_eq!(next_check(&mut checks).await.1, id);
     }
-    until("it is given up", async || listed().await.total == 1).await;
-    let given_up = listed().await.transactions.remove(0);
-    assert_eq!((given_up.topic.as_str(), given_up.checks), ("t", 2));
-    assert_eq!(given_up.keys, ["order"]);
-    assert!(asks.try_recv().is_err(), "two checks in all");
-    assert_eq!(end(&client, &id, Commit).await, OVER);
-    assert_eq!(shown(&configs[0]).await, 0);
+    wait_until("the transaction expires", async || listed().await.total == 1).await;
+    let expired = listed().await.transactions.remove(0);
+    assert_eq!((expired.topic.as_str(), expired.checks), ("t", 2));
+    assert_eq!(expired.keys, ["order"]);
+    assert!(checks.try_recv().is_err(), "two checks in all");
+    assert_eq!(end(&client, &id, Commit).await, INVALID_TRANSACTION);
+    assert_eq!(visible_count(&configs[0]).await, 0);
     crate::support::stop(brokers).await;
 }
 
-/// RB-89, RB-95: nobody is there to ask, for as long as is allowed; given up without a check, listed, counted, never shown.
+/// The transaction expires without a check, is listed and never becomes visible.
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_whose_producers_never_return_is_given_up_at_its_age() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut configs = with_checks(cluster(folder.path(), 1), 200, 15);
+async fn transaction_without_a_producer_expires_at_its_maximum_age() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = with_checks(cluster(dir.path(), 1), 200, 15);
     configs[0].limits.transaction_age_ms_max = 1_500;
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let prepared = Instant::now();
     let id = prepare(&client).await;
     let listed = async || {
-        let answer = admin(&configs[0]).list_given_up(ListGivenUpRequest::default()).await.expect("answered");
-        answer.into_inner()
+        let response =
+            admin(&configs[0]).list_given_up(ListGivenUpRequest::default()).await.expect("a response");
+        response.into_inner()
     };
-    until("it is given up", async || listed().await.total == 1).await;
+    wait_until("the transaction expires", async || listed().await.total == 1).await;
     assert!(prepared.elapsed() >= Duration::from_millis(1_400), "after {:?}", prepared.elapsed());
-    let given_up = listed().await.transactions.remove(0);
+    let expired = listed().await.transactions.remove(0);
     assert_eq!(
-        (given_up.topic.as_str(), given_up.checks, &given_up.keys[..]),
+        (expired.topic.as_str(), expired.checks, &expired.keys[..]),
         ("t", 0, &["order".to_owned()][..])
     );
-    assert_eq!(end(&client, &id, Commit).await, OVER);
-    assert_eq!(shown(&configs[0]).await, 0);
+    assert_eq!(end(&client, &id, Commit).await, INVALID_TRANSACTION);
+    assert_eq!(visible_count(&configs[0]).await, 0);
     crate::support::stop(brokers).await;
 }
 
-/// RB-39, RB-94: half messages whose producers are away cost nothing in the log, and are asked for soon when one comes.
+/// They are checked soon after a producer connects.
 #[tokio::test(flavor = "multi_thread")]
 async fn half_messages_without_a_producer_write_nothing() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = with_checks(cluster(folder.path(), 1), 200, 15);
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = with_checks(cluster(dir.path(), 1), 200, 15);
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let client = Client::of(&configs[0]);
+    let client = Client::for_node(&configs[0]);
     let mut open = std::collections::BTreeSet::new();
     for _ in 0..100 {
         open.insert(prepare(&client).await);
@@ -298,33 +307,33 @@ async fn half_messages_without_a_producer_write_nothing() {
     let before = last();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(last(), before, "nothing was written");
-    let (_stream, mut asks) = producer(&configs[0]).await;
+    let (_stream, mut checks) = producer(&configs[0]).await;
     let connected = Instant::now();
     while !open.is_empty() {
-        let (at, id) = next(&mut asks).await;
+        let (at, id) = next_check(&mut checks).await;
         open.remove(&id);
-        assert!(at - connected < Duration::from_secs(4), "{} are not asked for yet", open.len());
+        assert!(at - connected < Duration::from_secs(4), "{} transactions are still unchecked", open.len());
     }
     crate::support::stop(brokers).await;
 }
 
-/// RB-94, checks 67, 68: the only producer is connected to a broker that is no member of the topic's broker group.
+/// The only producer is connected to a broker outside the topic's broker group.
 #[tokio::test(flavor = "multi_thread")]
-async fn producer_that_is_connected_outside_of_the_group_is_asked() {
-    let _turn = crate::support::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = with_checks(crate::registry::two_nodes_apart(folder.path()).await, 300, 15);
+async fn producer_outside_the_broker_group_is_checked() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = with_checks(crate::registry::two_nodes_apart(dir.path()).await, 300, 15);
     let mut brokers = Vec::new();
     for config in &configs {
         brokers.extend(start(std::slice::from_ref(config)).await);
     }
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let client = Client::of(&configs[0]);
-    let (_stream, mut asks) = producer(&configs[1]).await;
+    let client = Client::for_node(&configs[0]);
+    let (_stream, mut checks) = producer(&configs[1]).await;
     let largest = v2::Message { body: "half".repeat(1 << 20).into(), ..half("t") };
     let id = client.send(largest).await.entries.remove(0).transaction_id;
-    assert_eq!(next(&mut asks).await.1, id);
+    assert_eq!(next_check(&mut checks).await.1, id);
     assert_eq!(end(&client, &id, Commit).await, OK);
-    assert_eq!(shown(&configs[0]).await, 1);
+    assert_eq!(visible_count(&configs[0]).await, 1);
     crate::support::stop(brokers).await;
 }

@@ -1,15 +1,16 @@
-//! `mqadmin verify` beside the traffic: the members' digests at a mark are equal although everybody writes.
+//! The digests behind `mqadmin verify` are equal on all members at a mark, even under concurrent writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::{
-    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, start, turn, until,
+    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, start, test_permit,
+    wait_until,
 };
 use mq_protocol::v2;
 
-/// Sends, receives and acks until it is told to stop; how many were stored.
+/// Sends, receives and acks until `stop` is set, counting stored messages in `stored`.
 async fn work(client: Client, stop: Arc<AtomicBool>, stored: Arc<AtomicU64>, number: u64) {
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -28,46 +29,46 @@ async fn work(client: Client, stop: Arc<AtomicBool>, stored: Arc<AtomicU64>, num
     }
 }
 
-/// RB-16: digests of the log, of queues, deliveries and repeats are those of one moment, on a replica that is ahead or
-/// behind alike.
+/// The digests of the log, queues, deliveries and deduplication window all reflect the same log position,
+/// however far each replica has advanced.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_agree_at_every_mark_while_everybody_writes() {
-    let _turn = turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = cluster(folder.path(), 3);
+async fn digests_match_at_every_mark_under_load() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 3);
     let brokers = start(&configs).await;
-    let led = leader(&brokers).expect("there is one");
-    put_topic(&configs[led], "t", v2::MessageType::Normal).await;
-    put_group(&configs[led], "g").await;
+    let leader_index = leader(&brokers).expect("a leader");
+    put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
+    put_group(&configs[leader_index], "g").await;
     let (stop, stored) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let workers: Vec<_> = (0..6)
         .map(|number| {
-            let mut client = Client::of(&configs[number % 3]);
+            let mut client = Client::for_node(&configs[number % 3]);
             client.id = format!("verify@{number}");
             client.timeout = Duration::from_secs(5);
             let work = work(client, Arc::clone(&stop), Arc::clone(&stored), number as u64);
             mq_runtime::tasks::spawn("a client of the test", work)
         })
         .collect();
-    let (mut seen, mut ends) = (0, Vec::new());
+    let (mut seen, mut digests_by_mark) = (0, Vec::new());
     for _ in 0..5 {
         let before = seen + 20;
-        until("more is stored", async || stored.load(Ordering::Relaxed) >= before).await;
+        wait_until("more is stored", async || stored.load(Ordering::Relaxed) >= before).await;
         let found = digests(&configs).await;
-        for (place, parts) in found.iter().enumerate() {
+        for (index, parts) in found.iter().enumerate() {
             assert_eq!(parts.keys().collect::<Vec<_>>(), found[0].keys().collect::<Vec<_>>());
             for (name, part) in parts {
-                assert_eq!(part, &found[0][name], "{name} of member {} at a mark", place + 1);
+                assert_eq!(part, &found[0][name], "{name} of member {} at a mark", index + 1);
             }
         }
-        ends.push(found[0].values().map(|part| part.digest.clone()).collect::<Vec<_>>());
+        digests_by_mark.push(found[0].values().map(|part| part.digest.clone()).collect::<Vec<_>>());
         seen = stored.load(Ordering::Relaxed);
     }
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
-        worker.await.expect("it ends");
+        worker.await.expect("the worker exits");
     }
-    ends.dedup();
-    assert_eq!(ends.len(), 5, "each mark shows another moment");
+    digests_by_mark.dedup();
+    assert_eq!(digests_by_mark.len(), 5, "each mark has different digests");
     crate::support::stop(brokers).await;
 }

@@ -1,4 +1,4 @@
-//! Brokers on small volumes of their own that fill up.
+//! Brokers on small volumes that fill up.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::{GetStatusRequest, TransferLeadershipRequest};
 use mq_protocol::v2;
 
-use crate::processes::{formed, run_on_a_volume, status};
+use crate::processes::{run_on_a_volume, status, wait_until_formed};
 use crate::support::{
-    Client, OK, admin, cluster, code, dev, digests, message, put_group, put_topic, receive, turn, until,
+    Client, OK, admin, cluster, code, dev_config, digests, message, put_group, put_topic, receive,
+    test_permit, wait_until,
 };
 
-/// Takes all that is left of the volume.
+/// Fills all free space on the volume.
 fn fill(volume: &Path) {
     let mut filler =
         std::fs::File::options().create(true).append(true).open(volume.join("filler")).expect("a file");
@@ -20,19 +21,20 @@ fn fill(volume: &Path) {
     while filler.write_all(&bytes).is_ok() {}
 }
 
-/// RB-33, RB-34: the volume is filled to its last byte under load. Sends are refused in a way that clients repeat; what was
-/// confirmed is received and acknowledged in the headroom; when the filler goes, sends go on by themselves.
+/// The volume fills completely under load. Sends are rejected with a retryable code, acknowledged messages
+/// can still be received and acked using the headroom, and sends resume once space is freed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_volume_is_drained_and_heals_itself() {
-    let _turn = turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut config = dev(folder.path());
+async fn full_volume_can_be_drained_and_recovers() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
     (config.log.segment_size, config.disk.headroom_bytes) = (16 << 20, 8 << 20);
     let (mut broker, volume) = run_on_a_volume(&config, 64);
-    let client = Client::of(&config);
-    formed(&[config]).await;
-    until("it serves", async || code(&client.send(message("t", "0")).await.status) == OK).await;
-    until("headroom is kept", async || {
+    let client = Client::for_node(&config);
+    wait_until_formed(&[config]).await;
+    wait_until("the broker is serving", async || code(&client.send(message("t", "0")).await.status) == OK)
+        .await;
+    wait_until("the headroom is reserved", async || {
         std::fs::metadata(volume.join("headroom")).is_ok_and(|found| found.len() == 8 << 20)
     })
     .await;
@@ -41,39 +43,39 @@ async fn a_full_volume_is_drained_and_heals_itself() {
         let volume = volume.clone();
         tokio::task::spawn_blocking(move || fill(&volume))
     };
-    let began = Instant::now();
-    let (mut confirmed, mut refused) = (1, 0);
-    while refused < 20 {
-        assert!(began.elapsed() < Duration::from_secs(20), "sends are never refused");
+    let start_time = Instant::now();
+    let (mut acknowledged, mut rejected) = (1, 0);
+    while rejected < 20 {
+        assert!(start_time.elapsed() < Duration::from_secs(20), "sends were never rejected");
         match client.send(message("t", vec![b'x'; 512])).await.status.expect("a status").code {
-            OK => confirmed += 1,
+            OK => acknowledged += 1,
             42_900 => {
-                refused += 1;
+                rejected += 1;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            other => panic!("neither confirmed nor refused: {other}"),
+            other => panic!("neither acknowledged nor rejected: {other}"),
         }
     }
     filling.await.expect("fills");
-    assert!(broker.0.try_wait().expect("asked").is_none(), "it goes on");
+    assert!(broker.0.try_wait().expect("process status").is_none(), "the broker is still running");
 
     let mut drained = 0;
-    while drained < confirmed {
-        let (code_, messages) = client.receive(receive("g", "t", 2_000)).await;
-        assert_eq!(code_, OK, "{drained} of {confirmed} received");
+    while drained < acknowledged {
+        let (receive_code, messages) = client.receive(receive("g", "t", 2_000)).await;
+        assert_eq!(receive_code, OK, "{drained} of {acknowledged} received");
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
             drained += 1;
         }
     }
-    assert_eq!(drained, confirmed, "all that was confirmed, and nothing else");
+    assert_eq!(drained, acknowledged, "exactly the acknowledged messages");
     assert_eq!(code(&client.send(message("t", "still full")).await.status), 42_900);
 
     std::fs::remove_file(volume.join("filler")).expect("removes the filler");
-    let healed = Instant::now();
-    until("sends go on", async || code(&client.send(message("t", "again")).await.status) == OK).await;
-    assert!(healed.elapsed() < Duration::from_secs(30));
-    until("headroom is kept again", async || {
+    let freed_at = Instant::now();
+    wait_until("sends resume", async || code(&client.send(message("t", "again")).await.status) == OK).await;
+    assert!(freed_at.elapsed() < Duration::from_secs(30));
+    wait_until("the headroom is reserved again", async || {
         std::fs::metadata(volume.join("headroom")).is_ok_and(|found| found.len() == 8 << 20)
     })
     .await;
@@ -81,13 +83,13 @@ async fn a_full_volume_is_drained_and_heals_itself() {
     assert_eq!(messages.iter().map(|message| message.body.clone()).collect::<Vec<_>>(), ["again"]);
 }
 
-/// RB-34, RB-37: the smallest volume fills with the log itself. Leadership leaves it and sends go on; when the messages are
-/// consumed it gives their files up like the others, although it takes no entries, and catches up.
+/// The log fills the smallest volume. That member transfers leadership and sends continue. Once the messages
+/// are consumed, it purges their segments like the others, although it cannot append, and catches up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_full_of_its_own_log_hands_over_follows_retention_and_catches_up() {
-    let _turn = turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut configs = cluster(folder.path(), 3);
+async fn member_with_a_full_volume_transfers_leadership_purges_and_catches_up() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = cluster(dir.path(), 3);
     for config in &mut configs {
         (config.log.segment_size, config.log.frame_limit) = (4 << 20, 1 << 20);
         config.limits.body_bytes_max = 256 << 10;
@@ -97,41 +99,49 @@ async fn a_member_that_is_full_of_its_own_log_hands_over_follows_retention_and_c
     let _running: Vec<_> =
         configs.iter().zip([56, 256, 256]).map(|(one, mib)| run_on_a_volume(one, mib)).collect();
     let (small, large) = (&configs[0], &configs[1]);
-    formed(&configs).await;
+    wait_until_formed(&configs).await;
     put_topic(large, "t", v2::MessageType::Normal).await;
     put_group(large, "g").await;
-    until("the small one leads", async || {
+    wait_until("the member with the small volume leads", async || {
         let request = TransferLeadershipRequest { group: String::new(), target: 1 };
         status(small).await.leader_id == 1 || admin(large).transfer_leadership(request).await.is_err()
     })
     .await;
-    let (client, mut confirmed) = (Client::of(large), 0);
-    let disk =
-        async || admin(small).get_status(GetStatusRequest::default()).await.expect("it runs").into_inner();
-    let began = Instant::now();
+    let (client, mut acknowledged) = (Client::for_node(large), 0);
+    let disk = async || {
+        admin(small)
+            .get_status(GetStatusRequest::default())
+            .await
+            .expect("the process is running")
+            .into_inner()
+    };
+    let start_time = Instant::now();
     while status(large).await.log_end < status(small).await.log_end + (1 << 20) || !disk().await.disk_closed {
-        assert!(began.elapsed() < Duration::from_secs(60), "{confirmed} sends, {:?}", disk().await);
-        let answer = code(&client.send(message("t", vec![1; 256 << 10])).await.status);
-        assert!([OK, 42_900].contains(&answer), "{answer}");
-        confirmed += u32::from(answer == OK);
+        assert!(start_time.elapsed() < Duration::from_secs(60), "{acknowledged} sends, {:?}", disk().await);
+        let status_code = code(&client.send(message("t", vec![1; 256 << 10])).await.status);
+        assert!([OK, 42_900].contains(&status_code), "{status_code}");
+        acknowledged += u32::from(status_code == OK);
         tokio::time::sleep(Duration::from_millis(15)).await;
     }
-    let leads = status(large).await.leader_id;
-    assert_ne!(leads, 1);
-    // The next leader has never had an entry confirmed by the full one.
-    let request = TransferLeadershipRequest { group: String::new(), target: 5 - leads };
-    admin(large).transfer_leadership(request).await.expect("answered");
-    until("the other one leads", async || status(large).await.leader_id == 5 - leads).await;
+    let leader_id = status(large).await.leader_id;
+    assert_ne!(leader_id, 1);
+    // Move to a leader that has never had an entry acknowledged by the full member.
+    let request = TransferLeadershipRequest { group: String::new(), target: 5 - leader_id };
+    admin(large).transfer_leadership(request).await.expect("a response");
+    wait_until("the other large member leads", async || status(large).await.leader_id == 5 - leader_id).await;
 
-    while confirmed > 0 {
-        let (answer, messages) = client.receive(receive("g", "t", 2_000)).await;
-        assert_eq!(answer, OK, "{confirmed} are missing");
+    while acknowledged > 0 {
+        let (status_code, messages) = client.receive(receive("g", "t", 2_000)).await;
+        assert_eq!(status_code, OK, "{acknowledged} are missing");
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
-            confirmed -= 1;
+            acknowledged -= 1;
         }
     }
-    until("it has caught up", async || status(small).await.log_end == status(large).await.log_end).await;
+    wait_until("the full member has caught up", async || {
+        status(small).await.log_end == status(large).await.log_end
+    })
+    .await;
     let all = digests(&configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
 }
