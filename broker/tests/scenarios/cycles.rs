@@ -9,7 +9,7 @@ use std::time::Duration;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, DeleteTopicRequest};
 
-use crate::processes::ChildGuard;
+use crate::child_process::ChildGuard;
 use crate::support::{Client, OK, channel, code, free_ports, message, receive, test_permit, wait_until};
 
 /// Number of distinct topic and group names.

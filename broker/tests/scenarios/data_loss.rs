@@ -7,8 +7,8 @@ use std::time::Duration;
 use mq_broker::Config;
 use mq_client::admin::MemberGroup;
 
+use crate::child_process::{ChildGuard, mqbroker, status};
 use crate::failover::drain;
-use crate::processes::{ChildGuard, mqbroker, status};
 use crate::support::{Client, dev_config, message, test_permit, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(10);

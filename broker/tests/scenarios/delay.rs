@@ -300,8 +300,7 @@ async fn delay_longer_than_the_retention_keeps_its_message() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(purged_before_due > 0, "one message must not pin a segment");
-    wait_until("the message is visible", async || !visible_entries(&config, "t").await.is_empty())
-        .await;
+    wait_until("the message is visible", async || !visible_entries(&config, "t").await.is_empty()).await;
     let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages[0].body.as_ref()), (OK, b"delayed".as_slice()));
     wait_until("the message is purged", async || {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::v2;
 
+use crate::child_process::{ChildGuard, run, status, wait_until_formed};
 use crate::delay::{delayed, now_ms, store};
-use crate::processes::{ChildGuard, run, status, wait_until_formed};
 use crate::support::{Client, OK, cluster, code, message, put_group, put_topic, receive, wait_until};
 
 /// Returns the total size of the files under a path. Files deleted concurrently count as zero.

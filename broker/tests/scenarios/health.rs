@@ -12,8 +12,8 @@ use mq_protocol::v2;
 use prometheus_client::registry::Registry;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::processes::{ChildGuard, mqbroker};
-use crate::registry::{self, ReportReply};
+use crate::child_process::{ChildGuard, mqbroker};
+use crate::mock_name_server::{self, ReportReply};
 use crate::support::{
     Client, OK, cluster, code, free_ports, message, put_group, put_topic, receive, start, started, stop,
     test_permit, wait_until,
@@ -142,8 +142,10 @@ async fn a_name_server_address_with_the_wrong_port_is_reported_once() {
     })
     .await;
     let exported = || get(&node.config.metrics_listen, "/metrics");
-    wait_until("the metric reports the wrong port", async || exported().contains("\nraftmq_name_servers_unreachable 1\n"))
-        .await;
+    wait_until("the metric reports the wrong port", async || {
+        exported().contains("\nraftmq_name_servers_unreachable 1\n")
+    })
+    .await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(node.logged("name servers are unreachable"), 1);
     assert!(node.readyz().starts_with("HTTP/1.1 200"), "brokers serve without name servers");
@@ -158,7 +160,7 @@ async fn name_servers_that_are_ahead_of_a_group_make_it_unhealthy() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut configs = cluster(dir.path(), 1);
         let reply = ReportReply::new(Some(ahead).into());
-        registry::serve(&mut configs, reply.clone()).await;
+        mock_name_server::serve(&mut configs, reply.clone()).await;
         let (brokers, admin) = (start(&configs).await, admin(&configs[0]));
         wait_until("the status names the remedy", async || {
             complaints(&admin).await.contains("forgetBrokerGroup -b broker-a")

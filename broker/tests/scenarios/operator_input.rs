@@ -10,7 +10,7 @@ use mq_broker::Config;
 use mq_runtime::config_file::Sources;
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::processes::{ChildGuard, mqbroker, wait_until_formed};
+use crate::child_process::{ChildGuard, mqbroker, wait_until_formed};
 use crate::support::{cluster, free_ports, test_permit};
 
 fn settings() -> (TempDir, Config) {

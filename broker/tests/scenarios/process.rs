@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::v2;
 
-use crate::processes::{ChildGuard, mqbroker, run, wait_until_formed};
+use crate::child_process::{ChildGuard, mqbroker, run, wait_until_formed};
 use crate::support::{Client, OK, cluster, code, free_ports, message, put_topic, resource, test_permit};
 
 const SETTINGS: &str = r#"

@@ -71,7 +71,7 @@ fn short_leases() -> ConsumeSection {
 async fn consumer_outside_the_broker_group_gets_fifo_assignments_and_renewals() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let mut configs = crate::registry::two_nodes_apart(dir.path()).await;
+    let mut configs = crate::mock_name_server::two_nodes_apart(dir.path()).await;
     configs.iter_mut().for_each(|config| config.consume = short_leases());
     let mut brokers = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;

@@ -247,10 +247,8 @@ async fn mixed_topic_accepts_four_types_and_has_a_fixed_queue_count() {
     assert_eq!(client.store(grouped("t", "g", "fifo")).await, 1, "the half message has no queue offset yet");
     client.store(crate::delay::delayed("t", crate::delay::now_ms() + 300)).await;
     assert_eq!(crate::transactions::end_in("t", &client, &half, v2::TransactionResolution::Commit).await, OK);
-    crate::support::wait_until("all four messages are visible", async || {
-        stored(&configs[0], "t").await == 4
-    })
-    .await;
+    crate::support::wait_until("all four messages are visible", async || stored(&configs[0], "t").await == 4)
+        .await;
     let mut urgent = message("t", "x");
     (system(&mut urgent).message_type, system(&mut urgent).priority) = (T::Priority as i32, Some(1));
     assert_eq!(code(&client.send(urgent).await.status), 40_014);

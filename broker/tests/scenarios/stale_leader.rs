@@ -99,10 +99,7 @@ async fn deposed_leader_never_reports_not_found() {
 
     brokers.iter().for_each(|broker| broker.faults().heal());
     wait_until("the old leader steps down", async || !is_leader(old)).await;
-    wait_until("the new topic is visible", async || {
-        queues_of(&configs[old], "new").await == OK
-    })
-    .await;
+    wait_until("the new topic is visible", async || queues_of(&configs[old], "new").await == OK).await;
     assert_eq!(pull(&stale, 4).await, OK);
     assert_eq!(code(&stale.ack("late", &got[0]).await.status), OK);
     crate::support::stop(brokers).await;

@@ -322,7 +322,7 @@ async fn half_messages_without_a_producer_write_nothing() {
 async fn producer_outside_the_broker_group_is_checked() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let configs = with_checks(crate::registry::two_nodes_apart(dir.path()).await, 300, 15);
+    let configs = with_checks(crate::mock_name_server::two_nodes_apart(dir.path()).await, 300, 15);
     let mut brokers = Vec::new();
     for config in &configs {
         brokers.extend(start(std::slice::from_ref(config)).await);

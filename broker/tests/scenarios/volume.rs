@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::{GetStatusRequest, TransferLeadershipRequest};
 use mq_protocol::v2;
 
-use crate::processes::{run_on_a_volume, status, wait_until_formed};
+use crate::child_process::{run_on_a_volume, status, wait_until_formed};
 use crate::support::{
     Client, OK, admin, cluster, code, dev_config, digests, message, put_group, put_topic, receive,
     test_permit, wait_until,

@@ -1,6 +1,6 @@
 //! Full-scale scenarios that use the default durations and take minutes. Scaled-down versions are in the
 //! module of each feature.
-//! Run by `make long`: `cargo test -p mq-broker --test scenarios -- --ignored full_inputs`.
+//! Run by `make long`: `cargo test -p mq-broker --test scenarios -- --ignored full_scale`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
