@@ -55,7 +55,7 @@ async fn member_with_truncated_state_does_not_redeliver_acked_messages() {
     digests(&configs).await;
     let victim = (leader_index + 1) % 3;
     brokers.remove(victim).stop().await;
-    assert!(halve(&configs[victim].data.join("broker-a/state")) > 0, "no state files found");
+    assert!(truncate_state_files(&configs[victim].data.join("broker-a/state")) > 0, "no state files found");
     brokers.insert(victim, join(&configs[victim..=victim]).await.remove(0));
     wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
     let all = digests(&configs).await;
@@ -102,7 +102,7 @@ async fn corrupt_broker_group_does_not_stop_the_others() {
     assert_eq!((client.store(message("a", "1")).await, client.store(message("b", "1")).await), (0, 0));
     crate::support::stop(brokers).await;
 
-    assert!(halve(&config.data.join("broker-a/state")) > 0, "no state files found");
+    assert!(truncate_state_files(&config.data.join("broker-a/state")) > 0, "no state files found");
     let broker = Broker::start(config.clone(), deps(), Shutdown::new()).await.expect("one group is intact");
     wait_until("the other group leads", async || broker.groups().iter().all(|group| group.leads())).await;
     assert_eq!(client.store(message("b", "2")).await, 1);
@@ -120,7 +120,7 @@ async fn corrupt_broker_group_does_not_stop_the_others() {
     assert_eq!((status.state.as_str(), &status.waiting_for), ("stopped", &group_a.waiting_for));
     broker.stop().await;
 
-    assert!(halve(&config.data.join("broker-b/state")) > 0, "no state files found");
+    assert!(truncate_state_files(&config.data.join("broker-b/state")) > 0, "no state files found");
     let error =
         Broker::start(config.clone(), deps(), Shutdown::new()).await.expect_err("both groups are corrupt");
     assert_eq!(error.exit(), Exit::Damage, "{error}");

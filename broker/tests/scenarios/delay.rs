@@ -213,7 +213,7 @@ async fn delayed_messages_are_deleted_with_their_topic() {
         client.send_all((0..100).map(|_| delayed(topic, hour)).collect()).await;
     }
     let group = brokers[0].groups().only().expect("one group").clone();
-    let pending = || group.open().map_or(0, |open| open.view.pending()[0]);
+    let pending = || group.open().map_or(0, |open| open.view.waiting()[0]);
     assert_eq!(pending(), 400);
     let request = DeleteTopicRequest { name: "gone".into(), ..Default::default() };
     assert_eq!(admin(&config).delete_topic(request).await.expect("a response").into_inner().code, OK);

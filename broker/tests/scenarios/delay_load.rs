@@ -147,7 +147,7 @@ async fn compare_send_rates(load: Load, half_count: usize, (rounds, sends): (u32
     let wait_for_pending = async |count| {
         let group = broker.groups().only().expect("one group").clone();
         wait_until("the expected number of half messages is pending", async || {
-            group.open().is_ok_and(|open| open.view.wait_for_pending()[1] == count)
+            group.open().is_ok_and(|open| open.view.waiting()[1] == count)
         })
         .await;
     };

@@ -71,36 +71,31 @@ async fn check_dump(backend: Backend) {
         groups: Vec::new(),
         wanted: Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX },
     };
-    let running = all(&dump).expect_err("the node is running");
+    let running = dump_lines(&dump).expect_err("the node is running");
     assert!(matches!(running, DumpError::Running(_)), "{running}");
     broker.stop().await;
 
     let before = content(&config.data);
     let lines = dump_lines(&dump).expect("readable");
     assert_eq!(content(&config.data), before, "the dump must not modify the directory");
-    let lines_of = |name: &str| lines.iter().filter(|line| line.what == name).collect::<Vec<_>>();
-    assert!(lines_of("damage").is_empty(), "{:?}", lines_of("damage"));
+    let select = |name: &str| lines.iter().filter(|line| line.what == name).collect::<Vec<_>>();
+    assert!(select("damage").is_empty(), "{:?}", select("damage"));
     assert_eq!(
-        (
-            lines_of("group").len(),
-            lines_of("identity").len(),
-            lines_of("vote").len(),
-            lines_of("checkpoint").len()
-        ),
+        (select("group").len(), select("identity").len(), select("vote").len(), select("checkpoint").len()),
         (1, 1, 1, 1)
     );
-    assert_eq!(field(lines_of("identity")[0], "cluster"), "test");
-    let bodies: Vec<String> = lines_of("item")
+    assert_eq!(field(select("identity")[0], "cluster"), "test");
+    let bodies: Vec<String> = select("item")
         .into_iter()
         .filter(|line| field(line, "kind") == "message")
         .map(|line| field(line, "body"))
         .collect();
     assert_eq!(bodies, (0..20).map(|number| format!("body {number}")).collect::<Vec<_>>());
     for kind in ["topic", "deliver", "ack"] {
-        let found = lines_of("item").into_iter().find(|line| field(line, "kind") == kind);
+        let found = select("item").into_iter().find(|line| field(line, "kind") == kind);
         assert!(!field(found.expect(kind), "command").is_empty(), "{kind} is decoded");
     }
-    let rows = lines_of("row");
+    let rows = select("row");
     let topic = rows.iter().find(|line| field(line, "family") == "topics").expect("the topic");
     assert!(field(topic, "record").contains("name: \"t\""), "{topic:?}");
     let stored: u64 = rows
@@ -110,16 +105,14 @@ async fn check_dump(backend: Backend) {
         .sum();
     assert_eq!(stored, 20);
     assert_eq!(
-        field(lines_of("checkpoint")[0], "applied"),
-        field(lines_of("frame").last().expect("frames"), "term")
+        field(select("checkpoint")[0], "applied"),
+        field(select("frame").last().expect("frames"), "term")
             + "-"
-            + &field(lines_of("frame").last().expect("frames"), "index")
+            + &field(select("frame").last().expect("frames"), "index")
     );
 
-    let offsets: Vec<_> = lines_of("frame")
-        .iter()
-        .map(|line| field(line, "offset").parse::<u64>().expect("a number"))
-        .collect();
+    let offsets: Vec<_> =
+        select("frame").iter().map(|line| field(line, "offset").parse::<u64>().expect("a number")).collect();
     check_range(&mut dump, &offsets);
     check_corruption(&mut dump, &offsets);
 }

@@ -160,7 +160,7 @@ async fn send_retried_after_a_lost_response_is_stored_once() {
         configs.iter().map(|config| Client { id: "one@client".into(), ..Client::for_node(config) }).collect();
     let random = Random::seeded(139);
     let (mut originals, mut lost) = (BTreeMap::new(), 0);
-    let sent_at = Instant::leader_index();
+    let sent_at = Instant::now();
     send_until_ok(&clients, &message("t", "how long a send takes"), 0).await;
     let mut latency = sent_at.elapsed();
     // Send at least 60 messages, and continue until 20 responses were lost.
@@ -177,7 +177,7 @@ async fn send_retried_after_a_lost_response_is_stored_once() {
         // Lose the response by cancelling the request in flight, as a broken connection would. Latency varies
         // by machine, so the timeout is derived from the last completed request.
         let limit = Duration::from_nanos(random.u64() % (2 * latency.as_nanos() as u64).max(1));
-        let sent_at = Instant::leader_index();
+        let sent_at = Instant::now();
         match timeout(limit, clients[number % 3].send(message.clone())).await {
             Ok(_) => latency = sent_at.elapsed(),
             Err(_) => lost += 1,

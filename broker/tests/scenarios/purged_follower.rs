@@ -126,7 +126,7 @@ async fn purged_follower_catches_up_without_new_writes() {
         assert_eq!(code(&client.ack("g", message).await.status), OK);
     }
     purge_old_entries(&configs[leader_index], &brokers).await;
-    let start_time = Instant::current();
+    let start_time = Instant::now();
     let expected = queues(&configs[leader_index], false).await;
     brokers.insert(lagging, start_on_disk(&configs[lagging..=lagging]).await.remove(0));
     let group = brokers[lagging].groups().only().expect("one group").clone();
@@ -160,7 +160,7 @@ async fn purged_follower_catches_up_without_new_writes() {
     let successor = brokers[lagging].groups().only().expect("one group").clone();
     let current = brokers[leader_index].groups().only().expect("one group").clone();
     let target = successor.raft.node_id();
-    let deadline = Instant::current() + Duration::from_secs(5);
+    let deadline = Instant::now() + Duration::from_secs(5);
     current.raft.transfer_leadership(Some(target), deadline).await.expect("the follower is caught up");
     wait_until("the node is the leader", async || successor.leads()).await;
     let client = Client::for_node(&configs[lagging]);

@@ -22,7 +22,7 @@ async fn every_member_has_the_same_records_at_the_same_offsets() {
     let leader_index = leader(&brokers).expect("a leader");
     let follower = (leader_index + 1) % 3;
     put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
-    let client = Client::read_request(&configs[leader_index]);
+    let client = Client::for_node(&configs[leader_index]);
     let mut sent = BTreeMap::new();
     for number in 0..40 {
         let mut message = message("t", format!("body {number}"));
@@ -76,7 +76,7 @@ async fn missing_offsets_queues_and_topics_are_distinguished() {
     let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for number in 0..12 {
-        Client::read_request(&configs[0]).store(message("t", vec![number; 1 << 20])).await;
+        Client::for_node(&configs[0]).store(message("t", vec![number; 1 << 20])).await;
     }
     let at = |from, max| ReadQueueRequest { from, max, ..read_request("t", 0) };
     let max_offset = read(&configs[0], at(0, 0)).await.max_offset;

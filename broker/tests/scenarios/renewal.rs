@@ -86,7 +86,11 @@ async fn consumer_outside_the_broker_group_gets_fifo_assignments_and_renewals() 
         outside.stub.clone().query_assignment(outside.request(request.clone())).await.expect("a response");
     assert_eq!(assigned.get_ref().assignments.len(), 4, "an ordered group gets each queue");
     let (_, got) = outside.receive(renewing()).await;
-    assert_eq!(others_get(&configs[0], Duration::from_secs(6)).await, BTreeSet::new(), "three lease periods");
+    assert_eq!(
+        received_by_others(&configs[0], Duration::from_secs(6)).await,
+        BTreeSet::new(),
+        "three lease periods"
+    );
     assert_eq!(code(&outside.ack("g", &got[0]).await.status), OK);
     heartbeats.cancel();
     brokers.remove(0).kill().await;
@@ -126,7 +130,11 @@ async fn held_deliveries_are_renewed_and_lost_ones_redelivered_across_failover()
         drop((stream.expect("a response").into_inner().message().await.expect("a status"), dropped));
         lost.insert((format!("lost {node}").into_bytes(), 2));
     }
-    assert_eq!(others_get(&configs[leader_index], Duration::from_secs(5)).await, lost, "2.5 lease periods");
+    assert_eq!(
+        received_by_others(&configs[leader_index], Duration::from_secs(5)).await,
+        lost,
+        "2.5 lease periods"
+    );
     brokers.remove(leader_index).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     let next = nodes[1];

@@ -43,7 +43,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     put_topic(&config, "t", v2::MessageType::Normal).await;
     check_restart(&mut broker, &config, "a topic").await;
     put_group(&config, "g").await;
-    restarted(&mut broker, &config, "a consumer group").await;
+    check_restart(&mut broker, &config, "a consumer group").await;
 
     let first = message("t", "one");
     let offset = client.store(first.clone()).await;
@@ -61,7 +61,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     let native = client.clone().with("x-mq-producer", "77,0,1,1");
     let sent = message("t", "native");
     let offset = native.store(sent.clone()).await;
-    restarted(&mut broker, &config, "an idempotent send").await;
+    check_restart(&mut broker, &config, "an idempotent send").await;
     assert_eq!(native.store(sent).await, offset);
     let response = client.send_all(vec![message("t", "b1"), message("t", "b2")]).await.into_inner();
     assert_eq!((code(&response.status), response.entries.len()), (OK, 2));
@@ -72,7 +72,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     check_restart(&mut broker, &config, "a receive").await;
     let changed = client.change("g", &got[0], &handle(&got[0]), 3_600).await;
     assert_eq!(code(&changed.status), OK);
-    restarted(&mut broker, &config, "an invisible-duration change").await;
+    check_restart(&mut broker, &config, "an invisible-duration change").await;
     assert_eq!(code(&client.ack("g", &got[0]).await.status), 40_013, "replaced before the restart");
     let mut updated = got[0].clone();
     updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
@@ -90,7 +90,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     let response =
         client.stub.clone().notify_client_termination(client.request(termination)).await.expect("a response");
     assert_eq!(code(&response.into_inner().status), OK);
-    restarted(&mut broker, &config, "a client termination").await;
+    check_restart(&mut broker, &config, "a client termination").await;
     let mut long_poller = client.clone();
     long_poller.timeout = std::time::Duration::from_secs(8);
     let (status, redelivered) = long_poller.receive(receive("push", "t", 5_000)).await;

@@ -171,7 +171,7 @@ async fn settings(node: &mut Node) {
     node.check_restart("a group deleted").await;
     let request = DeleteTopicRequest { name: "f".into(), ..Default::default() };
     assert_eq!(admin(&node.config).delete_topic(request).await.expect("a response").into_inner().code, OK);
-    node.killed("a topic deleted with messages in flight").await;
+    node.check_restart("a topic deleted with messages in flight").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -61,7 +61,7 @@ async fn deposed_leader_never_reports_not_found() {
         brokers[old].faults().cut(*other as u64 + 1);
         brokers[*other].faults().cut(old as u64 + 1);
     }
-    let is_leader = |index: usize| brokers[index].groups().iter().all(|group| group.is_leader());
+    let is_leader = |index: usize| brokers[index].groups().iter().all(|group| group.leads());
     wait_until("a new leader is elected", async || others.iter().any(|other| is_leader(*other))).await;
     let new = &configs[*others.iter().find(|other| is_leader(**other)).expect("the node is the leader")];
     let client = Client::for_node(new);

@@ -143,7 +143,7 @@ pub async fn make_leader(configs: &[Config], brokers: &[Broker], index: usize) {
 
 /// Polls `condition` until it holds. Panics after 20 s.
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start_time = Instant::current();
+    let start_time = Instant::now();
     while !condition().await {
         assert!(
             start_time.elapsed() < Duration::from_secs(20),
@@ -211,7 +211,7 @@ async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, 
     assert_eq!(marked.result.as_ref().map(|result| result.code), Some(OK), "{:?}", marked.result);
     let mut all: Vec<BTreeMap<String, DigestPart>> = Vec::new();
     for config in configs {
-        let start_time = Instant::current();
+        let start_time = Instant::now();
         loop {
             let request = ReadDigestRequest { mark: marked.mark, ..Default::default() };
             let read = admin(config).read_digest(request).await.expect("a response").into_inner();
