@@ -48,6 +48,7 @@ mod restart_pending;
 mod retention;
 mod routes;
 mod sending;
+
 mod service;
 mod slow_clients;
 mod stale_leader;
