@@ -58,7 +58,7 @@ impl RouteChanges {
     pub fn since(&self, index: u64) -> Option<BTreeSet<&str>> {
         let known = index >= self.floor;
         known.then(|| {
-            self.changed.range(index + 1..).flat_map(|(_, keys)| keys.iter().map(String::as_str)).collect()
+            self.changed.range(index.saturating_add(1)..).flat_map(|(_, keys)| keys.iter().map(String::as_str)).collect()
         })
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     fn changes_are_listed_unless_they_precede_the_record() {
         let mut changes = RouteChanges::starting_at(10);
         assert_eq!(since(&changes, 9), None);
-        assert_eq!(since(&changes, 10), Some(vec![]));
+        assert_eq!((since(&changes, 10), since(&changes, u64::MAX)), (Some(vec![]), Some(vec![])));
         changes.record(12, &[topic("b"), topic("a")], false);
         changes.record(12, &[topic("b")], false);
         changes.record(15, &[Change::TopicGone { group: "g".into(), key: "\0c".into() }], false);

@@ -5,6 +5,7 @@
 //! - Once an attempt has had an unknown outcome, the caller is never told that the request was not applied.
 //! - A forwarded request is not forwarded again.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_node::{ChannelPool, request_not_sent};
@@ -15,6 +16,7 @@ use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 
+use super::legacy::LegacyPeers;
 use crate::model::{BrokerError, Error, Forwarding, Outcome, Principal, RequestContext, Result};
 
 /// Delay between attempts, unless leadership changes first.
@@ -48,6 +50,8 @@ pub(crate) trait Operation: Clone + Send + Sync {
 pub(crate) struct Peer {
     pub channel: Channel,
     pub metadata: MetadataMap,
+    pub address: String,
+    pub legacy: Arc<LegacyPeers>,
 }
 
 impl Peer {
@@ -62,12 +66,13 @@ pub struct Forwarder {
     node: String,
     leader_wait: Duration,
     channels: ChannelPool,
+    legacy: Arc<LegacyPeers>,
 }
 
 impl Forwarder {
     /// Creates a forwarder for the named node. A request waits at most `leader_wait` for a leader.
     pub fn new(node: String, leader_wait: Duration) -> Self {
-        Self { node, leader_wait, channels: ChannelPool::default() }
+        Self { node, leader_wait, channels: ChannelPool::default(), legacy: Arc::default() }
     }
 
     /// Returns this node's name.
@@ -138,7 +143,7 @@ impl Forwarder {
     ) -> Result<R::Response> {
         let unknown = |reason| Err(BrokerError::Unknown { reason }.into());
         let not_sent = || Err(BrokerError::NotLeader { leader: Some(leader.clone()) }.into());
-        let Ok(peer) = self.peer(cx, &leader.api_address) else { return not_sent() };
+        let Ok(peer) = self.peer(Some(cx), &leader.api_address) else { return not_sent() };
         // Boxed to keep the futures of locally executed requests small.
         let mut response = Box::pin(request.send(peer));
         let result = tokio::select! {
@@ -165,9 +170,11 @@ impl Forwarder {
     }
 
     /// Sends a request to one node, once. Returns `None` on any failure.
+    ///
+    /// Without a context the request is this node's own, and the receiver may forward it.
     pub(crate) async fn try_send<R: Operation>(
         &self,
-        cx: &RequestContext,
+        cx: Option<&RequestContext>,
         address: &str,
         request: &R,
         timeout: Duration,
@@ -176,8 +183,9 @@ impl Forwarder {
         tokio::time::timeout(timeout, response).await.ok()?.ok()?.ok()
     }
 
-    fn peer(&self, cx: &RequestContext, address: &str) -> Result<Peer, BrokerError> {
-        Ok(Peer { channel: self.channel(address)?, metadata: self.metadata(cx) })
+    fn peer(&self, cx: Option<&RequestContext>, address: &str) -> Result<Peer, BrokerError> {
+        let (channel, metadata) = (self.channel(address)?, cx.map(|cx| self.metadata(cx)).unwrap_or_default());
+        Ok(Peer { channel, metadata, address: address.to_owned(), legacy: Arc::clone(&self.legacy) })
     }
 
     /// Encodes the context of a request that this node forwards.

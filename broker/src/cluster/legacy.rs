@@ -1,6 +1,7 @@
 //! Forwards requests as RocketMQ 5 RPCs to a broker without the `Forward` RPC, during a rolling upgrade from 0.1.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::convert::timestamp;
@@ -10,7 +11,9 @@ use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::pull_message_response::Content as PullContent;
 use mq_protocol::v2::receive_message_response::Content as PopContent;
 use mq_protocol::{cluster, headers, topic_type, v2};
+use parking_lot::Mutex;
 use prost::Message as _;
+use rustc_hash::FxHashMap;
 use tonic::transport::Channel;
 
 use super::convert::{self, decode_delivery, encode_duration, signed};
@@ -18,6 +21,35 @@ use super::forward::{MESSAGE_BYTES_MAX, Peer};
 use super::operations::Reply;
 use crate::group::produce::encode_record;
 use crate::model::{self, BrokerError, Delivery, ErrorCode, Queue, Resource, Route, SendResult};
+
+/// How often one request checks whether a broker has been upgraded.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The brokers without the `Forward` RPC, by API address. Trying it on every request would upload each body twice and reset
+/// so many streams that the peer closes the connection.
+#[derive(Debug, Default)]
+pub(crate) struct LegacyPeers(Mutex<FxHashMap<String, Instant>>);
+
+impl LegacyPeers {
+    pub(super) fn insert(&self, address: &str) {
+        self.0.lock().insert(address.to_owned(), Instant::now());
+    }
+
+    pub(super) fn remove(&self, address: &str) {
+        self.0.lock().remove(address);
+    }
+
+    /// Returns whether the broker is known to be old, except for one caller per interval, which probes it again.
+    pub(super) fn contains(&self, address: &str) -> bool {
+        self.0.lock().get_mut(address).is_some_and(|probed| {
+            let recent = probed.elapsed() < PROBE_INTERVAL;
+            if !recent {
+                *probed = Instant::now();
+            }
+            recent
+        })
+    }
+}
 
 /// Sends the request and converts the response.
 pub(super) async fn forward(mut peer: Peer, payload: Payload) -> tonic::Result<ForwardResponse> {

@@ -25,12 +25,7 @@ macro_rules! operations {
             const IDEMPOTENT: bool = $idempotent;
 
             async fn send(&self, peer: Peer) -> tonic::Result<Result<$response>> {
-                let response = match forward(&peer, Payload::$variant(self.clone())).await {
-                    Err(status) if status.code() == tonic::Code::Unimplemented => {
-                        legacy::forward(peer, Payload::$variant(self.clone())).await?
-                    }
-                    response => response?,
-                };
+                let response = forward(peer, || Payload::$variant(self.clone())).await?;
                 Ok(match response.failure {
                     Some(failure) => Err(failure.into()),
                     None => Ok(Reply::decode(response)),
@@ -73,14 +68,24 @@ operations! {
     CheckTransaction(CheckTransactionRequest) -> bool, "CheckTransaction", idempotent: false;
 }
 
-async fn forward(peer: &Peer, payload: Payload) -> tonic::Result<ForwardResponse> {
+async fn forward(peer: Peer, payload: impl Fn() -> Payload) -> tonic::Result<ForwardResponse> {
+    if peer.legacy.contains(&peer.address) {
+        return legacy::forward(peer, payload()).await;
+    }
     let mut client = ForwardingClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let mut stream =
-        client.forward(peer.request(ForwardRequest { operation: Some(payload) })).await?.into_inner();
-    let response = stream.message().await?;
-    // Dropping the stream before its end would reset it, and servers limit resets.
-    let _ = stream.message().await;
-    response.ok_or_else(|| tonic::Status::internal("the leader's response is empty"))
+    let mut stream = match client.forward(peer.request(ForwardRequest { operation: Some(payload()) })).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            peer.legacy.insert(&peer.address);
+            return legacy::forward(peer, payload()).await;
+        }
+        stream => stream?.into_inner(),
+    };
+    peer.legacy.remove(&peer.address);
+    let mut response = stream.message().await?.ok_or_else(|| tonic::Status::internal("the leader's response is empty"))?;
+    while let Some(more) = stream.message().await? {
+        response.deliveries.extend(more.deliveries);
+    }
+    Ok(response)
 }
 
 /// Implements `Reply` for a response that occupies one field.

@@ -24,7 +24,7 @@ macro_rules! rpcs {
         impl BrokerAdmin for AdminFrontend {
             $(async fn $method(&self, request: Request<cluster::$request>) -> tonic::Result<Response<cluster::$response>> {
                 let result = async { self.0.$method(&context::parse(&request)?, request.get_ref()).await };
-                result.await.or_else($on_error).map(Response::new)
+                result.await.map(Response::new).or_else($on_error)
             })+
 
             async fn check_transaction(
@@ -60,13 +60,14 @@ rpcs! {
     list_given_up(ListGivenUpRequest) -> ListGivenUpResponse, in_body;
 }
 
-fn in_body<T: AdminResponse>(error: Error) -> tonic::Result<T> {
-    let mut response = T::default();
-    *response.result() = error.into();
+fn in_body<T: AdminResponse>(error: Error) -> tonic::Result<Response<T>> {
+    let mut response = Response::new(T::default());
+    context::set_error_headers(response.metadata_mut(), &error);
+    *response.get_mut().result() = error.into();
     Ok(response)
 }
 
-fn as_status<T>(error: Error) -> tonic::Result<T> {
+fn as_status<T>(error: Error) -> tonic::Result<Response<T>> {
     Err(Status::invalid_argument(error.message))
 }
 

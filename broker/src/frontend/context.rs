@@ -1,10 +1,10 @@
-//! Reads the request context from gRPC metadata.
+//! Reads the request context from gRPC metadata, and writes the metadata of errors.
 
 use mq_node::listener::{Peer, Port};
 use mq_protocol::headers::{self, parse_timeout};
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::model::{ClientInfo, Forwarding, InvalidRequest, Principal, RequestContext};
+use crate::model::{ClientInfo, Error, Forwarding, InvalidRequest, Principal, RequestContext};
 
 /// Header values that are stored or echoed are truncated to this many bytes.
 const TEXT_MAX: usize = 64;
@@ -46,6 +46,15 @@ pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, In
         cx.forwarding = Forwarding::Disabled;
     }
     Ok(cx)
+}
+
+pub(super) fn set_error_headers(metadata: &mut MetadataMap, error: &Error) {
+    if let Some(Ok(leader)) = error.leader.as_ref().map(|leader| leader.to_string().parse()) {
+        metadata.insert(headers::LEADER, leader);
+    }
+    if let Some(reason) = error.reason {
+        metadata.insert(headers::REASON, MetadataValue::from_static(reason));
+    }
 }
 
 #[cfg(test)]

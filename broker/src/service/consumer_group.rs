@@ -9,7 +9,7 @@ use mq_protocol::cluster::{ExponentialPolicy, ListSubscriptionGroupsRequest, Sub
 use mq_store::LogOffset;
 
 use super::{BrokerService, ClusterView};
-use crate::model::{BrokerError, ClientInfo, RequestContext, Resource, Result};
+use crate::model::{BrokerError, Resource, Result};
 use crate::state::{Exponential, SubscriptionGroup};
 
 /// How long to wait for another broker group. A client is waiting for its settings meanwhile.
@@ -27,10 +27,9 @@ impl BrokerService {
             return Ok(local);
         }
         let query = |(group, address): (String, String)| async move {
-            let cx = RequestContext::new(ClientInfo::default(), Some(LOOKUP_TIMEOUT));
             let request =
                 ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
-            forwarder.try_send(&cx, &address, &request, LOOKUP_TIMEOUT).await
+            forwarder.try_send(None, &address, &request, LOOKUP_TIMEOUT).await
         };
         let mut all_responded = tokio::time::timeout(LOOKUP_TIMEOUT, routes.asked_once()).await.is_ok();
         let mut leaders = BTreeMap::from_iter(routes.leaders());

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 
 use super::BrokerService;
 use super::routing::Target;
-use crate::model::{ClientInfo, RequestContext};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long the connection must stay open after a response. Deliveries settled by then need no confirmation.
@@ -102,18 +101,17 @@ impl BrokerService {
     }
 
     async fn confirm_batch(&self, group: &str, handles: &[ReceiptHandle]) -> Option<()> {
-        let cx = RequestContext::new(ClientInfo::default(), Some(CONFIRM_TIMEOUT));
         let target = self.cluster.named_target(group).ok()?;
         if let Target::Local(local) = &target
             && local.leads()
         {
-            return local.open().ok()?.consumer.confirm(handles, cx.deadline).await.ok();
+            return local.open().ok()?.consumer.confirm(handles, Instant::now() + CONFIRM_TIMEOUT).await.ok();
         }
         let leader = target.leadership().borrow().leader.clone()?;
         let request = ConfirmDeliveriesRequest {
             group: group.to_owned(),
             handles: handles.iter().map(ReceiptHandle::encode).collect(),
         };
-        self.cluster.forwarder.try_send(&cx, &leader.api_address, &request, CONFIRM_TIMEOUT).await.map(drop)
+        self.cluster.forwarder.try_send(None, &leader.api_address, &request, CONFIRM_TIMEOUT).await.map(drop)
     }
 }

@@ -83,7 +83,7 @@ impl ClusterView {
             addresses.extend(self.routes.leaders().into_iter().map(|(_, address)| address));
         }
         let requests =
-            addresses.iter().map(|address| self.forwarder.try_send(cx, address, request, RELAY_TIMEOUT));
+            addresses.iter().map(|address| self.forwarder.try_send(Some(cx), address, request, RELAY_TIMEOUT));
         futures::future::join_all(requests).await;
     }
 }

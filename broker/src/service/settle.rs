@@ -38,7 +38,11 @@ impl BrokerService {
                 let receipt_handles = indexes.iter().map(|index| receipt_handles[*index].clone()).collect();
                 let part = AckRequest { group: group.clone(), topic: topic.clone(), receipt_handles };
                 let acked = self.ack_in_group(cx, &name, &part).await;
-                let acked = acked.unwrap_or_else(|error| vec![Err(error); indexes.len()]);
+                let acked = match acked {
+                    // The forwarding node retries only if the whole request fails.
+                    Err(error) if cx.forwarded_by().is_some() => return Err(error),
+                    acked => acked.unwrap_or_else(|error| vec![Err(error); indexes.len()]),
+                };
                 results.extend(indexes.into_iter().zip(acked));
             }
             if results.len() != receipt_handles.len() {

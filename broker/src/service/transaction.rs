@@ -11,7 +11,7 @@ use super::{BrokerService, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::transaction::{CheckSender, End};
 use crate::model::{
-    CheckTransactionRequest, ClientCommand, ClientInfo, EndTransactionRequest, InvalidRequest,
+    CheckTransactionRequest, ClientCommand, EndTransactionRequest, InvalidRequest,
     RequestContext, Result,
 };
 
@@ -76,7 +76,6 @@ impl CheckSender for BrokerService {
 
 impl BrokerService {
     async fn relay_check(&self, address: &str, check: &CheckTransactionRequest) -> bool {
-        let cx = RequestContext::new(ClientInfo::default(), Some(CHECK_TIMEOUT));
-        self.cluster.forwarder.try_send(&cx, address, check, CHECK_TIMEOUT).await == Some(true)
+        self.cluster.forwarder.try_send(None, address, check, CHECK_TIMEOUT).await == Some(true)
     }
 }

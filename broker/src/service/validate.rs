@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
 
 use crate::config::Limits;
@@ -18,7 +19,7 @@ pub(crate) fn context(cx: &RequestContext) -> Result {
     cx.check_deadline()
 }
 
-/// Checks the topic, the batch and the bodies. The rules for properties depend on the protocol and are the front end's.
+/// Checks the topic, the batch and the sizes. The other rules for properties depend on the protocol and are the front end's.
 pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
     let count = request.messages.len();
     if count == 0 {
@@ -31,11 +32,11 @@ pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
     }
     writable_topic(&request.topic)?;
     let limit = limits.body_bytes_max as usize;
-    request.messages.iter().try_for_each(|message| match message.body.len() {
-        0 => Err(Invalid::new(Field::Body, "", Problem::Blank).into()),
-        value if value > limit => {
-            Err(Invalid::new(Field::Body, "", Problem::TooLong { value, limit }).into())
-        }
+    let too_long = |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
+    request.messages.iter().try_for_each(|message| match (message.body.len(), message.properties.len()) {
+        (0, _) => Err(Invalid::new(Field::Body, "", Problem::Blank).into()),
+        (bytes, _) if bytes > limit => too_long(Field::Body, bytes, limit),
+        (_, bytes) if bytes > PROPERTIES_LIMIT => too_long(Field::Properties, bytes, PROPERTIES_LIMIT),
         _ => Ok(()),
     })
 }

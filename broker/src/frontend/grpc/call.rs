@@ -3,19 +3,17 @@
 use std::time::Instant;
 
 use mq_protocol::{headers, v2};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response};
 
 use super::language::Language;
 use crate::frontend::context;
-use crate::model::{ClientInfo, Error, ErrorCode, InvalidRequest, RequestContext, Result};
+use crate::model::{ClientInfo, ErrorCode, InvalidRequest, RequestContext, Result};
 use crate::service::metrics::Metrics;
 
 pub(super) struct Call {
     pub cx: RequestContext,
     pub language: Language,
-    /// The request's metadata.
-    pub headers: MetadataMap,
     invalid_headers: Option<InvalidRequest>,
     response_headers: MetadataMap,
     /// The overall code of the response.
@@ -29,7 +27,7 @@ impl Call {
             Ok(cx) => (cx, None),
             Err(error) => (RequestContext::new(ClientInfo::default(), None), Some(error)),
         };
-        let (language, (headers, _, body)) = (Language::detect(&cx.client), request.into_parts());
+        let (language, body) = (Language::detect(&cx.client), request.into_inner());
         let response_headers = MetadataMap::new();
         (
             Self {
@@ -59,13 +57,8 @@ impl Call {
             Ok(_) => (ErrorCode::Ok, "OK".to_owned()),
             Err(error) => (self.language.known_code(error.code), error.message.clone()),
         };
-        if let Err(Error { leader, reason, .. }) = result {
-            if let Some(Ok(leader)) = leader.as_ref().map(|leader| leader.to_string().parse()) {
-                self.response_headers.insert(headers::LEADER, leader);
-            }
-            if let Some(reason) = reason {
-                self.response_headers.insert(headers::REASON, MetadataValue::from_static(reason));
-            }
+        if let Err(error) = result {
+            context::set_error_headers(&mut self.response_headers, error);
         }
         self.code = code as i32;
         v2::Status { code: self.code, message }
@@ -104,7 +97,7 @@ impl Call {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::BrokerError;
+    use crate::model::{BrokerError, Error};
 
     /// Returns the code and the reason header of a batch.
     fn batch(entries: &[Result<(), BrokerError>]) -> (i32, Option<String>) {

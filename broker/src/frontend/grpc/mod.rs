@@ -124,12 +124,13 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn send_message(&self, request: Request<v2::SendMessageRequest>) -> Reply<v2::SendMessageResponse> {
+        let headers = request.metadata().clone();
         let (mut call, v2::SendMessageRequest { messages }) = Call::new(request);
         let ids: Vec<_> = messages
             .iter()
             .map(|message| Some(message.system_properties.as_ref()?.message_id.clone()))
             .collect();
-        let request = decode::send(messages, &call.headers, &self.service.config.limits);
+        let request = decode::send(messages, &headers, &self.service.config.limits);
         let results = call.run(async { self.service.send(&call.cx, request?).await }).await;
         let (status, statuses) = call.batch_status(&results);
         let entries =
@@ -216,9 +217,10 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Reply<v2::ChangeInvisibleDurationResponse> {
+        let headers = request.metadata().clone();
         let (call, request) = Call::new(request);
         let old_handle = request.receipt_handle.clone();
-        let request = decode::change_invisible(request, &call.headers);
+        let request = decode::change_invisible(request, &headers);
         let result =
             call.run(async { self.service.change_invisible(&call.cx, request?).await.map(Some) }).await;
         // The official clients adopt the returned handle before they check the status.

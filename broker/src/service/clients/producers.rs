@@ -53,9 +53,9 @@ impl Producers {
     /// Pushes a command to one producer of the topic, round robin. Returns false if none accepts it.
     pub fn push(&self, topic: &Resource, command: &ClientCommand) -> bool {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let by_topic = self.by_topic.lock();
-        let Some(sinks) = by_topic.get(topic) else { return false };
-        sinks.values().cycle().skip(turn % sinks.len()).take(sinks.len()).any(|sink| sink(command))
+        // The sinks encode the command, which must not happen under the lock.
+        let sinks: Vec<_> = self.by_topic.lock().get(topic).into_iter().flat_map(BTreeMap::values).cloned().collect();
+        sinks.iter().cycle().skip(turn % sinks.len().max(1)).take(sinks.len()).any(|sink| sink(command))
     }
 }
 
