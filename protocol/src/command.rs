@@ -1,20 +1,19 @@
 //! Kinds of the items in a broker group's log.
 //!
-//! The number stands in the header of every persisted item: it is never changed and never reused. A message and a
-//! pointer have binary bodies ([`crate::message`]); every other body is the protobuf message of
-//! `proto/cluster/v1/command.proto` that is named here. [`required_level`] says from which feature level
-//! a kind may be proposed.
+//! The kind is persisted in every item header, so numbers are never changed or reused. Messages, pointers and
+//! relocations have binary bodies ([`crate::message`]); every other body is the named protobuf message from
+//! `proto/cluster/v1/command.proto`. [`required_level`] gives the feature level needed to propose a kind.
 
 use crate::feature_level;
 
 /// A message: record and trailer.
 pub const MESSAGE: u8 = 1;
-/// A pointer to a message that the log already holds.
-pub const PLACE: u8 = 2;
+/// A pointer to a message that is already in the log.
+pub const POINTER: u8 = 2;
 
 /// `DeliverCommand`: delivers messages of a queue to a client.
 pub const DELIVER: u8 = 10;
-/// `AckCommand`: deliveries are settled.
+/// `AckCommand`: acknowledges deliveries.
 pub const ACK: u8 = 11;
 /// `ChangeInvisibleCommand`: changes when a message is redelivered.
 pub const CHANGE_INVISIBLE: u8 = 12;
@@ -33,44 +32,45 @@ pub const CHECK_TRANSACTION: u8 = 18;
 /// `RecallCommand`: recalls a delayed message.
 pub const RECALL: u8 = 19;
 
-/// `TopicCommand`: create, change, delete.
+/// `TopicCommand`: creates, updates or deletes a topic.
 pub const TOPIC: u8 = 20;
-/// `SubscriptionGroupCommand`: create, change, delete.
+/// `SubscriptionGroupCommand`: creates, updates or deletes a consumer group.
 pub const SUBSCRIPTION_GROUP: u8 = 21;
-/// `ProducerCommand`: a higher epoch of a native producer.
+/// `ProducerCommand`: raises a native producer's epoch.
 pub const PRODUCER: u8 = 22;
-/// `RetentionCommand`: the lower bound of the log rises.
+/// `RetentionCommand`: raises the retention floor of the log.
 pub const RETENTION: u8 = 23;
-/// A record relocated before its segment is purged ([`crate::message::rescue`]).
-pub const RESCUE: u8 = 24;
+/// A record relocated before its segment is purged ([`crate::message::relocation`]).
+pub const RELOCATE: u8 = 24;
 
 /// `DigestMarkCommand`: every member computes its digests here.
 pub const DIGEST_MARK: u8 = 30;
 /// `FeatureLevelCommand`: has no effect. The level is part of the membership.
 pub const FEATURE_LEVEL: u8 = 31;
-/// `TimeCommand`: the due time rises.
+/// `TimeCommand`: advances the due time.
 pub const TIME: u8 = 32;
 
-/// Version of every kind's body so far.
+/// Current body version of every kind.
 pub const VERSION: u16 = 1;
 
-/// The feature level that introduced this kind and version; `None` if this build does not know them.
+/// Returns the feature level that introduced this kind and version, or `None` if they are unknown.
 #[must_use]
 pub fn required_level(kind: u8, version: u16) -> Option<u32> {
     match (kind, version) {
-        (MESSAGE | PLACE | DELIVER..=COMMIT_OFFSET | END_TRANSACTION..=RESCUE | DIGEST_MARK..=TIME, 1) => {
-            Some(feature_level::BASE)
-        }
+        (
+            MESSAGE | POINTER | DELIVER..=COMMIT_OFFSET | END_TRANSACTION..=RELOCATE | DIGEST_MARK..=TIME,
+            1,
+        ) => Some(feature_level::BASE),
         _ => None,
     }
 }
 
-/// Name of a kind, for people and metrics.
+/// Returns the name of a kind as used in dumps and metric labels.
 #[must_use]
 pub fn kind_name(kind: u8) -> &'static str {
     match kind {
         MESSAGE => "message",
-        PLACE => "place",
+        POINTER => "place",
         DELIVER => "deliver",
         ACK => "ack",
         CHANGE_INVISIBLE => "change_invisible",
@@ -85,13 +85,20 @@ pub fn kind_name(kind: u8) -> &'static str {
         SUBSCRIPTION_GROUP => "subscription_group",
         PRODUCER => "producer",
         RETENTION => "retention",
-        RESCUE => "rescue",
+        RELOCATE => "rescue",
         DIGEST_MARK => "digest_mark",
         FEATURE_LEVEL => "feature_level",
         TIME => "time",
         _ => "unknown",
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `POINTER`")]
+pub const PLACE: u8 = POINTER;
+#[doc(hidden)]
+#[deprecated(note = "use `RELOCATE`")]
+pub const RESCUE: u8 = RELOCATE;
 
 #[cfg(test)]
 mod tests {
@@ -100,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_kinds_never_change() {
+    fn kind_numbers_are_stable() {
         let kinds = [
             (1, "message"),
             (2, "place"),
@@ -124,6 +131,6 @@ mod tests {
             assert_eq!(kind_name(number), name);
         }
         let known: Vec<_> = (0..=u8::MAX).map(kind_name).filter(|name| *name != "unknown").collect();
-        assert_eq!(known.iter().collect::<BTreeSet<_>>().len(), known.len(), "a name stands for one kind");
+        assert_eq!(known.iter().collect::<BTreeSet<_>>().len(), known.len(), "names must be unique");
     }
 }

@@ -1,60 +1,60 @@
 //! Encoding and decoding errors.
 
-/// Bytes do not have the layout that was expected of them, or a value does not fit into it.
+/// Malformed input, or a value that does not fit the format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// The bytes end before the field does.
-    #[error("{what}: {need} bytes needed, {have} there")]
+    /// The input ends in the middle of a field.
+    #[error("truncated {what}: need {need} bytes, have {have}")]
     Truncated {
-        /// The field.
+        /// The field or structure.
         what: &'static str,
-        /// Its length.
+        /// Bytes needed.
         need: usize,
         /// Bytes remaining.
         have: usize,
     },
     /// Trailing bytes follow the last field.
-    #[error("{what}: {count} bytes left over")]
+    #[error("{count} trailing bytes after {what}")]
     LeftOver {
         /// The structure.
         what: &'static str,
         /// Number of trailing bytes.
         count: usize,
     },
-    /// A field has a value that it cannot have.
-    #[error("{what}: {found} found, {expected} expected")]
+    /// A field has an invalid value.
+    #[error("invalid {what}: found {found}, expected {expected}")]
     Value {
         /// The field.
         what: &'static str,
-        /// The value there.
+        /// The value found.
         found: u64,
         /// The allowed values.
         expected: &'static str,
     },
-    /// A text is not UTF-8.
-    #[error("{what}: not UTF-8")]
+    /// A string is not valid UTF-8.
+    #[error("invalid UTF-8 in {what}")]
     Text {
         /// The field.
         what: &'static str,
     },
-    /// A part is longer than its length field or its limit allows.
+    /// A field exceeds its maximum length.
     #[error("{what}: {value} bytes, at most {limit} allowed")]
     TooLong {
-        /// The part.
+        /// The field.
         what: &'static str,
         /// Its length.
         value: usize,
         /// The limit.
         limit: usize,
     },
-    /// A property key or value holds one of the two separators.
+    /// A property key or value contains a separator.
     #[error("property `{key}` contains a separator character")]
     Separator {
         /// Key of the property.
         key: String,
     },
     /// Checksum mismatch.
-    #[error("{what}: checksum {found:08x}, {expected:08x} expected")]
+    #[error("checksum mismatch in {what}: found {found:08x}, expected {expected:08x}")]
     Checksum {
         /// The checksummed structure.
         what: &'static str,

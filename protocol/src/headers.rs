@@ -12,9 +12,9 @@ pub const LANGUAGE: &str = "x-mq-language";
 pub const CLIENT_VERSION: &str = "x-mq-client-version";
 /// Protocol of a client.
 pub const PROTOCOL: &str = "x-mq-protocol";
-/// Namespace of a client; the one in each resource counts.
+/// Namespace of a client. The namespace in each resource takes precedence.
 pub const NAMESPACE: &str = "x-mq-namespace";
-/// Time text that a signature covers.
+/// Timestamp covered by the signature.
 pub const DATE_TIME: &str = "x-mq-date-time";
 /// Request id.
 pub const REQUEST_ID: &str = "x-mq-request-id";
@@ -29,7 +29,7 @@ pub const FORWARDED: &str = "x-mq-forwarded";
 pub const NO_FORWARD: &str = "x-mq-no-forward";
 /// Leader of the broker group: [`LeaderHint`].
 pub const LEADER: &str = "x-mq-leader";
-/// Sequence numbers of an idempotent send: [`ProducerNumbers`].
+/// Sequence numbers of an idempotent send: [`ProducerSequence`].
 pub const PRODUCER: &str = "x-mq-producer";
 /// Target broker group of a send. Set by native producers, whose sequences are per broker group, and by
 /// forwarding nodes.
@@ -39,7 +39,7 @@ pub const BROKER_GROUP: &str = "x-mq-broker-group";
 pub const CALL_KEY: &str = "x-mq-call-key";
 /// Why a send is *unknown*: [`REASON_BELOW_FLOOR`], [`REASON_OLDER_EPOCH`].
 pub const REASON: &str = "x-mq-reason";
-/// The sequence lies below the floor: its result is no longer kept.
+/// The sequence is below the floor, so its result is no longer retained.
 pub const REASON_BELOW_FLOOR: &str = "below-floor";
 /// A higher epoch of the same producer exists.
 pub const REASON_OLDER_EPOCH: &str = "older-epoch";
@@ -47,7 +47,7 @@ pub const REASON_OLDER_EPOCH: &str = "older-epoch";
 /// The gRPC request timeout: [`parse_timeout`].
 pub const TIMEOUT: &str = "grpc-timeout";
 
-/// Reads [`TIMEOUT`]: `1S`, `100m`, up to eight digits and a unit.
+/// Parses a [`TIMEOUT`] value: up to eight digits and a unit, such as `1S` or `100m`.
 #[must_use]
 pub fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -68,11 +68,11 @@ pub fn parse_timeout(text: &str) -> Option<Duration> {
 
 /// A malformed RaftMQ header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{header}: `{value}` is not {expected}")]
+#[error("invalid {header} header `{value}`: expected {expected}")]
 pub struct HeaderError {
     /// Its key.
     pub header: &'static str,
-    /// Its value, shortened.
+    /// Its value, truncated.
     pub value: String,
     /// The expected format.
     pub expected: &'static str,
@@ -86,7 +86,7 @@ impl HeaderError {
 
 /// Value of [`PRODUCER`]: the sequence of a send's first message. Later messages count up from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProducerNumbers {
+pub struct ProducerSequence {
     /// Random, not 0.
     pub producer_id: u64,
     /// A higher epoch fences lower ones.
@@ -97,29 +97,33 @@ pub struct ProducerNumbers {
     pub first_sequence: u64,
 }
 
-impl fmt::Display for ProducerNumbers {
+#[doc(hidden)]
+#[deprecated(note = "use `ProducerSequence`")]
+pub type ProducerNumbers = ProducerSequence;
+
+impl fmt::Display for ProducerSequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{},{},{},{}", self.producer_id, self.epoch, self.floor, self.first_sequence)
     }
 }
 
-impl FromStr for ProducerNumbers {
+impl FromStr for ProducerSequence {
     type Err = HeaderError;
 
     /// Accepts a sequence below the floor: rejecting it is up to the server.
     fn from_str(value: &str) -> Result<Self, HeaderError> {
-        let error = || HeaderError::new(PRODUCER, value, "id,epoch,floor,first-sequence with id not 0");
+        let error = || HeaderError::new(PRODUCER, value, "id,epoch,floor,first-sequence with a non-zero id");
         let parts: Vec<&str> = value.split(',').map(str::trim).collect();
         let [producer_id, epoch, floor, first_sequence] = parts[..] else {
             return Err(error());
         };
-        let numbers = Self {
+        let sequence = Self {
             producer_id: producer_id.parse().map_err(|_| error())?,
             epoch: epoch.parse().map_err(|_| error())?,
             floor: floor.parse().map_err(|_| error())?,
             first_sequence: first_sequence.parse().map_err(|_| error())?,
         };
-        if numbers.producer_id == 0 { Err(error()) } else { Ok(numbers) }
+        if sequence.producer_id == 0 { Err(error()) } else { Ok(sequence) }
     }
 }
 
@@ -128,9 +132,9 @@ impl FromStr for ProducerNumbers {
 pub struct LeaderHint {
     /// Node id within the group.
     pub id: u64,
-    /// Term it leads.
+    /// The leader's term.
     pub term: u64,
-    /// Where clients reach it, host:port.
+    /// Client-facing address, `host:port`.
     pub address: String,
 }
 
@@ -168,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_of_grpc_are_read() {
+    fn parses_grpc_timeouts() {
         for (text, time) in
             [("1S", 1_000), ("250m", 250), ("2M", 120_000), ("7000u", 7), ("00000001H", 3_600_000)]
         {
@@ -180,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn malformed_values_are_refused() {
+    fn rejects_malformed_values() {
         for value in ["", "1,2,3", "1,2,3,4,5", "0,1,1,1", "1,-1,1,1", "x,1,1,1", "1,4294967296,1,1"] {
-            assert!(value.parse::<ProducerNumbers>().is_err(), "{value}");
+            assert!(value.parse::<ProducerSequence>().is_err(), "{value}");
         }
         for value in ["", "1,2", "1,2,host", "1,2,:1", "1,2,host:x", "1,2,host:70000", "a,2,host:1"] {
             assert!(value.parse::<LeaderHint>().is_err(), "{value}");
@@ -190,9 +194,9 @@ mod tests {
     }
 
     #[test]
-    fn values_have_the_documented_form() {
-        let numbers = ProducerNumbers { producer_id: 9, epoch: 1, floor: 5, first_sequence: 7 };
-        assert_eq!(numbers.to_string(), "9,1,5,7");
+    fn formats_values_as_documented() {
+        let sequence = ProducerSequence { producer_id: 9, epoch: 1, floor: 5, first_sequence: 7 };
+        assert_eq!(sequence.to_string(), "9,1,5,7");
         let hint = LeaderHint { id: 2, term: 11, address: "[::1]:8081".to_owned() };
         assert_eq!(hint.to_string(), "2,11,[::1]:8081");
         assert_eq!("2,11,[::1]:8081".parse(), Ok(hint));
@@ -200,14 +204,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_round_trip(producer_id in 1..=u64::MAX, epoch in any::<u32>(), floor in any::<u64>(), first_sequence in any::<u64>()) {
-            let numbers = ProducerNumbers { producer_id, epoch, floor, first_sequence };
-            prop_assert_eq!(numbers.to_string().parse(), Ok(numbers));
+        fn producer_sequence_round_trips(producer_id in 1..=u64::MAX, epoch in any::<u32>(), floor in any::<u64>(), first_sequence in any::<u64>()) {
+            let sequence = ProducerSequence { producer_id, epoch, floor, first_sequence };
+            prop_assert_eq!(sequence.to_string().parse(), Ok(sequence));
         }
 
         #[test]
-        fn any_text_gets_an_answer(value in any::<String>()) {
-            let _ = value.parse::<ProducerNumbers>();
+        fn parsing_never_panics(value in any::<String>()) {
+            let _ = value.parse::<ProducerSequence>();
             let _ = value.parse::<LeaderHint>();
         }
     }

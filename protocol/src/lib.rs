@@ -6,13 +6,13 @@
 
 pub mod command;
 pub mod convert;
+mod decode;
 mod error;
 pub mod feature_level;
 pub mod headers;
 pub mod message;
 pub mod names;
 pub mod placement;
-mod reader;
 pub mod shape;
 pub mod sql;
 pub mod token;

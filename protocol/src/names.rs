@@ -1,22 +1,22 @@
 //! Validation of names and other message fields.
 //!
-//! Which wire code a broken rule becomes is decided at the server's edge, by [`Field`] and [`Problem`].
+//! Front ends map a [`Field`] and [`Problem`] to a wire code.
 
 use std::fmt;
 
-/// Longest topic name.
+/// Maximum length of a topic name.
 pub const TOPIC_LIMIT: usize = 127;
-/// Longest name of a `%RETRY%` or `%DLQ%` topic.
+/// Maximum length of a `%RETRY%` or `%DLQ%` topic name.
 pub const DERIVED_TOPIC_LIMIT: usize = 255;
-/// Longest group name.
+/// Maximum length of a group name.
 pub const GROUP_LIMIT: usize = 120;
-/// Longest namespace.
+/// Maximum length of a namespace.
 pub const NAMESPACE_LIMIT: usize = 127;
-/// Longest message group, bytes.
+/// Maximum length of a message group in bytes.
 pub const MESSAGE_GROUP_LIMIT: usize = 64;
-/// Longest message id, bytes.
+/// Maximum length of a message id in bytes.
 pub const MESSAGE_ID_LIMIT: usize = 255;
-/// Longest client id, bytes.
+/// Maximum length of a client id in bytes.
 pub const CLIENT_ID_LIMIT: usize = 255;
 
 /// Prefix of the retry topic of a group.
@@ -80,7 +80,7 @@ pub enum Field {
     PropertyValue,
     /// User properties, tag and keys together.
     Properties,
-    /// Trace text.
+    /// Trace context.
     TraceContext,
     /// Client's host.
     BornHost,
@@ -88,7 +88,7 @@ pub enum Field {
     LiteTopic,
     /// Priority of a message.
     Priority,
-    /// Wanted delivery time.
+    /// Requested delivery time.
     DeliveryTime,
     /// Message body.
     Body,
@@ -132,10 +132,10 @@ pub enum Problem {
         /// The limit.
         limit: usize,
     },
-    /// Too many of them.
+    /// Too many entries.
     #[error("{value} entries, at most {limit} allowed")]
     TooMany {
-        /// How many.
+        /// Their number.
         value: usize,
         /// The limit.
         limit: usize,
@@ -148,7 +148,7 @@ pub enum Problem {
         /// Its zero-based character index.
         position: usize,
     },
-    /// The name belongs to the system.
+    /// The name is reserved for the system.
     #[error("the name is reserved")]
     Reserved,
     /// Outside the field's range.
@@ -162,14 +162,14 @@ pub enum Problem {
 pub struct Invalid {
     /// The field.
     pub field: Field,
-    /// The text, shortened and without control characters; empty where the field has none.
+    /// The value, truncated and escaped; empty for fields that are not text.
     pub value: String,
     /// The violated rule.
     pub problem: Problem,
 }
 
 impl Invalid {
-    /// Names the text, at most its first 64 characters.
+    /// Creates an error that quotes at most 64 characters of `value`.
     #[must_use]
     pub fn new(field: Field, value: &str, problem: Problem) -> Self {
         let mut shown: String = value.chars().take(64).flat_map(char::escape_debug).collect();
@@ -180,7 +180,7 @@ impl Invalid {
     }
 }
 
-/// Checks the name of a topic that clients may use: ordinary ones up to 127, `%RETRY%` and `%DLQ%` ones up to 255.
+/// Checks a client-visible topic name: at most 127 bytes, or 255 for `%RETRY%` and `%DLQ%` topics.
 pub fn topic(name: &str) -> Result<(), Invalid> {
     let derived = name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);
     let limit = if derived { DERIVED_TOPIC_LIMIT } else { TOPIC_LIMIT };
@@ -199,18 +199,13 @@ pub fn group(name: &str) -> Result<(), Invalid> {
     if system { Err(Invalid::new(Field::Group, name, Problem::Reserved)) } else { Ok(()) }
 }
 
-/// Checks a namespace; empty means none. It holds no `%`, which is what separates it from a name in a key.
+/// Checks a namespace; empty means none. `%` is forbidden because it separates namespace and name in keys.
 pub fn namespace(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Ok(());
     }
     resource_name(Field::Namespace, name, NAMESPACE_LIMIT)?;
-    match name.chars().position(|found| found == '%') {
-        Some(position) => {
-            Err(Invalid::new(Field::Namespace, name, Problem::Character { found: '%', position }))
-        }
-        None => Ok(()),
-    }
+    forbid_chars(Field::Namespace, name, |c| c == '%')
 }
 
 /// Checks the client id of a request.
@@ -218,7 +213,7 @@ pub fn client_id(id: &str) -> Result<(), Invalid> {
     text(Field::ClientId, id, CLIENT_ID_LIMIT)
 }
 
-/// Checks the message id that a client gave.
+/// Checks a client-assigned message id.
 pub fn message_id(id: &str) -> Result<(), Invalid> {
     text(Field::MessageId, id, MESSAGE_ID_LIMIT)
 }
@@ -226,10 +221,7 @@ pub fn message_id(id: &str) -> Result<(), Invalid> {
 /// Checks a tag; empty means none.
 pub fn tag(tag: &str) -> Result<(), Invalid> {
     optional_text(Field::Tag, tag, usize::MAX)?;
-    match tag.chars().position(|found| found == '|') {
-        Some(position) => Err(Invalid::new(Field::Tag, tag, Problem::Character { found: '|', position })),
-        None => Ok(()),
-    }
+    forbid_chars(Field::Tag, tag, |c| c == '|')
 }
 
 /// Checks an index key.
@@ -242,7 +234,7 @@ pub fn message_group(group: &str) -> Result<(), Invalid> {
     optional_text(Field::MessageGroup, group, MESSAGE_GROUP_LIMIT)
 }
 
-/// Checks a user property: its key is not the system's, neither part holds a control character.
+/// Checks that a user property has no reserved key and no control characters.
 pub fn property(key: &str, value: &str) -> Result<(), Invalid> {
     text(Field::PropertyKey, key, usize::MAX)?;
     if crate::message::properties::is_reserved(key) {
@@ -251,8 +243,7 @@ pub fn property(key: &str, value: &str) -> Result<(), Invalid> {
     no_control_character(Field::PropertyValue, value)
 }
 
-/// Text of a topic or group with its namespace before it: what records and listings show. It is no identity:
-/// a name may hold the separator too.
+/// Returns `namespace%name`, as shown in records and listings. Not unique: a name may also contain `%`.
 #[must_use]
 pub fn resource_key(namespace: &str, name: &str) -> String {
     if namespace.is_empty() { name.to_owned() } else { format!("{namespace}%{name}") }
@@ -265,14 +256,10 @@ fn resource_name(field: Field, name: &str, limit: usize) -> Result<(), Invalid> 
     if name.len() > limit {
         return Err(Invalid::new(field, name, Problem::TooLong { value: name.len(), limit }));
     }
-    let allowed = |found: char| found.is_ascii_alphanumeric() || matches!(found, '%' | '|' | '_' | '-');
-    match name.chars().enumerate().find(|(_, found)| !allowed(*found)) {
-        Some((position, found)) => Err(Invalid::new(field, name, Problem::Character { found, position })),
-        None => Ok(()),
-    }
+    forbid_chars(field, name, |c| !(c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-')))
 }
 
-/// Not blank, not too long, no control characters.
+/// Checks that a value is not blank, fits the limit and has no control characters.
 fn text(field: Field, value: &str, limit: usize) -> Result<(), Invalid> {
     if value.trim().is_empty() {
         return Err(Invalid::new(field, value, Problem::Blank));
@@ -283,18 +270,21 @@ fn text(field: Field, value: &str, limit: usize) -> Result<(), Invalid> {
     no_control_character(field, value)
 }
 
-/// Empty counts as absent; else as [`text`].
+/// Like [`text`], but accepts an empty value as absent.
 pub(crate) fn optional_text(field: Field, value: &str, limit: usize) -> Result<(), Invalid> {
     if value.is_empty() { Ok(()) } else { text(field, value, limit) }
 }
 
 pub(crate) fn no_control_character(field: Field, value: &str) -> Result<(), Invalid> {
-    match value.chars().enumerate().find(|(_, found)| found.is_control()) {
+    forbid_chars(field, value, char::is_control)
+}
+
+fn forbid_chars(field: Field, value: &str, forbidden: impl Fn(char) -> bool) -> Result<(), Invalid> {
+    match value.chars().enumerate().find(|(_, found)| forbidden(*found)) {
         Some((position, found)) => Err(Invalid::new(field, value, Problem::Character { found, position })),
         None => Ok(()),
     }
 }
 
 #[cfg(test)]
-#[path = "names_tests.rs"]
 mod tests;

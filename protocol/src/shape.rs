@@ -1,7 +1,7 @@
 //! The nesting of request messages, generated from the `.proto` files, for walking an encoded request without
 //! decoding it.
 
-/// A message of a `.proto` file.
+/// A protobuf message type.
 #[derive(Debug)]
 pub struct Shape {
     messages: &'static [(u64, &'static Shape)],
@@ -29,13 +29,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_send_holds_messages_that_hold_properties() {
-        let send = of_request("/apache.rocketmq.v2.MessagingService/SendMessage").expect("a call");
+    fn send_request_shape_lists_nested_messages() {
+        let send = of_request("/apache.rocketmq.v2.MessagingService/SendMessage").expect("known RPC");
         let message = send.message(1).expect("Message");
         assert!(send.message(2).is_none());
         assert!(message.message(2).is_some(), "an entry of the user properties");
-        assert!(message.message(3).is_some_and(|system| system.message(2).is_none()), "keys are texts");
-        assert!(message.message(4).is_none(), "a body is no message");
+        assert!(message.message(3).is_some_and(|system| system.message(2).is_none()), "keys are strings");
+        assert!(message.message(4).is_none(), "the body is bytes");
         assert!(of_request("/raftmq.cluster.v1.BrokerAdmin/GetStatus").is_some());
         assert!(of_request("/apache.rocketmq.v2.MessagingService/Nothing").is_none());
     }

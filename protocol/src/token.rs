@@ -5,7 +5,7 @@
 //!   version 1 (= 1) | kind 1 | broker group length 1, broker group | fields of the kind | crc32c of all before it 4
 //!
 //! kind 1, receipt handle   group id 4 | group incarnation 4 | topic id 4 | incarnation 4 | queue 4
-//!                          position 8 | deliver index 8
+//!                          queue offset 8 | deliver index 8
 //! kind 2, transaction id   log index 8 | item number 4
 //! kind 3, recall handle    log index 8 | item number 4
 //! ```
@@ -14,9 +14,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Buf;
 
 use crate::FormatError;
-use crate::reader::Reader;
+use crate::decode::{expect_end, take_str, truncated};
 
 const VERSION: u8 = 1;
 const KIND_RECEIPT: u8 = 1;
@@ -28,24 +29,24 @@ const TEXT_LIMIT: usize = 512;
 /// An invalid token. The details are for the log, not for the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Longer than any of ours, or not base64url.
-    #[error("not a token of this system")]
+    /// Too long, too short or not base64url.
+    #[error("malformed token")]
     Foreign,
     /// Corrupt, or a token of another kind.
-    #[error("damaged or misplaced token: {0}")]
+    #[error("corrupt token or wrong token kind: {0}")]
     Format(#[from] FormatError),
 }
 
-/// One delivery of one message, as its consumer names it in an ack.
+/// Identifies one delivery of a message, for acks and invisible-duration changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ReceiptHandle {
     /// Broker group that holds the queue.
     pub broker_group: String,
-    /// Number of the subscription group.
+    /// Id of the subscription group.
     pub group_id: u32,
     /// Incarnation of the subscription group.
     pub group_incarnation: u32,
-    /// Number of the topic.
+    /// Id of the topic.
     pub topic_id: u32,
     /// Incarnation of the topic.
     pub incarnation: u32,
@@ -61,7 +62,7 @@ impl ReceiptHandle {
     /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
-        let mut bytes = begin(KIND_RECEIPT, &self.broker_group);
+        let mut bytes = encode_header(KIND_RECEIPT, &self.broker_group);
         for number in [self.group_id, self.group_incarnation, self.topic_id, self.incarnation, self.queue] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
@@ -73,18 +74,19 @@ impl ReceiptHandle {
     /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         let bytes = open(text)?;
-        let (broker_group, mut reader) = fields(&bytes, KIND_RECEIPT)?;
+        let (broker_group, mut buf) = decode_header(&bytes, KIND_RECEIPT)?;
+        let eof = truncated("receipt handle");
         let handle = Self {
             broker_group,
-            group_id: reader.u32_le("group id")?,
-            group_incarnation: reader.u32_le("group incarnation")?,
-            topic_id: reader.u32_le("topic id")?,
-            incarnation: reader.u32_le("incarnation")?,
-            queue: reader.u32_le("queue")?,
-            position: reader.u64_le("position")?,
-            deliver_index: reader.u64_le("deliver index")?,
+            group_id: buf.try_get_u32_le().map_err(eof)?,
+            group_incarnation: buf.try_get_u32_le().map_err(eof)?,
+            topic_id: buf.try_get_u32_le().map_err(eof)?,
+            incarnation: buf.try_get_u32_le().map_err(eof)?,
+            queue: buf.try_get_u32_le().map_err(eof)?,
+            position: buf.try_get_u64_le().map_err(eof)?,
+            deliver_index: buf.try_get_u64_le().map_err(eof)?,
         };
-        reader.end("receipt handle")?;
+        expect_end(buf, "receipt handle")?;
         Ok(handle)
     }
 }
@@ -104,12 +106,12 @@ impl TransactionId {
     /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
-        encode_place(KIND_TRANSACTION, &self.broker_group, self.index, self.item)
+        encode_item_ref(KIND_TRANSACTION, &self.broker_group, self.index, self.item)
     }
 
     /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
-        let (broker_group, index, item) = decode_place(text, KIND_TRANSACTION)?;
+        let (broker_group, index, item) = decode_item_ref(text, KIND_TRANSACTION)?;
         Ok(Self { broker_group, index, item })
     }
 }
@@ -129,38 +131,38 @@ impl RecallHandle {
     /// Encodes the token.
     #[must_use]
     pub fn encode(&self) -> String {
-        encode_place(KIND_RECALL, &self.broker_group, self.index, self.item)
+        encode_item_ref(KIND_RECALL, &self.broker_group, self.index, self.item)
     }
 
     /// Decodes a token from a client.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
-        let (broker_group, index, item) = decode_place(text, KIND_RECALL)?;
+        let (broker_group, index, item) = decode_item_ref(text, KIND_RECALL)?;
         Ok(Self { broker_group, index, item })
     }
 }
 
-fn encode_place(kind: u8, broker_group: &str, index: u64, item: u32) -> String {
-    let mut bytes = begin(kind, broker_group);
+fn encode_item_ref(kind: u8, broker_group: &str, index: u64, item: u32) -> String {
+    let mut bytes = encode_header(kind, broker_group);
     bytes.extend_from_slice(&index.to_le_bytes());
     bytes.extend_from_slice(&item.to_le_bytes());
     seal(bytes)
 }
 
-fn decode_place(text: &str, kind: u8) -> Result<(String, u64, u32), TokenError> {
+fn decode_item_ref(text: &str, kind: u8) -> Result<(String, u64, u32), TokenError> {
     let bytes = open(text)?;
-    let (broker_group, mut reader) = fields(&bytes, kind)?;
-    let index = reader.u64_le("log index")?;
-    let item = reader.u32_le("item number")?;
-    reader.end("token")?;
+    let (broker_group, mut buf) = decode_header(&bytes, kind)?;
+    let index = buf.try_get_u64_le().map_err(truncated("token"))?;
+    let item = buf.try_get_u32_le().map_err(truncated("token"))?;
+    expect_end(buf, "token")?;
     Ok((broker_group, index, item))
 }
 
-/// Names of broker groups are at most [`crate::names::GROUP_LIMIT`] bytes, which fits the length byte; a longer
-/// one, which no configuration lets through, is cut at a character.
-fn begin(kind: u8, broker_group: &str) -> Vec<u8> {
-    let cut = broker_group.floor_char_boundary(usize::from(u8::MAX));
-    let mut bytes = vec![VERSION, kind, cut as u8];
-    bytes.extend_from_slice(&broker_group.as_bytes()[..cut]);
+/// Starts a token. Broker group names have at most [`crate::names::GROUP_LIMIT`] bytes, which fits the length
+/// byte; a longer one, which configuration rejects, is truncated at a character boundary.
+fn encode_header(kind: u8, broker_group: &str) -> Vec<u8> {
+    let len = broker_group.floor_char_boundary(usize::from(u8::MAX));
+    let mut bytes = vec![VERSION, kind, len as u8];
+    bytes.extend_from_slice(&broker_group.as_bytes()[..len]);
     bytes
 }
 
@@ -175,11 +177,8 @@ fn open(text: &str) -> Result<Vec<u8>, TokenError> {
         return Err(TokenError::Foreign);
     }
     let mut bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Foreign)?;
-    let Some(at) = bytes.len().checked_sub(4) else {
-        return Err(TokenError::Foreign);
-    };
-    let found = Reader::new(&bytes[at..]).u32_le("checksum")?;
-    bytes.truncate(at);
+    let found = u32::from_le_bytes(*bytes.last_chunk().ok_or(TokenError::Foreign)?);
+    bytes.truncate(bytes.len() - 4);
     let expected = crc32c::crc32c(&bytes);
     if found == expected {
         Ok(bytes)
@@ -188,19 +187,20 @@ fn open(text: &str) -> Result<Vec<u8>, TokenError> {
     }
 }
 
-fn fields(bytes: &[u8], kind: u8) -> Result<(String, Reader<'_>), TokenError> {
-    let mut reader = Reader::new(bytes);
+/// Checks the version and kind, and returns the broker group and the remaining bytes.
+fn decode_header(mut buf: &[u8], kind: u8) -> Result<(String, &[u8]), TokenError> {
+    let eof = truncated("token");
     for (what, expected, wanted) in
-        [("version of a token", "1", VERSION), ("kind of a token", "the kind that this call takes", kind)]
+        [("token version", "1", VERSION), ("token kind", "the request's kind", kind)]
     {
-        let found = reader.u8(what)?;
+        let found = buf.try_get_u8().map_err(eof)?;
         if found != wanted {
             return Err(FormatError::Value { what, found: u64::from(found), expected }.into());
         }
     }
-    let len = usize::from(reader.u8("length of the broker group")?);
-    let broker_group = reader.text(len, "broker group")?.to_owned();
-    Ok((broker_group, reader))
+    let len = buf.try_get_u8().map_err(eof)?.into();
+    let broker_group = take_str(&mut buf, len, "broker group")?.to_owned();
+    Ok((broker_group, buf))
 }
 
 #[cfg(test)]
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn text_never_changes() {
+    fn encoding_is_stable() {
         let golden = "AQEIYnJva2VyLWEBAAAAAgAAAAMAAAAEAAAABQAAAAYAAAAAAAAABwAAAAAAAAA7ao_o";
         assert_eq!(handle().encode(), golden);
         assert_eq!(ReceiptHandle::decode(golden), Ok(handle()));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_texts_are_refused() {
+    fn rejects_foreign_strings() {
         let longest = "A".repeat(TEXT_LIMIT + 1);
         for text in ["", "abc", "not base64!", "AAAA", "0 1 2 3 4 5 6 7 8", &longest] {
             assert_eq!(ReceiptHandle::decode(text), Err(TokenError::Foreign), "{text}");
@@ -267,7 +267,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_character_is_noticed(at in any::<prop::sample::Index>(), with in "[A-Za-z0-9_-]") {
+        fn detects_a_changed_character(at in any::<prop::sample::Index>(), with in "[A-Za-z0-9_-]") {
             let good = handle().encode();
             let at = at.index(good.len());
             let mut changed = good.clone();
@@ -278,9 +278,9 @@ mod tests {
         }
 
         #[test]
-        fn any_text_gets_an_answer(text in any::<String>(), bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_never_panics(text in any::<String>(), bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = ReceiptHandle::decode(&text);
-            // A right checksum over anything.
+            // Arbitrary bytes with a valid checksum.
             let sealed = seal(bytes);
             let _ = ReceiptHandle::decode(&sealed);
             let _ = TransactionId::decode(&sealed);

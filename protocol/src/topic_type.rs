@@ -2,7 +2,7 @@
 
 use crate::v2::MessageType;
 
-/// Takes NORMAL, FIFO, DELAY and TRANSACTION messages. Far from the protocol's own numbers, which may become more.
+/// Accepts NORMAL, FIFO, DELAY and TRANSACTION messages. The value leaves room for new protocol types.
 pub const MIXED: u32 = 1_000;
 
 fn single(topic_type: u32) -> Option<MessageType> {
@@ -10,7 +10,7 @@ fn single(topic_type: u32) -> Option<MessageType> {
     known.filter(|known| *known != MessageType::Unspecified)
 }
 
-/// Whether a topic may be given this type.
+/// Returns whether this is a valid topic type.
 #[must_use]
 pub fn is_known(topic_type: u32) -> bool {
     topic_type == MIXED || single(topic_type).is_some()

@@ -1,16 +1,16 @@
-//! Field and enum numbers are fixed by the clients in the field. A number that slips is invisible to our own client,
-//! which would slip with it; so the bytes of the most used messages are pinned here.
+//! Pins the field and enum numbers of the most used messages. Existing RocketMQ clients depend on them, and
+//! tests with our own client would miss a change because it shares the `.proto` files.
 
 use mq_protocol::v2;
 use prost::Message;
 
-/// Numbers of the fields in an encoded message, in order, each once.
+/// Returns the field numbers of an encoded message in order, listing repeated fields once.
 fn field_numbers(mut bytes: &[u8]) -> Vec<u32> {
     let mut numbers = Vec::new();
     while !bytes.is_empty() {
-        let (number, wire_type) = prost::encoding::decode_key(&mut bytes).expect("own bytes");
+        let (number, wire_type) = prost::encoding::decode_key(&mut bytes).expect("valid encoding");
         let context = prost::encoding::DecodeContext::default();
-        prost::encoding::skip_field(wire_type, number, &mut bytes, context).expect("own bytes");
+        prost::encoding::skip_field(wire_type, number, &mut bytes, context).expect("valid encoding");
         if numbers.last() != Some(&number) {
             numbers.push(number);
         }
@@ -52,7 +52,7 @@ fn system_properties() -> v2::SystemProperties {
 }
 
 #[test]
-fn message_has_the_numbers_of_the_protocol() {
+fn message_field_numbers_match_rocketmq() {
     assert_eq!(field_numbers(&system_properties().encode_to_vec()), (1..=22).collect::<Vec<_>>());
     let message = v2::Message {
         topic: resource(),
@@ -65,7 +65,7 @@ fn message_has_the_numbers_of_the_protocol() {
 }
 
 #[test]
-fn receive_has_the_numbers_of_the_protocol() {
+fn receive_field_numbers_match_rocketmq() {
     let request = v2::ReceiveMessageRequest {
         group: resource(),
         message_queue: Some(v2::MessageQueue {
@@ -105,7 +105,7 @@ fn receive_has_the_numbers_of_the_protocol() {
 }
 
 #[test]
-fn codes_have_the_numbers_of_the_protocol() {
+fn enum_values_match_rocketmq() {
     let codes = [
         (v2::Code::Ok, 20_000),
         (v2::Code::MultipleResults, 30_000),

@@ -1,5 +1,5 @@
-//! Conditions of SQL-92 as a client may send them: the first line is the condition, each further one `name=value` of a message.
-//! Whatever comes, it is refused or has an outcome that depends on nothing but its input, in bounded time.
+//! Fuzzes SQL-92 filters. The first input line is the expression, each further line a `name=value` property.
+//! Every input must be rejected or evaluate deterministically, in bounded time.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,9 +13,9 @@ fuzz_target!(|input: &str| {
         Ok(expression) => {
             assert!(condition.len() <= MAX_BYTES && expression.text() == condition);
             let outcome = expression.evaluate(&property);
-            assert_eq!(outcome, expression.evaluate(&property), "the same twice");
+            assert_eq!(outcome, expression.evaluate(&property), "evaluation must be deterministic");
             assert_eq!(expression.matches(&property), outcome == Some(true));
-            negated(condition, outcome, &property);
+            check_negation(condition, outcome, &property);
         }
         Err(SqlError::Limit { value, limit, .. }) => assert!(value > limit),
         Err(SqlError::Empty) => assert!(condition.len() <= MAX_BYTES),
@@ -23,15 +23,15 @@ fuzz_target!(|input: &str| {
     }
 });
 
-/// NOT turns an outcome round and leaves what is unknown.
-fn negated<'p>(condition: &str, outcome: Option<bool>, property: &dyn Fn(&str) -> Option<&'p str>) {
-    // A comment to the end of the line would take the parenthesis along.
+/// Checks that NOT inverts a known result and preserves an unknown one.
+fn check_negation<'p>(condition: &str, outcome: Option<bool>, property: &dyn Fn(&str) -> Option<&'p str>) {
+    // A line comment would swallow the closing parenthesis.
     if condition.contains("--") {
         return;
     }
     match Expression::parse(&format!("NOT ({condition})")) {
         Ok(expression) => assert_eq!(expression.evaluate(property), outcome.map(|outcome| !outcome)),
         Err(SqlError::Limit { .. }) => {}
-        Err(error) => panic!("NOT (...) of a condition that was taken: {error}"),
+        Err(error) => panic!("failed to parse the negation of a valid expression: {error}"),
     }
 }

@@ -5,14 +5,14 @@ use crate::message::BODY_LIMIT;
 use crate::names::{self, Field, Invalid, Problem};
 use crate::v2;
 
-/// Sizes that a broker allows; settings of it.
+/// A broker's configured message size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessageLimits {
-    /// Longest body, bytes.
+    /// Maximum body size in bytes.
     pub body_bytes: usize,
-    /// User properties, tag and keys together, bytes.
+    /// Maximum combined size of user properties, tag and keys in bytes.
     pub properties_bytes: usize,
-    /// Number of user properties.
+    /// Maximum number of user properties.
     pub properties: usize,
 }
 
@@ -22,16 +22,16 @@ impl Default for MessageLimits {
     }
 }
 
-/// Checks everything of a message that needs no knowledge of its topic, in the order in which RocketMQ does.
-/// Delivery time against now, and the type against the topic's, are the caller's.
+/// Runs the topic-independent checks, in the same order as RocketMQ. The caller checks the delivery time
+/// against the clock and the message type against the topic.
 pub fn check_message(message: &v2::Message, limits: &MessageLimits) -> Result<(), Invalid> {
     let topic = message.topic.as_ref();
     names::namespace(topic.map_or("", |topic| &topic.resource_namespace))?;
     names::topic(topic.map_or("", |topic| &topic.name))?;
     check_body(message.body.len(), limits.body_bytes)?;
     check_sizes(message, limits)?;
-    let none = v2::SystemProperties::default();
-    let system = message.system_properties.as_ref().unwrap_or(&none);
+    let default = v2::SystemProperties::default();
+    let system = message.system_properties.as_ref().unwrap_or(&default);
     names::message_id(&system.message_id)?;
     names::tag(system.tag())?;
     system.keys.iter().try_for_each(|key| names::key(key))?;

@@ -1,4 +1,4 @@
-//! A record becomes a message for a consumer.
+//! Converts a stored record to a v2 message.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,23 +16,23 @@ use crate::{FormatError, v2};
 pub struct Delivery {
     /// Topic as the consumer names it.
     pub topic: v2::Resource,
-    /// Queue that it was read from.
+    /// Queue that the message was read from.
     pub queue_id: u32,
     /// Queue offset.
     pub queue_offset: u64,
     /// Store time of the frame, ms.
     pub store_time_ms: u64,
-    /// Name of this delivery.
+    /// Receipt handle of this delivery.
     pub receipt_handle: String,
-    /// Granted invisible time.
+    /// Granted invisible duration.
     pub invisible: Duration,
     /// 1 on the first delivery.
     pub attempt: u32,
-    /// Properties that a pointer lays over the record's, encoded; empty for none.
+    /// Encoded properties from a pointer that override the record's; may be empty.
     pub overlay: Bytes,
 }
 
-/// Makes the message. Its body shares the record's bytes; MD5 is computed over it.
+/// Builds the message for a consumer, with an MD5 body digest. The body shares the record's bytes.
 pub fn deliver(record: &Bytes, delivery: Delivery) -> Result<v2::Message, FormatError> {
     let parsed = Record::parse(record)?;
     let mut properties = Properties::parse(parsed.properties)?;
@@ -91,7 +91,7 @@ fn system_properties(
     }
 }
 
-/// Same order as [`super::content_type`].
+/// Infers the type with the same precedence as [`super::content_type`].
 fn message_type(properties: &Properties<'_>) -> v2::MessageType {
     let has = |key| properties.get(key).is_some();
     if properties.get(name::TRAN_MSG) == Some("true") {

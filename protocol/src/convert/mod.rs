@@ -1,4 +1,4 @@
-//! Between a message of the protocol and a record of the log.
+//! Conversion between v2 messages and stored records.
 //!
 //! | message | record |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | delivery timestamp, recovery duration | TIMER_DELIVER_MS, CHECK_IMMUNITY_TIME_IN_SECONDS |
 //! | priority, lite topic | `__PRIORITY`, `__LITE_TOPIC` |
 //! | message type | not stored: follows from the properties, and TRAN_MSG for transactions |
-//! | encoding GZIP | system flag bit 0; the body stays as it came |
+//! | encoding GZIP | system flag bit 0; the body is stored unchanged |
 //! | born timestamp | born timestamp, ms |
 //!
 //! Every field that the client set round-trips, except that timestamps have millisecond and durations second

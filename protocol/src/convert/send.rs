@@ -1,4 +1,4 @@
-//! A message of the protocol becomes a record.
+//! Converts a v2 message to a stored record.
 
 use std::net::SocketAddr;
 
@@ -13,11 +13,11 @@ use crate::{FormatError, v2};
 /// Server-side context of a send.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
-    /// Queue that the message goes to.
+    /// Target queue.
     pub queue_id: u32,
-    /// Wall clock, ms: born timestamp of a message that names none.
+    /// Wall-clock time in ms; the default born timestamp.
     pub received_ms: u64,
-    /// Other end of the connection.
+    /// Client address.
     pub peer: SocketAddr,
     /// This node.
     pub store_host: SocketAddr,
@@ -32,12 +32,12 @@ pub struct EncodedMessage {
     pub trailer: Vec<u8>,
     /// Flags of the item.
     pub flags: u8,
-    /// Tag hash of the unit.
+    /// Tag hash for the ConsumeQueue unit.
     pub tag_hash: i64,
 }
 
 impl EncodedMessage {
-    /// Both parts, as they lie in the item.
+    /// Returns the record and the trailer, in storage order.
     #[must_use]
     pub fn parts(&self) -> [&[u8]; 2] {
         [&self.record, &self.trailer]
@@ -81,8 +81,8 @@ pub fn encode_message(
     })
 }
 
-/// Encodes the record of a message that [`super::check_message`] accepts. Of one that it does not accept, a
-/// property with a separator and too long properties are errors; nothing else is looked at.
+/// Encodes the record of a message that [`super::check_message`] accepts. Itself rejects only oversized
+/// fields and properties that contain a separator.
 pub fn encode_record(message: &v2::Message, arrival: &Arrival) -> Result<Vec<u8>, FormatError> {
     let none = v2::SystemProperties::default();
     let system = message.system_properties.as_ref().unwrap_or(&none);
@@ -142,7 +142,7 @@ fn properties(message: &v2::Message, system: &v2::SystemProperties) -> Result<Ve
         let seconds = age.as_secs().saturating_add(u64::from(age.subsec_nanos() > 0));
         out.push(name::CHECK_IMMUNITY_TIME, &seconds.to_string())?;
     }
-    // By rising key, so that equal messages give equal records.
+    // Sort so that equal messages encode to equal records.
     let mut user: Vec<_> = message.user_properties.iter().collect();
     user.sort_unstable();
     for (key, value) in user {

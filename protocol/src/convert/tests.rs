@@ -55,19 +55,19 @@ fn delivery(message: &v2::Message) -> Delivery {
     }
 }
 
-fn there_and_back(message: &v2::Message) -> v2::Message {
+fn round_trip(message: &v2::Message) -> v2::Message {
     let record = Bytes::from(encode_record(message, &arrival()).expect("within the limits"));
-    deliver(&record, delivery(message)).expect("own bytes")
+    deliver(&record, delivery(message)).expect("valid encoding")
 }
 
 fn system(message: &v2::Message) -> &v2::SystemProperties {
-    message.system_properties.as_ref().expect("always there")
+    message.system_properties.as_ref().expect("always set")
 }
 
 #[test]
-fn record_has_rocketmqs_names() {
+fn record_uses_rocketmq_property_keys() {
     let record = encode_record(&message(), &arrival()).expect("within the limits");
-    let record = Record::parse(&record).expect("own bytes");
+    let record = Record::parse(&record).expect("valid encoding");
     assert_eq!(
         std::str::from_utf8(record.properties).expect("UTF-8"),
         "UNIQ_KEY\u{1}01AABBCCDDEEFF00010000000200000003\u{2}TAGS\u{1}TagA\u{2}__BORNHOST\u{1}host.example.net\u{2}\
@@ -80,11 +80,11 @@ fn record_has_rocketmqs_names() {
 
 #[test]
 fn delivery_fills_every_field_that_clients_need() {
-    let read = there_and_back(&message());
+    let read = round_trip(&message());
     assert_eq!(read.body, "hello");
     assert_eq!(read.user_properties, message().user_properties);
     let read = system(&read);
-    let digest = read.body_digest.as_ref().expect("Node needs it");
+    let digest = read.body_digest.as_ref().expect("the Node.js client requires a digest");
     assert_eq!(
         (digest.r#type(), &*digest.checksum),
         (v2::DigestType::Md5, "5D41402ABC4B2A76B9719D911017C592")
@@ -109,13 +109,13 @@ fn delivery_fills_every_field_that_clients_need() {
 fn gzip_marker_and_body_survive() {
     let mut sent = with(|system| system.body_encoding = v2::Encoding::Gzip.into());
     sent.body = Bytes::from_static(&[0x1F, 0x8B, 0, 1, 2, 0xFF]);
-    let read = there_and_back(&sent);
+    let read = round_trip(&sent);
     assert_eq!((system(&read).body_encoding(), &read.body), (v2::Encoding::Gzip, &sent.body));
 }
 
 #[test]
-fn unspecified_encoding_and_unknown_type_come_back_as_something_clients_understand() {
-    let read = there_and_back(&with(|system| {
+fn unknown_encoding_and_type_fall_back_to_defaults() {
+    let read = round_trip(&with(|system| {
         system.body_encoding = 99;
         system.message_type = 99;
     }));
@@ -135,7 +135,7 @@ fn type_follows_the_content() {
             with(|system| system.message_type = v2::MessageType::Transaction.into()),
             v2::MessageType::Transaction,
         ),
-        // What only the declared type says does not count.
+        // The declared type alone is ignored.
         (with(|system| system.message_type = v2::MessageType::Fifo.into()), v2::MessageType::Normal),
         (
             with(|system| {
@@ -147,26 +147,26 @@ fn type_follows_the_content() {
     ];
     for (sent, expected) in cases {
         assert_eq!(content_type(&sent), expected, "{sent:?}");
-        assert_eq!(system(&there_and_back(&sent)).message_type(), expected, "{sent:?}");
+        assert_eq!(system(&round_trip(&sent)).message_type(), expected, "{sent:?}");
     }
 }
 
 #[test]
-fn list_of_keys_comes_back_exactly() {
+fn keys_round_trip() {
     for keys in [&["a"][..], &["a", "b"], &["a b"], &["a b", "c", ""], &["größe 1", " x"], &["", ""], &[]] {
         let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
-        let read = there_and_back(&with(|system| system.keys = keys.clone()));
+        let read = round_trip(&with(|system| system.keys = keys.clone()));
         assert_eq!(system(&read).keys, keys);
     }
 }
 
 #[test]
-fn overlay_of_a_pointer_wins() {
+fn pointer_overlay_overrides_properties() {
     let sent = message();
     let record = Bytes::from(encode_record(&sent, &arrival()).expect("within the limits"));
     let overlay =
         Bytes::from_static(b"DLQ_ORIGIN_TOPIC\x01orders\x02DLQ_ORIGIN_MESSAGE_ID\x01id\x02TAGS\x01TagB\x02");
-    let read = deliver(&record, Delivery { overlay, ..delivery(&sent) }).expect("own bytes");
+    let read = deliver(&record, Delivery { overlay, ..delivery(&sent) }).expect("valid encoding");
     let origin = v2::DeadLetterQueue { topic: "orders".to_owned(), message_id: "id".to_owned() };
     assert_eq!(system(&read).dead_letter_queue, Some(origin));
     assert_eq!(system(&read).tag(), "TagB");
@@ -175,7 +175,7 @@ fn overlay_of_a_pointer_wins() {
 
 #[test]
 fn message_without_born_time_gets_the_time_of_arrival() {
-    let read = there_and_back(&with(|system| {
+    let read = round_trip(&with(|system| {
         system.born_timestamp = None;
         system.born_host = String::new();
     }));
@@ -184,35 +184,35 @@ fn message_without_born_time_gets_the_time_of_arrival() {
 }
 
 #[test]
-fn too_long_properties_are_an_error_with_the_limit() {
+fn rejects_oversized_properties() {
     let sent = with(|system| system.trace_context = Some("t".repeat(40_000)));
     let error = encode_record(&sent, &arrival()).expect_err("over the limit");
     assert!(matches!(error, FormatError::TooLong { limit: PROPERTIES_LIMIT, .. }), "{error}");
 }
 
 #[test]
-fn item_of_a_message_comes_apart_again() {
+fn message_item_round_trips() {
     let trailer =
         Trailer { topic_id: 7, incarnation: 1, origin: Origin::SendKey([5; 16]), release: Release::AtOnce };
     let encoded = encode_message(&message(), &arrival(), &trailer).expect("within the limits");
     assert_eq!(encoded.tag_hash, 2_598_919);
     let body = Bytes::from(encoded.parts().concat());
-    let item = MessageItem::parse(&body, encoded.flags).expect("own bytes");
+    let item = MessageItem::parse(&body, encoded.flags).expect("valid encoding");
     assert_eq!((item.record, item.trailer), (Bytes::from(encoded.record), trailer));
-    assert!(MessageItem::parse(&body, 0).is_err(), "flags and trailer belong together");
+    assert!(MessageItem::parse(&body, 0).is_err(), "the flags must match the trailer");
     assert!(MessageItem::parse(&body.slice(..body.len() - 1), encoded.flags).is_err());
 }
 
 #[test]
-fn check_names_the_field_that_is_wrong() {
+fn check_reports_the_invalid_field() {
     let limits = MessageLimits::default();
     check_message(&message(), &limits).expect("an ordinary message");
     let mut empty = message();
     empty.body = Bytes::new();
     let mut big = message();
     big.body = Bytes::from(vec![0; limits.body_bytes + 1]);
-    let mut nowhere = message();
-    nowhere.topic = None;
+    let mut no_topic = message();
+    no_topic.topic = None;
     let mut reserved = message();
     reserved.user_properties.insert("TAGS".to_owned(), "x".to_owned());
     let mut many = message();
@@ -222,7 +222,7 @@ fn check_names_the_field_that_is_wrong() {
     let cases = [
         (empty, Field::Body, Problem::Blank),
         (big, Field::Body, Problem::TooLong { value: 4_194_305, limit: 4_194_304 }),
-        (nowhere, Field::Topic, Problem::Blank),
+        (no_topic, Field::Topic, Problem::Blank),
         (reserved, Field::PropertyKey, Problem::Reserved),
         (many, Field::Properties, Problem::TooMany { value: 129, limit: 128 }),
         (long, Field::Properties, Problem::TooLong { value: 16 * 1024 + 21, limit: 16 * 1024 }),
@@ -244,7 +244,7 @@ fn check_names_the_field_that_is_wrong() {
         ),
     ];
     for (message, field, problem) in cases {
-        let error = check_message(&message, &limits).expect_err("must be refused");
+        let error = check_message(&message, &limits).expect_err("must be rejected");
         assert_eq!((error.field, error.problem), (field, problem));
     }
     let without_system = v2::Message { system_properties: None, ..message() };
@@ -296,7 +296,7 @@ fn system_strategy() -> impl Strategy<Value = v2::SystemProperties> {
 
 proptest! {
     #[test]
-    fn what_the_client_set_comes_back(
+    fn client_fields_round_trip(
         system in system_strategy(),
         user in prop::collection::hash_map("[a-z][a-z0-9]{0,9}", text(), 0..10),
         body in prop::collection::vec(any::<u8>(), 1..200),
@@ -305,14 +305,14 @@ proptest! {
         sent.user_properties = user;
         sent.body = Bytes::from(body);
         sent.system_properties = Some(system);
-        let read = there_and_back(&sent);
+        let read = round_trip(&sent);
         prop_assert_eq!(&read.user_properties, &sent.user_properties);
         prop_assert_eq!(&read.body, &sent.body);
         prop_assert_eq!(&read.topic, &sent.topic);
 
-        // Everything that the client did not set is the delivery's, and is checked above.
+        // The remaining fields come from the delivery and have their own test.
         let sent = sent.system_properties.expect("set above");
-        let mut read = read.system_properties.expect("always there");
+        let mut read = read.system_properties.expect("always set");
         if sent.born_host.is_empty() {
             read.born_host.clear();
         }
@@ -338,9 +338,9 @@ proptest! {
         let _ = MessageItem::parse(&bytes, flags);
     }
 
-    /// A record with any one byte changed is an error or a message, never a panic.
+    /// Converting a record with one changed byte never panics.
     #[test]
-    fn damaged_record_never_panics(at in any::<prop::sample::Index>(), value in any::<u8>()) {
+    fn corrupt_record_never_panics(at in any::<prop::sample::Index>(), value in any::<u8>()) {
         let mut record = encode_record(&message(), &arrival()).expect("within the limits");
         let at = at.index(record.len());
         record[at] = value;

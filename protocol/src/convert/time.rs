@@ -1,13 +1,13 @@
-//! Times of the protocol and milliseconds.
+//! Conversions of protobuf timestamps and durations.
 
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
-/// 0001-01-01 and 9999-12-31, the ends of what a protobuf timestamp may say, in Unix seconds.
+/// Valid range of a protobuf timestamp (0001-01-01 to 9999-12-31) in Unix seconds.
 const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
 
-/// Unix milliseconds of a timestamp; none if it is not a valid one.
+/// Converts a timestamp to Unix milliseconds; `None` if it is invalid.
 #[must_use]
 pub fn timestamp_ms(timestamp: &Timestamp) -> Option<i64> {
     if !SECONDS.contains(&timestamp.seconds) || !(0..1_000_000_000).contains(&timestamp.nanos) {
@@ -16,14 +16,14 @@ pub fn timestamp_ms(timestamp: &Timestamp) -> Option<i64> {
     Some(timestamp.seconds * 1_000 + i64::from(timestamp.nanos / 1_000_000))
 }
 
-/// Timestamp of Unix milliseconds.
+/// Converts Unix milliseconds to a timestamp.
 #[must_use]
 pub fn timestamp(ms: i64) -> Timestamp {
     let nanos = i32::try_from(ms.rem_euclid(1_000)).unwrap_or(0) * 1_000_000;
     Timestamp { seconds: ms.div_euclid(1_000), nanos }
 }
 
-/// Duration of the protocol; none if it is negative or malformed.
+/// Converts a protobuf duration; `None` if it is negative or malformed.
 #[must_use]
 pub fn duration(value: &prost_types::Duration) -> Option<Duration> {
     let seconds = u64::try_from(value.seconds).ok()?;
@@ -58,7 +58,7 @@ mod tests {
         }
 
         #[test]
-        fn any_number_gets_an_answer(seconds in any::<i64>(), nanos in any::<i32>()) {
+        fn conversions_never_panic(seconds in any::<i64>(), nanos in any::<i32>()) {
             let _ = timestamp(seconds);
             let _ = timestamp_ms(&Timestamp { seconds, nanos });
             let _ = duration(&prost_types::Duration { seconds, nanos });

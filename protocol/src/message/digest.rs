@@ -2,25 +2,16 @@
 
 use md5::{Digest, Md5};
 
-/// MD5 of a body as 32 upper-case hex digits: the one form that all clients understand.
+/// Returns the MD5 of a body as 32 upper-case hex digits, the only digest that all clients support.
 #[must_use]
 pub fn md5_upper_hex(body: &[u8]) -> String {
-    upper_hex(&Md5::digest(body))
+    hex::encode_upper(Md5::digest(body))
 }
 
-/// CRC-32 of a body as the record holds it: the sign bit cleared.
+/// Returns the CRC-32 of a body with the sign bit cleared, as stored in a record.
 #[must_use]
 pub fn body_crc(body: &[u8]) -> u32 {
     crc32fast::hash(body) & 0x7FFF_FFFF
-}
-
-pub(crate) fn upper_hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    bytes
-        .iter()
-        .flat_map(|byte| [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]])
-        .map(char::from)
-        .collect()
 }
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
-//! Message ids as text.
+//! Message id formats.
 
 use std::net::SocketAddr;
 
-use super::digest::upper_hex;
-
-/// Offset message id: where a record lies, as the classic protocol prints it.
+/// Formats a record's location as a remoting-protocol offset message id.
 ///
 /// ```text
 /// store host address 4 or 16 | port 4 | physical offset 8      (big-endian; 32 or 56 hex digits, upper case)
@@ -14,33 +12,28 @@ pub fn offset_message_id(store_host: SocketAddr, physical_offset: u64) -> String
     let mut bytes = Vec::with_capacity(28);
     super::record::put_host(&mut bytes, store_host);
     bytes.extend_from_slice(&physical_offset.to_be_bytes());
-    upper_hex(&bytes)
+    hex::encode_upper(bytes)
 }
 
-/// The physical offset in an [`offset_message_id`], whichever replica's address it names.
+/// Extracts the physical offset from an [`offset_message_id`], ignoring its address.
 #[must_use]
 pub fn offset_of_message_id(id: &str) -> Option<u64> {
     let hex = matches!(id.len(), 32 | 56) && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     u64::from_str_radix(id.get(id.len().checked_sub(16)?..)?, 16).ok().filter(|_| hex)
 }
 
-/// Id that a RocketMQ 5 client gives to a message it sends: 34 hex digits, upper case.
+/// Formats a RocketMQ 5 client message id: 34 upper-case hex digits.
 ///
 /// ```text
 /// version 1 (= 1) | MAC address 6 | process id 2 | seconds since 2021-01-01T00:00:00Z 4 | sequence 4
 /// ```
 #[must_use]
 pub fn client_message_id(mac: [u8; 6], process: u16, seconds: u32, sequence: u32) -> String {
-    let mut bytes = Vec::with_capacity(17);
-    bytes.push(1);
-    bytes.extend_from_slice(&mac);
-    bytes.extend_from_slice(&process.to_be_bytes());
-    bytes.extend_from_slice(&seconds.to_be_bytes());
-    bytes.extend_from_slice(&sequence.to_be_bytes());
-    upper_hex(&bytes)
+    let parts = [&[1][..], &mac, &process.to_be_bytes(), &seconds.to_be_bytes(), &sequence.to_be_bytes()];
+    hex::encode_upper(parts.concat())
 }
 
-/// 2021-01-01T00:00:00Z, from which [`client_message_id`] counts, in Unix seconds.
+/// Epoch of [`client_message_id`], 2021-01-01T00:00:00Z, in Unix seconds.
 pub const CLIENT_ID_EPOCH_S: u64 = 1_609_459_200;
 
 #[cfg(test)]
@@ -48,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offset_of_an_offset_id_is_read_whatever_the_address() {
+    fn extracts_the_offset_for_any_address() {
         for host in ["127.0.0.1:10911", "[::1]:8081"] {
             let id = offset_message_id(host.parse().expect("an address"), 0x0102_0304_0506);
             assert_eq!(offset_of_message_id(&id), Some(0x0102_0304_0506));

@@ -1,25 +1,27 @@
-//! A pointer: puts a record that the log already holds into a queue.
+//! Pointer items, which append a record that is already in the log to a queue.
 //!
 //! ```text
-//!  0  topic id 4 | incarnation 4 | queue 4     where it goes
+//!  0  topic id 4 | incarnation 4 | queue 4     destination
 //! 12  target size 4                            the record's total size; the unit's size
 //! 16  target offset 8                          CommitLog offset of the target item's body
 //! 24  tag hash 8                               signed; the unit's tag hash
 //! 32  source kind 1 | zero 1 | source key length 2
-//! 36  attempt 4                                laid over the record; 0 = leave it
+//! 36  attempt 4                                overrides the record's unless 0
 //! 40  overlay length 4
-//! 44  source key                               key of the state entry that this ends; the pointer is void without it
-//!     overlay                                  properties laid over the record's, in the record's encoding
+//! 44  source key                               state entry to remove; the pointer is void if that is absent
+//!     overlay                                  properties that override the record's, in the same encoding
 //! ```
 //! Little-endian. A target is always a message item, never another pointer.
 
+use bytes::Buf;
+
 use crate::FormatError;
-use crate::message::record::PROPERTIES_LIMIT;
-use crate::reader::Reader;
+use crate::decode::{expect_end, take, truncated};
+use crate::message::record::{PROPERTIES_LIMIT, check_len};
 
 /// Length of a pointer without its source key and overlay.
 pub const HEAD_LEN: usize = 44;
-/// Longest source key.
+/// Maximum length of a source key.
 pub const SOURCE_KEY_LIMIT: usize = 1_024;
 
 /// The event that created a pointer.
@@ -30,9 +32,9 @@ pub enum Source {
     Delay = 1,
     /// A transaction was committed.
     Transaction = 2,
-    /// A delivery has no attempts left, or its client gave up.
+    /// A delivery exhausted its attempts, or its client dead-lettered it.
     DeadLetter = 3,
-    /// A client of the classic protocol sent it back.
+    /// A remoting client sent the message back.
     SendBack = 4,
 }
 
@@ -45,51 +47,45 @@ impl TryFrom<u8> for Source {
             2 => Ok(Self::Transaction),
             3 => Ok(Self::DeadLetter),
             4 => Ok(Self::SendBack),
-            other => Err(FormatError::Value {
-                what: "source kind of a pointer",
-                found: u64::from(other),
-                expected: "1 to 4",
-            }),
+            _ => Err(FormatError::Value { what: "pointer source", found: value.into(), expected: "1 to 4" }),
         }
     }
 }
 
 /// A parsed pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place<'a> {
-    /// Topic it goes to.
+pub struct MessagePointer<'a> {
+    /// Destination topic.
     pub topic_id: u32,
     /// Incarnation of that topic.
     pub incarnation: u32,
-    /// Queue it goes to.
+    /// Destination queue.
     pub queue: u32,
     /// Total size of the record.
     pub target_size: u32,
     /// CommitLog offset of the body of the message item.
     pub target_offset: u64,
-    /// Tag hash of the unit.
+    /// Tag hash for the ConsumeQueue unit.
     pub tag_hash: i64,
-    /// Why it is placed.
+    /// The event that created the pointer.
     pub source: Source,
-    /// Key of the state entry that this ends.
+    /// Key of the state entry that applying the pointer removes.
     pub source_key: &'a [u8],
-    /// Attempt that a delivery begins to count from; 0 = the record's own.
+    /// Initial delivery attempt; 0 keeps the record's.
     pub attempt: u32,
-    /// Properties laid over the record's, encoded.
+    /// Encoded properties that override the record's.
     pub overlay: &'a [u8],
 }
 
-impl<'a> Place<'a> {
-    /// The body of the item.
+#[doc(hidden)]
+#[deprecated(note = "use `MessagePointer`")]
+pub type Place<'a> = MessagePointer<'a>;
+
+impl<'a> MessagePointer<'a> {
+    /// Encodes the item body.
     pub fn encode(&self) -> Result<Vec<u8>, FormatError> {
-        for (what, value, limit) in [
-            ("source key of a pointer", self.source_key.len(), SOURCE_KEY_LIMIT),
-            ("overlay of a pointer", self.overlay.len(), PROPERTIES_LIMIT),
-        ] {
-            if value > limit {
-                return Err(FormatError::TooLong { what, value, limit });
-            }
-        }
+        check_len("pointer source key", self.source_key.len(), SOURCE_KEY_LIMIT)?;
+        check_len("pointer overlay", self.overlay.len(), PROPERTIES_LIMIT)?;
         let mut out = Vec::with_capacity(HEAD_LEN + self.source_key.len() + self.overlay.len());
         out.extend_from_slice(&self.topic_id.to_le_bytes());
         out.extend_from_slice(&self.incarnation.to_le_bytes());
@@ -101,36 +97,32 @@ impl<'a> Place<'a> {
         out.extend_from_slice(&(self.source_key.len() as u16).to_le_bytes());
         out.extend_from_slice(&self.attempt.to_le_bytes());
         out.extend_from_slice(&(self.overlay.len() as u32).to_le_bytes());
-        debug_assert_eq!(out.len(), HEAD_LEN, "the drawing and the head agree");
+        debug_assert_eq!(out.len(), HEAD_LEN, "header length mismatch");
         out.extend_from_slice(self.source_key);
         out.extend_from_slice(self.overlay);
         Ok(out)
     }
 
-    /// Parses the body of a [`crate::command::PLACE`] item.
-    pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
-        let mut reader = Reader::new(bytes);
-        let topic_id = reader.u32_le("topic id")?;
-        let incarnation = reader.u32_le("incarnation")?;
-        let queue = reader.u32_le("queue")?;
-        let target_size = reader.u32_le("target size")?;
-        let target_offset = reader.u64_le("target offset")?;
-        let tag_hash = reader.i64_le("tag hash")?;
-        let source = Source::try_from(reader.u8("source kind")?)?;
-        let zero = reader.u8("reserved byte of a pointer")?;
-        if zero != 0 {
-            return Err(FormatError::Value {
-                what: "reserved byte of a pointer",
-                found: u64::from(zero),
-                expected: "0",
-            });
+    /// Parses the body of a [`crate::command::POINTER`] item.
+    pub fn parse(mut buf: &'a [u8]) -> Result<Self, FormatError> {
+        let eof = truncated("pointer");
+        let topic_id = buf.try_get_u32_le().map_err(eof)?;
+        let incarnation = buf.try_get_u32_le().map_err(eof)?;
+        let queue = buf.try_get_u32_le().map_err(eof)?;
+        let target_size = buf.try_get_u32_le().map_err(eof)?;
+        let target_offset = buf.try_get_u64_le().map_err(eof)?;
+        let tag_hash = buf.try_get_i64_le().map_err(eof)?;
+        let source = Source::try_from(buf.try_get_u8().map_err(eof)?)?;
+        let found = buf.try_get_u8().map_err(eof)?.into();
+        if found != 0 {
+            return Err(FormatError::Value { what: "pointer padding", found, expected: "0" });
         }
-        let source_key_len = usize::from(reader.u16_le("source key length")?);
-        let attempt = reader.u32_le("attempt")?;
-        let overlay_len = reader.u32_le("overlay length")? as usize;
-        let source_key = reader.take(source_key_len, "source key")?;
-        let overlay = reader.take(overlay_len, "overlay")?;
-        reader.end("pointer")?;
+        let source_key_len = usize::from(buf.try_get_u16_le().map_err(eof)?);
+        let attempt = buf.try_get_u32_le().map_err(eof)?;
+        let overlay_len = buf.try_get_u32_le().map_err(eof)? as usize;
+        let source_key = take(&mut buf, source_key_len, "pointer source key")?;
+        let overlay = take(&mut buf, overlay_len, "pointer overlay")?;
+        expect_end(buf, "pointer")?;
         Ok(Self {
             topic_id,
             incarnation,
@@ -152,7 +144,7 @@ mod tests {
 
     use super::*;
 
-    const PLACE: Place<'static> = Place {
+    const POINTER: MessagePointer<'static> = MessagePointer {
         topic_id: 1,
         incarnation: 2,
         queue: 3,
@@ -166,7 +158,7 @@ mod tests {
     };
 
     #[test]
-    fn bytes_never_change() {
+    fn encoding_is_stable() {
         let expected = [
             &[1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0][..],
             &[5, 0, 0, 0, 0, 0, 0, 0],
@@ -176,13 +168,13 @@ mod tests {
             b"k\x01v\x02",
         ]
         .concat();
-        assert_eq!(PLACE.encode().expect("within the limits"), expected);
+        assert_eq!(POINTER.encode().expect("within the limits"), expected);
     }
 
     #[test]
-    fn too_long_source_key_is_refused() {
+    fn rejects_oversized_source_key() {
         let key = [0; SOURCE_KEY_LIMIT + 1];
-        let error = Place { source_key: &key, ..PLACE }.encode();
+        let error = MessagePointer { source_key: &key, ..POINTER }.encode();
         assert!(matches!(error, Err(FormatError::TooLong { value: 1_025, limit: 1_024, .. })), "{error:?}");
     }
 
@@ -193,17 +185,17 @@ mod tests {
             source_key in prop::collection::vec(any::<u8>(), 0..80), overlay in prop::collection::vec(any::<u8>(), 0..80),
         ) {
             let (topic_id, incarnation, queue, target_size, target_offset, tag_hash, attempt) = numbers;
-            let place = Place {
+            let pointer = MessagePointer {
                 topic_id, incarnation, queue, target_size, target_offset, tag_hash,
                 source: Source::try_from(source).expect("1 to 4"), source_key: &source_key, attempt, overlay: &overlay,
             };
-            let bytes = place.encode().expect("within the limits");
-            prop_assert_eq!(Place::parse(&bytes), Ok(place));
+            let bytes = pointer.encode().expect("within the limits");
+            prop_assert_eq!(MessagePointer::parse(&bytes), Ok(pointer));
         }
 
         #[test]
         fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = Place::parse(&bytes);
+            let _ = MessagePointer::parse(&bytes);
         }
     }
 }

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use crate::FormatError;
 
 const KEY_END: u8 = 1;
-/// Ends every value but perhaps the last.
+/// Terminates a value; optional after the last one.
 pub const VALUE_END: u8 = 2;
 
 /// Keys of system properties, as RocketMQ spells them.
 pub mod name {
     /// Index keys, joined by a space.
     pub const KEYS: &str = "KEYS";
-    /// Lengths in characters of the index keys; only where a key itself holds a space.
+    /// Lengths of the index keys in characters; present only if a key contains a space.
     pub const KEY_LENGTHS: &str = "__KEY_LENGTHS";
     /// The tag.
     pub const TAGS: &str = "TAGS";
@@ -26,9 +26,9 @@ pub mod name {
     pub const UNIQ_KEY: &str = "UNIQ_KEY";
     /// Message group.
     pub const SHARDING_KEY: &str = "__SHARDINGKEY";
-    /// Trace text.
+    /// Trace context.
     pub const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
-    /// Host of the client, as it names itself.
+    /// Host name reported by the client.
     pub const BORN_HOST: &str = "__BORNHOST";
     /// Absolute delivery time, ms.
     pub const TIMER_DELIVER_MS: &str = "TIMER_DELIVER_MS";
@@ -46,7 +46,7 @@ pub mod name {
     pub const DLQ_ORIGIN_MESSAGE_ID: &str = "DLQ_ORIGIN_MESSAGE_ID";
 }
 
-/// Names that belong to the system; sorted.
+/// Keys reserved for system properties, sorted.
 const RESERVED: &[&str] = &[
     "1ST_POP_TIME",
     "ARRIVE_TIME",
@@ -114,10 +114,10 @@ const RESERVED: &[&str] = &[
     "__transactionId__",
 ];
 
-/// Prefix of properties that the classic protocol never stores.
+/// Prefix of properties that the remoting protocol never stores.
 const TRANSIENT_PREFIX: &str = "__RMQ.TRANSIENT.";
 
-/// Whether a key belongs to the system.
+/// Returns whether a key is reserved for the system.
 #[must_use]
 pub fn is_reserved(key: &str) -> bool {
     RESERVED.binary_search(&key).is_ok() || key.starts_with(TRANSIENT_PREFIX)
@@ -130,13 +130,13 @@ pub struct PropertiesBuilder {
 }
 
 impl PropertiesBuilder {
-    /// Nothing yet.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Appends one property. The caller gives each key once.
+    /// Appends a property. The caller must not repeat a key.
     pub fn push(&mut self, key: &str, value: &str) -> Result<(), FormatError> {
         if [key, value].iter().any(|text| text.bytes().any(|byte| byte == KEY_END || byte == VALUE_END)) {
             return Err(FormatError::Separator { key: key.escape_debug().to_string() });
@@ -148,14 +148,14 @@ impl PropertiesBuilder {
         Ok(())
     }
 
-    /// The encoded properties.
+    /// Returns the encoded properties.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         self.bytes
     }
 }
 
-/// Properties of a record, decoded. Of a key that stands twice the last value counts, as in RocketMQ.
+/// Decoded record properties. For a duplicate key the last value wins, as in RocketMQ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties<'a> {
     values: BTreeMap<&'a str, &'a str>,
@@ -172,23 +172,23 @@ impl<'a> Properties<'a> {
         Ok(Self { values })
     }
 
-    /// Value of a key.
+    /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&'a str> {
         self.values.get(key).copied()
     }
 
-    /// All properties, by rising key.
+    /// Iterates over all properties in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.values.iter().map(|(key, value)| (*key, *value))
     }
 
-    /// Properties of the application, by rising key.
+    /// Iterates over the user properties in key order.
     pub fn user(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.iter().filter(|(key, _)| !is_reserved(key))
     }
 
-    /// The index keys of the message.
+    /// Returns the message's index keys.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
         let Some(joined) = self.get(name::KEYS) else {
@@ -204,7 +204,7 @@ impl<'a> Properties<'a> {
     }
 }
 
-/// None if the lengths do not describe the text.
+/// Splits `joined` into keys of the given lengths; `None` if they do not match.
 fn split_by_length(joined: &str, lengths: &str) -> Option<Vec<String>> {
     let mut rest = joined.chars();
     let mut keys = Vec::new();
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_names_are_sorted_and_hold_all_that_are_written() {
+    fn reserved_keys_are_sorted_and_cover_system_properties() {
         assert!(RESERVED.is_sorted(), "binary search needs it");
         for key in [
             name::KEYS,
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_never_change() {
+    fn encoding_is_stable() {
         let mut builder = PropertiesBuilder::new();
         builder.push("TAGS", "a").expect("no separator");
         builder.push("k", "").expect("no separator");
@@ -271,14 +271,14 @@ mod tests {
     }
 
     #[test]
-    fn last_separator_may_be_missing_and_the_last_value_counts() {
+    fn final_separator_is_optional_and_last_value_wins() {
         let properties = Properties::parse(b"a\x011\x02a\x012\x02lonely\x02b\x013").expect("UTF-8");
         assert_eq!(properties.iter().collect::<Vec<_>>(), [("a", "2"), ("b", "3")]);
         assert_eq!(find(b"a\x011\x02a\x012\x02b\x013", "a"), Some("2"));
     }
 
     #[test]
-    fn separators_are_refused() {
+    fn rejects_separators() {
         for (key, value) in [("a\u{1}", "b"), ("a", "b\u{2}")] {
             let error = PropertiesBuilder::new().push(key, value);
             assert!(matches!(error, Err(FormatError::Separator { .. })), "{error:?}");
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn find_wants_the_whole_key() {
+    fn find_matches_the_whole_key() {
         assert_eq!(find(b"XTAGS\x01x\x02TAGSX\x01y\x02TAGS\x01z\x02", "TAGS"), Some("z"));
         assert_eq!(find(b"XTAGS\x01x\x02v\x01TAGS", "TAGS"), None);
     }
@@ -299,7 +299,7 @@ mod tests {
                 builder.push(key, value).expect("no separator");
             }
             let bytes = builder.finish();
-            let read = Properties::parse(&bytes).expect("own bytes");
+            let read = Properties::parse(&bytes).expect("valid encoding");
             let read: BTreeMap<_, _> = read.iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
             for (key, value) in &values {
                 prop_assert_eq!(find(&bytes, key), Some(value.as_str()));

@@ -1,11 +1,11 @@
-//! A message as RocketMQ lays it out.
+//! RocketMQ's message record layout.
 //!
 //! ```text
 //!   0  total size 4                  whole record, this field included
 //!   4  magic 4                       0xDAA320A7, or 0xDAA320AB when the topic's length takes 2 bytes
 //!   8  body CRC 4                    CRC-32 of the body, sign bit cleared
 //!  12  queue id 4
-//!  16  flag 4                        free for the application
+//!  16  flag 4                        application-defined
 //!  20  queue offset 8                stored as 0, filled in on read
 //!  28  physical offset 8             stored as 0, filled in on read
 //!  36  system flag 4
@@ -25,21 +25,23 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use bytes::Buf;
+
 use super::digest::body_crc;
 use crate::FormatError;
-use crate::reader::Reader;
+use crate::decode::{expect_end, take, take_str, truncated};
 
 /// Magic of a record whose topic length takes one byte.
 pub const MAGIC_V1: u32 = 0xDAA3_20A7;
 /// Magic of a record whose topic length takes two bytes.
 pub const MAGIC_V2: u32 = 0xDAA3_20AB;
-/// Longest properties that a record can hold.
+/// Maximum length of the encoded properties.
 pub const PROPERTIES_LIMIT: usize = 32_767;
-/// Longest topic of a record with [`MAGIC_V1`].
+/// Maximum topic length with [`MAGIC_V1`].
 pub const SHORT_TOPIC_LIMIT: usize = 127;
-/// Longest topic of a record.
+/// Maximum topic length.
 pub const TOPIC_LIMIT: usize = 32_767;
-/// Bytes of a record beside body, topic and properties: two IPv4 hosts, short topic.
+/// Record size excluding body, topic and properties, given two IPv4 hosts and a short topic.
 pub const FIXED_LEN: usize = 91;
 
 /// System flag: the body is compressed.
@@ -59,14 +61,14 @@ const BORN_HOST_AT: usize = 48;
 const _: () = assert!(FIXED_LEN == BORN_HOST_AT + 8 + 8 + 8 + 4 + 8 + 4 + 1 + 2);
 const _: () = assert!(SYSTEM_FLAG_AT == PHYSICAL_OFFSET_AT + 8 && PHYSICAL_OFFSET_AT == QUEUE_OFFSET_AT + 8);
 
-/// Everything that a record is made of; positions and store time are zero until they are known.
+/// The fields of a new record. Offsets and store time are encoded as zero.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordBuilder<'a> {
     /// Queue of the topic.
     pub queue_id: u32,
-    /// Free for the application.
+    /// Application-defined flag.
     pub flag: i32,
-    /// System flag; the bits for the hosts' kinds are set here by themselves.
+    /// System flag. The IPv6 bits are derived from the hosts.
     pub system_flag: u32,
     /// Producer's clock, ms.
     pub born_timestamp: i64,
@@ -76,24 +78,24 @@ pub struct RecordBuilder<'a> {
     pub store_host: SocketAddr,
     /// Earlier deliveries by send-back.
     pub reconsume_times: i32,
-    /// Of transactions of the classic protocol; else 0.
+    /// Prepared offset of a remoting transaction, otherwise 0.
     pub prepared_offset: i64,
     /// Body as transported.
     pub body: &'a [u8],
-    /// Topic, with its namespace before it if it has one.
+    /// Topic, prefixed with its namespace if any.
     pub topic: &'a str,
     /// Encoded by [`super::properties::PropertiesBuilder`].
     pub properties: &'a [u8],
 }
 
 impl RecordBuilder<'_> {
-    /// The record's bytes.
+    /// Encodes the record.
     pub fn encode(&self) -> Result<Vec<u8>, FormatError> {
-        limit("topic", self.topic.len(), TOPIC_LIMIT)?;
-        limit("properties", self.properties.len(), PROPERTIES_LIMIT)?;
+        check_len("topic", self.topic.len(), TOPIC_LIMIT)?;
+        check_len("properties", self.properties.len(), PROPERTIES_LIMIT)?;
         let long_topic = self.topic.len() > SHORT_TOPIC_LIMIT;
         let size = self.size();
-        limit("record", size, i32::MAX as usize)?;
+        check_len("record", size, i32::MAX as usize)?;
 
         let mut out = Vec::with_capacity(size);
         out.extend_from_slice(&(size as u32).to_be_bytes());
@@ -119,11 +121,11 @@ impl RecordBuilder<'_> {
         out.extend_from_slice(self.topic.as_bytes());
         out.extend_from_slice(&(self.properties.len() as u16).to_be_bytes());
         out.extend_from_slice(self.properties);
-        debug_assert_eq!(out.len(), size, "the drawing and the size agree");
+        debug_assert_eq!(out.len(), size, "record size mismatch");
         Ok(out)
     }
 
-    /// Length of the record.
+    /// Returns the encoded size.
     #[must_use]
     pub fn size(&self) -> usize {
         let hosts = [self.born_host, self.store_host].iter().filter(|host| host.is_ipv6()).count();
@@ -150,7 +152,7 @@ pub struct Record<'a> {
     pub body_crc: u32,
     /// Queue of the topic.
     pub queue_id: u32,
-    /// Free for the application.
+    /// Application-defined flag.
     pub flag: i32,
     /// Queue offset; 0 as stored.
     pub queue_offset: u64,
@@ -162,17 +164,17 @@ pub struct Record<'a> {
     pub born_timestamp: i64,
     /// Address of the producer.
     pub born_host: SocketAddr,
-    /// When it was stored, ms; 0 as stored.
+    /// Store time, ms; 0 as stored.
     pub store_timestamp: u64,
     /// Node that encoded the record.
     pub store_host: SocketAddr,
     /// Earlier deliveries by send-back.
     pub reconsume_times: i32,
-    /// Of transactions of the classic protocol.
+    /// Prepared offset of a remoting transaction.
     pub prepared_offset: i64,
     /// Body as transported.
     pub body: &'a [u8],
-    /// Topic, with its namespace before it if it has one.
+    /// Topic, prefixed with its namespace if any.
     pub topic: &'a str,
     /// Undecoded; see [`super::properties::Properties`].
     pub properties: &'a [u8],
@@ -182,34 +184,28 @@ impl<'a> Record<'a> {
     /// Parses exactly one record. Does not verify the body's CRC.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let size = total_size(bytes)?;
-        if size < bytes.len() {
-            return Err(FormatError::LeftOver { what: "record", count: bytes.len() - size });
-        }
-        let mut reader = Reader::new(bytes);
-        reader.u32_be("total size")?;
-        let magic = reader.u32_be("magic")?;
-        let body_crc = reader.u32_be("body CRC")?;
-        let queue_id = reader.u32_be("queue id")?;
-        let flag = reader.i32_be("flag")?;
-        let queue_offset = reader.u64_be("queue offset")?;
-        let physical_offset = reader.u64_be("physical offset")?;
-        let system_flag = reader.u32_be("system flag")?;
-        let born_timestamp = reader.i64_be("born timestamp")?;
-        let born_host = take_host(&mut reader, system_flag & FLAG_BORN_HOST_V6 != 0, "born host")?;
-        let store_timestamp = reader.u64_be("store timestamp")?;
-        let store_host = take_host(&mut reader, system_flag & FLAG_STORE_HOST_V6 != 0, "store host")?;
-        let reconsume_times = reader.i32_be("reconsume times")?;
-        let prepared_offset = reader.i64_be("prepared transaction offset")?;
-        let body_len = reader.u32_be("body length")? as usize;
-        let body = reader.take(body_len, "body")?;
-        let topic_len = match magic {
-            MAGIC_V1 => usize::from(reader.u8("topic length")?),
-            _ => usize::from(reader.u16_be("topic length")?),
-        };
-        let topic = reader.text(topic_len, "topic")?;
-        let properties_len = usize::from(reader.u16_be("properties length")?);
-        let properties = reader.take(properties_len, "properties")?;
-        reader.end("record")?;
+        expect_end(&bytes[size..], "record")?;
+        let (mut buf, eof) = (&bytes[4..], truncated("record"));
+        let magic = buf.try_get_u32().map_err(eof)?;
+        let body_crc = buf.try_get_u32().map_err(eof)?;
+        let queue_id = buf.try_get_u32().map_err(eof)?;
+        let flag = buf.try_get_i32().map_err(eof)?;
+        let queue_offset = buf.try_get_u64().map_err(eof)?;
+        let physical_offset = buf.try_get_u64().map_err(eof)?;
+        let system_flag = buf.try_get_u32().map_err(eof)?;
+        let born_timestamp = buf.try_get_i64().map_err(eof)?;
+        let born_host = get_host(&mut buf, system_flag & FLAG_BORN_HOST_V6 != 0, "born host")?;
+        let store_timestamp = buf.try_get_u64().map_err(eof)?;
+        let store_host = get_host(&mut buf, system_flag & FLAG_STORE_HOST_V6 != 0, "store host")?;
+        let reconsume_times = buf.try_get_i32().map_err(eof)?;
+        let prepared_offset = buf.try_get_i64().map_err(eof)?;
+        let body_len = buf.try_get_u32().map_err(eof)? as usize;
+        let body = take(&mut buf, body_len, "body")?;
+        let topic_len = if magic == MAGIC_V1 { buf.try_get_u8().map(u16::from) } else { buf.try_get_u16() };
+        let topic = take_str(&mut buf, topic_len.map_err(eof)?.into(), "topic")?;
+        let properties_len = buf.try_get_u16().map_err(eof)?.into();
+        let properties = take(&mut buf, properties_len, "properties")?;
+        expect_end(buf, "record")?;
         Ok(Self {
             body_crc,
             queue_id,
@@ -229,7 +225,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Returns whether the body matches its CRC.
+    /// Verifies the body against its CRC.
     pub fn check_body(&self) -> Result<(), FormatError> {
         let expected = body_crc(self.body);
         if self.body_crc == expected {
@@ -239,17 +235,14 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Size of the record that `bytes` begin with; all of it is there and its magic is one of ours.
+/// Returns the size of the record at the start of `bytes`, checking its magic and that it is complete.
 pub fn total_size(bytes: &[u8]) -> Result<usize, FormatError> {
-    let mut reader = Reader::new(bytes);
-    let size = reader.u32_be("total size")? as usize;
-    let magic = reader.u32_be("magic")?;
+    let (mut buf, eof) = (bytes, truncated("record"));
+    let size = buf.try_get_u32().map_err(eof)? as usize;
+    let magic = buf.try_get_u32().map_err(eof)?;
     if magic != MAGIC_V1 && magic != MAGIC_V2 {
-        return Err(FormatError::Value {
-            what: "magic",
-            found: u64::from(magic),
-            expected: "0xDAA320A7 or 0xDAA320AB",
-        });
+        let expected = "0xDAA320A7 or 0xDAA320AB";
+        return Err(FormatError::Value { what: "record magic", found: magic.into(), expected });
     }
     if size < FIXED_LEN {
         return Err(FormatError::Value { what: "total size", found: size as u64, expected: "at least 91" });
@@ -260,8 +253,7 @@ pub fn total_size(bytes: &[u8]) -> Result<usize, FormatError> {
     Ok(size)
 }
 
-/// Writes the three fields that are stored as zero into a copy of a record: they follow from where the record
-/// lies and from its frame, so a read fills them in.
+/// Fills in the three fields that are stored as zero, in a copy of a record that is being read.
 pub fn fill_positions(
     record: &mut [u8],
     queue_offset: u64,
@@ -271,7 +263,7 @@ pub fn fill_positions(
     total_size(record)?;
     put_u64(record, QUEUE_OFFSET_AT, queue_offset);
     put_u64(record, PHYSICAL_OFFSET_AT, physical_offset);
-    let flags = Reader::new(&record[SYSTEM_FLAG_AT..]).u32_be("system flag")?;
+    let flags = (&record[SYSTEM_FLAG_AT..]).try_get_u32().map_err(truncated("record"))?;
     let born_host = if flags & FLAG_BORN_HOST_V6 == 0 { 8 } else { 20 };
     put_u64(record, BORN_HOST_AT + born_host, store_time);
     Ok(())
@@ -281,7 +273,7 @@ fn put_u64(record: &mut [u8], at: usize, value: u64) {
     record[at..at + 8].copy_from_slice(&value.to_be_bytes());
 }
 
-fn limit(what: &'static str, value: usize, limit: usize) -> Result<(), FormatError> {
+pub(super) fn check_len(what: &'static str, value: usize, limit: usize) -> Result<(), FormatError> {
     if value > limit { Err(FormatError::TooLong { what, value, limit }) } else { Ok(()) }
 }
 
@@ -293,21 +285,17 @@ pub(crate) fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
     out.extend_from_slice(&u32::from(host.port()).to_be_bytes());
 }
 
-fn take_host(reader: &mut Reader<'_>, v6: bool, what: &'static str) -> Result<SocketAddr, FormatError> {
+fn get_host(buf: &mut &[u8], v6: bool, what: &'static str) -> Result<SocketAddr, FormatError> {
+    let eof = truncated(what);
     let ip = if v6 {
-        IpAddr::V6(Ipv6Addr::from(reader.array::<16>(what)?))
+        IpAddr::V6(Ipv6Addr::from_bits(buf.try_get_u128().map_err(eof)?))
     } else {
-        IpAddr::V4(Ipv4Addr::from(reader.array::<4>(what)?))
+        IpAddr::V4(Ipv4Addr::from_bits(buf.try_get_u32().map_err(eof)?))
     };
-    let port = reader.u32_be(what)?;
-    let port = u16::try_from(port).map_err(|_| FormatError::Value {
-        what,
-        found: u64::from(port),
-        expected: "a port up to 65535",
-    })?;
-    Ok(SocketAddr::new(ip, port))
+    let port = buf.try_get_u32().map_err(eof)?;
+    let invalid = |_| FormatError::Value { what, found: port.into(), expected: "a port up to 65535" };
+    Ok(SocketAddr::new(ip, port.try_into().map_err(invalid)?))
 }
 
 #[cfg(test)]
-#[path = "record_tests.rs"]
 mod tests;

@@ -21,7 +21,7 @@ pub struct SendIdentity<'a> {
     pub namespace: &'a str,
     /// Name of the topic.
     pub topic: &'a str,
-    /// Number of the topic.
+    /// Id of the topic.
     pub topic_id: u32,
     /// Incarnation of the topic.
     pub incarnation: u32,
@@ -29,7 +29,7 @@ pub struct SendIdentity<'a> {
     pub body: &'a [u8],
 }
 
-/// The send key. Made once, by the leader that proposes the message; it is stored in the trailer.
+/// Computes the send key. The proposing leader does this once and stores the key in the trailer.
 #[must_use]
 pub fn send_key(send: &SendIdentity<'_>) -> [u8; 16] {
     let mut hash = Sha256::new();
@@ -47,7 +47,7 @@ pub fn send_key(send: &SendIdentity<'_>) -> [u8; 16] {
     key
 }
 
-/// No field of a request reaches 4 GiB.
+/// Encodes a length prefix. No request field reaches 4 GiB.
 fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes()
 }
@@ -67,14 +67,14 @@ mod tests {
     };
 
     #[test]
-    fn bytes_never_change() {
-        // Computed by an independent program from the drawing above.
+    fn key_is_stable() {
+        // Computed independently from the layout in the module docs.
         let expected = "5e7fa58bbae4f7889151df2ef910c4b8";
-        assert_eq!(super::super::digest::upper_hex(&send_key(&SEND)).to_lowercase(), expected);
+        assert_eq!(hex::encode(send_key(&SEND)), expected);
     }
 
     #[test]
-    fn every_part_counts() {
+    fn every_input_affects_the_key() {
         let others = [
             SendIdentity { client_id: "host@1@0@abd", ..SEND },
             SendIdentity { message_id: "01AABBCCDDEEFF00010000000200000004", ..SEND },
@@ -84,7 +84,7 @@ mod tests {
             SendIdentity { incarnation: 2, ..SEND },
             SendIdentity { body: b"hellp", ..SEND },
             SendIdentity { body: b"", ..SEND },
-            // The border between two texts is part of the key.
+            // The boundary between two strings is part of the key.
             SendIdentity { namespace: "or", topic: "ders", ..SEND },
         ];
         for other in others {

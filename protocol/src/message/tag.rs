@@ -1,14 +1,14 @@
 //! Tag hashes of ConsumeQueue units.
 
-/// Java's `String.hashCode`: over UTF-16 units, wrapping.
+/// Computes Java's `String.hashCode`.
 #[must_use]
 pub fn java_hash(text: &str) -> i32 {
     text.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)))
 }
 
-/// Tag hash of a unit: the sign-extended Java hash; 0 for a message without tag.
+/// Returns the sign-extended Java hash of a tag, or 0 without a tag.
 ///
-/// Different tags may share a hash: a reader that matched the hash still compares the tag itself.
+/// Tags may collide, so a reader must compare the tag itself after a hash match.
 #[must_use]
 pub fn tag_hash(tag: Option<&str>) -> i64 {
     tag.map_or(0, |tag| i64::from(java_hash(tag)))

@@ -2,18 +2,20 @@
 //!
 //! ```text
 //!  0  topic id 4 | incarnation 4
-//!  8  by the item's flags, how a repeat is recognised:
+//!  8  depending on the item's flags, how duplicates are detected:
 //!       FLAG_NATIVE          producer id 8 | epoch 4 | floor 8 | sequence 8
 //!       FLAG_SEND_KEY        send key 16
 //!     and when the message becomes visible:
 //!       FLAG_DELAY           due time 8
-//!       FLAG_TRANSACTION     pause before the first check 8
+//!       FLAG_TRANSACTION     delay before the first check 8
 //! ```
 //! Little-endian; times in milliseconds. The flags determine the length. At most one flag of each pair is
 //! set.
 
+use bytes::Buf;
+
 use crate::FormatError;
-use crate::reader::Reader;
+use crate::decode::{expect_end, truncated};
 
 /// Item flag: an idempotent send from a native producer.
 pub const FLAG_NATIVE: u8 = 1;
@@ -27,7 +29,7 @@ pub const FLAG_TRANSACTION: u8 = 8;
 /// Topic of a message and identity of its send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trailer {
-    /// Number of the topic.
+    /// Id of the topic.
     pub topic_id: u32,
     /// Incarnation of the topic.
     pub incarnation: u32,
@@ -45,10 +47,9 @@ pub enum Release {
     AtOnce,
     /// When the group's due time reaches this time, Unix ms.
     Due(u64),
-    /// When its transaction is committed. Its producer is asked for the outcome no sooner than so many milliseconds
-    /// after it was stored.
+    /// When its transaction is committed.
     Commit {
-        /// Pause before the first check.
+        /// Minimum delay between storing the message and the first transaction check.
         check_after_ms: u64,
     },
 }
@@ -73,12 +74,12 @@ pub struct NativeSend {
     pub epoch: u32,
     /// Lowest sequence that is still outstanding.
     pub floor: u64,
-    /// Number of this send within its broker group.
+    /// Sequence number of this send within its broker group.
     pub sequence: u64,
 }
 
 impl Trailer {
-    /// Flags of the item.
+    /// Returns the item flags that describe this trailer.
     #[must_use]
     pub fn flags(&self) -> u8 {
         let origin = match self.origin {
@@ -94,7 +95,7 @@ impl Trailer {
         origin | release
     }
 
-    /// The trailer's bytes.
+    /// Encodes the trailer.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(44);
@@ -119,36 +120,34 @@ impl Trailer {
         out
     }
 
-    /// Reads a trailer; `flags` are those of the item.
-    pub fn parse(bytes: &[u8], flags: u8) -> Result<Self, FormatError> {
-        let mut reader = Reader::new(bytes);
-        let topic_id = reader.u32_le("topic id")?;
-        let incarnation = reader.u32_le("incarnation")?;
-        let unknown = || FormatError::Value {
-            what: "flags of a message item",
+    /// Parses a trailer, given its item's flags.
+    pub fn parse(mut buf: &[u8], flags: u8) -> Result<Self, FormatError> {
+        let eof = truncated("trailer");
+        let topic_id = buf.try_get_u32_le().map_err(eof)?;
+        let incarnation = buf.try_get_u32_le().map_err(eof)?;
+        let invalid_flags = || FormatError::Value {
+            what: "message item flags",
             found: u64::from(flags),
-            expected: "0, 1 or 2, and 0, 4 or 8",
+            expected: "one of 0, 1, 2 plus one of 0, 4, 8",
         };
         let origin = match flags & (FLAG_NATIVE | FLAG_SEND_KEY) {
             0 => Origin::Anonymous,
             FLAG_NATIVE => Origin::Native(NativeSend {
-                producer_id: reader.u64_le("producer id")?,
-                epoch: reader.u32_le("epoch")?,
-                floor: reader.u64_le("floor")?,
-                sequence: reader.u64_le("sequence")?,
+                producer_id: buf.try_get_u64_le().map_err(eof)?,
+                epoch: buf.try_get_u32_le().map_err(eof)?,
+                floor: buf.try_get_u64_le().map_err(eof)?,
+                sequence: buf.try_get_u64_le().map_err(eof)?,
             }),
-            FLAG_SEND_KEY => Origin::SendKey(reader.array("send key")?),
-            _ => return Err(unknown()),
+            FLAG_SEND_KEY => Origin::SendKey(buf.try_get_u128_le().map_err(eof)?.to_le_bytes()),
+            _ => return Err(invalid_flags()),
         };
         let release = match flags & !(FLAG_NATIVE | FLAG_SEND_KEY) {
             0 => Release::AtOnce,
-            FLAG_DELAY => Release::Due(reader.u64_le("due time")?),
-            FLAG_TRANSACTION => {
-                Release::Commit { check_after_ms: reader.u64_le("pause before the first check")? }
-            }
-            _ => return Err(unknown()),
+            FLAG_DELAY => Release::Due(buf.try_get_u64_le().map_err(eof)?),
+            FLAG_TRANSACTION => Release::Commit { check_after_ms: buf.try_get_u64_le().map_err(eof)? },
+            _ => return Err(invalid_flags()),
         };
-        reader.end("trailer")?;
+        expect_end(buf, "trailer")?;
         Ok(Self { topic_id, incarnation, origin, release })
     }
 }
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_never_change() {
+    fn encoding_is_stable() {
         let native = NativeSend { producer_id: 0x11, epoch: 0x22, floor: 0x33, sequence: 0x44 };
         let trailer =
             Trailer { topic_id: 7, incarnation: 2, origin: Origin::Native(native), release: Release::AtOnce };
@@ -211,9 +210,9 @@ mod tests {
             let mut bytes = trailer.encode();
             prop_assert_eq!(Trailer::parse(&bytes, trailer.flags()), Ok(trailer));
             bytes.push(0);
-            prop_assert!(Trailer::parse(&bytes, trailer.flags()).is_err(), "a longer one is refused");
+            prop_assert!(Trailer::parse(&bytes, trailer.flags()).is_err(), "trailing byte");
             bytes.truncate(bytes.len() - 2);
-            prop_assert!(Trailer::parse(&bytes, trailer.flags()).is_err(), "a shorter one is refused");
+            prop_assert!(Trailer::parse(&bytes, trailer.flags()).is_err(), "truncated");
         }
 
         #[test]

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn problem(result: Result<(), Invalid>) -> Problem {
-    result.expect_err("must be refused").problem
+    result.expect_err("must be rejected").problem
 }
 
 #[test]
@@ -20,7 +20,7 @@ fn ordinary_names_are_accepted() {
 }
 
 #[test]
-fn forbidden_characters_are_named_with_their_place() {
+fn reports_forbidden_characters_with_their_position() {
     for (name, found, position) in
         [("a b", ' ', 1), ("orders!", '!', 6), ("größe", 'ö', 2), ("a/b", '/', 1), ("a\nb", '\n', 1)]
     {
@@ -32,7 +32,7 @@ fn forbidden_characters_are_named_with_their_place() {
 }
 
 #[test]
-fn empty_and_too_long_names_are_refused() {
+fn rejects_empty_and_oversized_names() {
     assert_eq!(problem(topic("")), Problem::Blank);
     assert_eq!(problem(group("")), Problem::Blank);
     assert_eq!(problem(topic(&"t".repeat(128))), Problem::TooLong { value: 128, limit: 127 });
@@ -50,14 +50,14 @@ fn derived_topics_may_be_longer() {
 }
 
 #[test]
-fn system_names_are_refused() {
+fn rejects_system_names() {
     for name in SYSTEM_TOPICS.iter().chain(&["rmq_sys_wheel_timer", "rmq_sys_"]) {
         assert_eq!(problem(topic(name)), Problem::Reserved, "{name}");
     }
     for name in SYSTEM_GROUPS.iter().chain(&["CID_RMQ_SYS_TRANS", "CID_RMQ_SYS_x"]) {
         assert_eq!(problem(group(name)), Problem::Reserved, "{name}");
     }
-    topic("TBW102x").expect("only the exact name is the system's");
+    topic("TBW102x").expect("only the exact name is reserved");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn client_and_message_ids_are_not_blank() {
 }
 
 #[test]
-fn tags_hold_no_bar_and_are_not_blank() {
+fn rejects_blank_tags_and_pipes() {
     tag("").expect("no tag");
     tag("TagA größe").expect("any text");
     assert_eq!(problem(tag("a|b")), Problem::Character { found: '|', position: 1 });
@@ -82,7 +82,7 @@ fn tags_hold_no_bar_and_are_not_blank() {
 }
 
 #[test]
-fn keys_and_message_groups_hold_no_control_characters() {
+fn rejects_control_characters_in_keys_and_message_groups() {
     key("order 1").expect("a space is allowed");
     assert_eq!(problem(key("a\u{2}")), Problem::Character { found: '\u{2}', position: 1 });
     assert_eq!(problem(key(" ")), Problem::Blank);
@@ -94,15 +94,15 @@ fn keys_and_message_groups_hold_no_control_characters() {
 }
 
 #[test]
-fn user_properties_take_no_name_of_the_system() {
+fn rejects_reserved_property_keys() {
     property("region", "eu").expect("an ordinary property");
     property("region", "").expect("an empty value");
     for reserved in ["KEYS", "TAGS", "DELAY", "UNIQ_KEY", "MIN_OFFSET", "__SHARDINGKEY", "__RMQ.TRANSIENT.x"]
     {
-        let error = property(reserved, "x").expect_err("must be refused");
+        let error = property(reserved, "x").expect_err("must be rejected");
         assert_eq!((error.field, error.problem), (Field::PropertyKey, Problem::Reserved), "{reserved}");
     }
-    let error = property("note", "a\nb").expect_err("must be refused");
+    let error = property("note", "a\nb").expect_err("must be rejected");
     assert_eq!(
         (error.field, error.problem),
         (Field::PropertyValue, Problem::Character { found: '\n', position: 1 })
@@ -113,9 +113,9 @@ fn user_properties_take_no_name_of_the_system() {
 
 #[test]
 fn errors_name_field_value_and_limit_in_one_line() {
-    let error = topic(&"t".repeat(128)).expect_err("must be refused").to_string();
+    let error = topic(&"t".repeat(128)).expect_err("must be rejected").to_string();
     assert_eq!(error, format!("topic `{}…`: 128 bytes, at most 127 allowed", "t".repeat(64)));
-    let error = topic("a\nb").expect_err("must be refused").to_string();
+    let error = topic("a\nb").expect_err("must be rejected").to_string();
     assert_eq!(error, "topic `a\\nb`: character '\\n' at position 1 is not allowed");
 }
 
@@ -127,7 +127,7 @@ fn resource_key_puts_the_namespace_first() {
 
 proptest! {
     #[test]
-    fn any_text_gets_an_answer(value in any::<String>()) {
+    fn validation_never_panics(value in any::<String>()) {
         for check in [topic, group, namespace, client_id, message_id, tag, key, message_group] {
             let _ = check(&value);
         }

@@ -1,25 +1,25 @@
-//! A condition and properties to true, false or unknown.
+//! Three-valued evaluation of a condition.
 
 use std::cmp::Ordering;
 
 use super::{Comparison, Condition, Number, Operand, TextTest};
 
-/// A look-up of properties by name.
+/// Looks up a property by name.
 type Lookup<'a, 'p> = &'a dyn Fn(&str) -> Option<&'p str>;
 
-/// What an operand is for one message.
+/// The value of an operand for one message.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Value<'v> {
     Number(Number),
     Text(&'v str),
-    Truth(bool),
+    Bool(bool),
 }
 
 pub(super) fn condition(condition: &Condition, property: Lookup<'_, '_>) -> Option<bool> {
     match condition {
-        Condition::Constant(truth) => Some(*truth),
-        Condition::Property(name) => property(name).and_then(truth),
-        Condition::Not(inner) => self::condition(inner, property).map(|truth| !truth),
+        Condition::Constant(boolean) => Some(*boolean),
+        Condition::Property(name) => property(name).and_then(boolean),
+        Condition::Not(inner) => self::condition(inner, property).map(|boolean| !boolean),
         Condition::All(all) => junction(all, property, false),
         Condition::Any(any) => junction(any, property, true),
         Condition::Compare(left, comparison, right) => {
@@ -54,12 +54,12 @@ fn and(left: Option<bool>, right: Option<bool>) -> Option<bool> {
     }
 }
 
-/// OR (`deciding` = true) or AND (false) of several.
-fn junction(conditions: &[Condition], property: Lookup<'_, '_>, deciding: bool) -> Option<bool> {
-    let mut outcome = Some(!deciding);
+/// Evaluates an OR (`short_circuit` is true) or an AND (false).
+fn junction(conditions: &[Condition], property: Lookup<'_, '_>, short_circuit: bool) -> Option<bool> {
+    let mut outcome = Some(!short_circuit);
     for inner in conditions {
         match condition(inner, property) {
-            Some(truth) if truth == deciding => return Some(deciding),
+            Some(boolean) if boolean == short_circuit => return Some(short_circuit),
             Some(_) => {}
             None => outcome = None,
         }
@@ -75,27 +75,27 @@ fn value<'v, 'p: 'v>(operand: &'v Operand, property: Lookup<'_, 'p>) -> Option<V
         Operand::Property(name) => property(name).map(Value::Text),
         Operand::Negated(name) => property(name).and_then(number).map(|number| {
             Value::Number(match number {
-                Number::Whole(value) => {
-                    value.checked_neg().map_or(Number::Decimal(-(value as f64)), Number::Whole)
+                Number::Integer(value) => {
+                    value.checked_neg().map_or(Number::Decimal(-(value as f64)), Number::Integer)
                 }
                 Number::Decimal(value) => Number::Decimal(-value),
             })
         }),
-        Operand::Condition(inner) => condition(inner, property).map(Value::Truth),
+        Operand::Condition(inner) => condition(inner, property).map(Value::Bool),
     }
 }
 
-/// Text that is a number: digits with a sign, a point and an exponent; not `NaN`, `inf` or white space.
+/// Parses digits with an optional sign, point and exponent. Rejects `NaN`, `inf` and whitespace.
 fn number(text: &str) -> Option<Number> {
-    if let Ok(whole) = text.parse::<i64>() {
-        return Some(Number::Whole(whole));
+    if let Ok(integer) = text.parse::<i64>() {
+        return Some(Number::Integer(integer));
     }
     let plain = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E'));
     let decimal = text.parse::<f64>().ok().filter(|value| plain && value.is_finite());
     decimal.map(Number::Decimal)
 }
 
-fn truth(text: &str) -> Option<bool> {
+fn boolean(text: &str) -> Option<bool> {
     match text {
         _ if text.eq_ignore_ascii_case("true") => Some(true),
         _ if text.eq_ignore_ascii_case("false") => Some(false),
@@ -111,10 +111,10 @@ fn compare(left: Value<'_>, comparison: Comparison, right: Value<'_>) -> Option<
         (Value::Text(text), Value::Number(right)) => order(number(text)?, right)?,
         (Value::Number(left), Value::Text(text)) => order(left, number(text)?)?,
         (Value::Number(left), Value::Number(right)) => order(left, right)?,
-        (Value::Truth(left), Value::Truth(right)) => left.cmp(&right),
-        (Value::Truth(left), Value::Text(text)) => left.cmp(&truth(text)?),
-        (Value::Text(text), Value::Truth(right)) => truth(text)?.cmp(&right),
-        (Value::Truth(_), Value::Number(_)) | (Value::Number(_), Value::Truth(_)) => return None,
+        (Value::Bool(left), Value::Bool(right)) => left.cmp(&right),
+        (Value::Bool(left), Value::Text(text)) => left.cmp(&boolean(text)?),
+        (Value::Text(text), Value::Bool(right)) => boolean(text)?.cmp(&right),
+        (Value::Bool(_), Value::Number(_)) | (Value::Number(_), Value::Bool(_)) => return None,
     };
     Some(match comparison {
         Comparison::Equal => ordering.is_eq(),
@@ -126,28 +126,30 @@ fn compare(left: Value<'_>, comparison: Comparison, right: Value<'_>) -> Option<
     })
 }
 
-/// The order of two numbers, exact also where a decimal cannot hold all digits of a whole one.
+/// Compares two numbers exactly, even if an `f64` cannot represent the integer.
 pub(super) fn order(left: Number, right: Number) -> Option<Ordering> {
     match (left, right) {
-        (Number::Whole(left), Number::Whole(right)) => Some(left.cmp(&right)),
+        (Number::Integer(left), Number::Integer(right)) => Some(left.cmp(&right)),
         (Number::Decimal(left), Number::Decimal(right)) => left.partial_cmp(&right),
-        (Number::Whole(left), Number::Decimal(right)) => Some(whole_to_decimal(left, right)),
-        (Number::Decimal(left), Number::Whole(right)) => Some(whole_to_decimal(right, left).reverse()),
+        (Number::Integer(left), Number::Decimal(right)) => Some(cmp_integer_to_decimal(left, right)),
+        (Number::Decimal(left), Number::Integer(right)) => {
+            Some(cmp_integer_to_decimal(right, left).reverse())
+        }
     }
 }
 
-/// `decimal` is finite.
-fn whole_to_decimal(whole: i64, decimal: f64) -> Ordering {
-    // 2^63, the first value above every i64; exact as a decimal.
-    const ABOVE: f64 = 9_223_372_036_854_775_808.0;
-    if decimal >= ABOVE {
+/// Compares an integer with a finite `decimal`.
+fn cmp_integer_to_decimal(integer: i64, decimal: f64) -> Ordering {
+    // The first value above every i64; exact as an f64.
+    const TWO_POW_63: f64 = 9_223_372_036_854_775_808.0;
+    if decimal >= TWO_POW_63 {
         return Ordering::Less;
     }
-    if decimal < -ABOVE {
+    if decimal < -TWO_POW_63 {
         return Ordering::Greater;
     }
-    let cut = decimal.trunc();
-    let fraction = decimal - cut;
-    // In range, so that the cast is exact.
-    whole.cmp(&(cut as i64)).then_with(|| 0.0_f64.total_cmp(&(fraction + 0.0)))
+    let integral = decimal.trunc();
+    let fraction = decimal - integral;
+    // In range, so the cast is exact.
+    integer.cmp(&(integral as i64)).then_with(|| 0.0_f64.total_cmp(&(fraction + 0.0)))
 }

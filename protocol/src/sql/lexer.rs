@@ -1,8 +1,8 @@
-//! Text to tokens.
+//! Tokenizer for SQL-92 conditions.
 
 use super::{Comparison, Number, SqlError};
 
-/// A token and where it begins.
+/// A token and its byte offset.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Token {
     pub at: usize,
@@ -11,11 +11,11 @@ pub(super) struct Token {
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Kind {
-    Word(Word),
+    Keyword(Keyword),
     Property(String),
     Number(Number),
-    /// Digits whose value has no `i64`, unless a minus stands before it.
-    LeastWhole,
+    /// The magnitude of `i64::MIN`, which is valid only after a minus.
+    MinMagnitude,
     Text(String),
     Compare(Comparison),
     Open,
@@ -27,7 +27,7 @@ pub(super) enum Kind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Word {
+pub(super) enum Keyword {
     And,
     Or,
     Not,
@@ -42,26 +42,26 @@ pub(super) enum Word {
     EndsWith,
 }
 
-const WORDS: &[(&str, Word)] = &[
-    ("AND", Word::And),
-    ("OR", Word::Or),
-    ("NOT", Word::Not),
-    ("BETWEEN", Word::Between),
-    ("IN", Word::In),
-    ("IS", Word::Is),
-    ("NULL", Word::Null),
-    ("TRUE", Word::True),
-    ("FALSE", Word::False),
-    ("CONTAINS", Word::Contains),
-    ("STARTSWITH", Word::StartsWith),
-    ("ENDSWITH", Word::EndsWith),
+const KEYWORDS: &[(&str, Keyword)] = &[
+    ("AND", Keyword::And),
+    ("OR", Keyword::Or),
+    ("NOT", Keyword::Not),
+    ("BETWEEN", Keyword::Between),
+    ("IN", Keyword::In),
+    ("IS", Keyword::Is),
+    ("NULL", Keyword::Null),
+    ("TRUE", Keyword::True),
+    ("FALSE", Keyword::False),
+    ("CONTAINS", Keyword::Contains),
+    ("STARTSWITH", Keyword::StartsWith),
+    ("ENDSWITH", Keyword::EndsWith),
 ];
 
 pub(super) fn syntax(at: usize, problem: impl Into<String>) -> SqlError {
     SqlError::Syntax { at, problem: problem.into() }
 }
 
-/// Cuts a text into tokens, one at a time.
+/// Splits the input into tokens on demand.
 pub(super) struct Lexer<'t> {
     text: &'t str,
     at: usize,
@@ -76,9 +76,9 @@ impl<'t> Lexer<'t> {
         &self.text[self.at..]
     }
 
-    /// The next token; `End` for ever at the end.
+    /// Returns the next token; keeps returning `End` at the end of the input.
     pub(super) fn next(&mut self) -> Result<Token, SqlError> {
-        self.skip_blank()?;
+        self.skip_trivia()?;
         let at = self.at;
         let Some(first) = self.rest().chars().next() else { return Ok(Token { at, kind: Kind::End }) };
         let second = self.rest().chars().nth(1);
@@ -98,7 +98,7 @@ impl<'t> Lexer<'t> {
             '0'..='9' => self.number()?,
             '.' if second.is_some_and(|digit| digit.is_ascii_digit()) => self.number()?,
             'A'..='Z' | 'a'..='z' | '_' | '$' => self.word(),
-            other => return Err(syntax(at, format!("{other:?} has no meaning here"))),
+            other => return Err(syntax(at, format!("unexpected character {other:?}"))),
         };
         Ok(Token { at, kind })
     }
@@ -108,8 +108,8 @@ impl<'t> Lexer<'t> {
         kind
     }
 
-    /// Passes white space and comments.
-    fn skip_blank(&mut self) -> Result<(), SqlError> {
+    /// Skips whitespace and comments.
+    fn skip_trivia(&mut self) -> Result<(), SqlError> {
         loop {
             let rest = self.rest();
             let blank = rest.len() - rest.trim_start().len();
@@ -118,7 +118,7 @@ impl<'t> Lexer<'t> {
             if rest.starts_with("--") {
                 self.at += rest.find('\n').unwrap_or(rest.len());
             } else if let Some(comment) = rest.strip_prefix("/*") {
-                let end = comment.find("*/").ok_or_else(|| syntax(self.at, "a comment has no end"))?;
+                let end = comment.find("*/").ok_or_else(|| syntax(self.at, "unterminated comment"))?;
                 self.at += end + 4;
             } else {
                 return Ok(());
@@ -126,14 +126,14 @@ impl<'t> Lexer<'t> {
         }
     }
 
-    /// A text in single quotes; two of them stand for one.
+    /// Reads a single-quoted string, in which `''` is an escaped quote.
     fn quoted(&mut self) -> Result<Kind, SqlError> {
-        let begin = self.at;
+        let start = self.at;
         let mut text = String::new();
         self.at += 1;
         loop {
             let rest = self.rest();
-            let end = rest.find('\'').ok_or_else(|| syntax(begin, "a text has no closing quote"))?;
+            let end = rest.find('\'').ok_or_else(|| syntax(start, "unterminated string"))?;
             text.push_str(&rest[..end]);
             self.at += end + 1;
             if !self.rest().starts_with('\'') {
@@ -150,7 +150,7 @@ impl<'t> Lexer<'t> {
     }
 
     fn number(&mut self) -> Result<Kind, SqlError> {
-        let begin = self.at;
+        let start = self.at;
         self.digits();
         let mut decimal = false;
         if self.rest().starts_with('.') {
@@ -164,25 +164,22 @@ impl<'t> Lexer<'t> {
             self.at = self.text.len() - exponent.map_or(0, str::len);
             self.digits();
         }
-        let text = &self.text[begin..self.at];
+        let text = &self.text[start..self.at];
         if !decimal && self.rest().starts_with(['l', 'L']) {
             self.at += 1;
         }
         if self.rest().starts_with(|c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$' | '.')) {
-            return Err(syntax(begin, "this is neither a number nor a property name"));
+            return Err(syntax(start, "invalid number or property name"));
         }
+        let out_of_range = || syntax(start, format!("number {text} is out of range"));
         if decimal {
             let value = text.parse::<f64>().ok().filter(|value| value.is_finite());
-            let value = value.ok_or_else(|| syntax(begin, format!("{text} is too large a number")))?;
-            return Ok(Kind::Number(Number::Decimal(value)));
+            return Ok(Kind::Number(Number::Decimal(value.ok_or_else(out_of_range)?)));
         }
-        match text.parse::<u64>() {
-            Ok(value) if value == i64::MIN.unsigned_abs() => Ok(Kind::LeastWhole),
-            Ok(value) => i64::try_from(value)
-                .map(|value| Kind::Number(Number::Whole(value)))
-                .map_err(|_| syntax(begin, format!("{text} is too large a number"))),
-            Err(_) => Err(syntax(begin, format!("{text} is too large a number"))),
+        if text.parse() == Ok(i64::MIN.unsigned_abs()) {
+            return Ok(Kind::MinMagnitude);
         }
+        Ok(Kind::Number(Number::Integer(text.parse().map_err(|_| out_of_range())?)))
     }
 
     fn word(&mut self) -> Kind {
@@ -191,7 +188,7 @@ impl<'t> Lexer<'t> {
             rest.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '_' | '$'))).unwrap_or(rest.len());
         let word = &rest[..len];
         self.at += len;
-        let known = WORDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
-        known.map_or_else(|| Kind::Property(word.to_owned()), |(_, word)| Kind::Word(*word))
+        let known = KEYWORDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
+        known.map_or_else(|| Kind::Property(word.to_owned()), |(_, word)| Kind::Keyword(*word))
     }
 }

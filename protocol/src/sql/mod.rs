@@ -7,13 +7,13 @@
 //! operand    = number | 'text' | TRUE | FALSE | NULL | property | ( condition ) | + operand | - operand
 //! comparison = "=" | "<>" | "<" | "<=" | ">" | ">="
 //! ```
-//! Key words in any case, property names exactly; comments `-- …` and `/* … */`.
+//! Keywords are case-insensitive, property names case-sensitive. Comments are `-- …` and `/* … */`.
 //!
-//! What always holds:
-//! * Three values: a comparison with a missing property, or of things that cannot be compared, is unknown; NOT of unknown is
-//!   unknown; only what is true matches. The outcome depends on expression and properties alone.
-//! * Properties are text. Against a number, text that is one compares as a number, other text is unknown.
-//! * Text from outside costs a bounded amount: [`MAX_BYTES`], [`MAX_DEPTH`], [`MAX_NODES`].
+//! Invariants:
+//! - Logic is three-valued. Comparing a missing property or incompatible types is unknown, NOT of unknown is
+//!   unknown, and only true matches. The result depends only on the expression and the properties.
+//! - Properties are strings. Compared with a number, a numeric string is a number and any other is unknown.
+//! - Untrusted input has bounded cost: [`MAX_BYTES`], [`MAX_DEPTH`], [`MAX_NODES`].
 
 mod evaluate;
 mod lexer;
@@ -22,35 +22,35 @@ mod parser;
 #[cfg(test)]
 mod tests;
 
-/// Longest expression in bytes.
+/// Maximum length of an expression in bytes.
 pub const MAX_BYTES: usize = 16 << 10;
-/// Deepest nesting of parentheses, NOT and signs.
+/// Maximum nesting of parentheses, NOT and signs.
 pub const MAX_DEPTH: usize = 64;
-/// Most operands, operators and list elements.
+/// Maximum number of operands, operators and list elements.
 pub const MAX_NODES: usize = 2_048;
 
-/// Why an expression cannot be used.
+/// An invalid expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SqlError {
-    /// Nothing but white space.
+    /// Only whitespace and comments.
     #[error("the expression is empty")]
     Empty,
     /// Larger than allowed.
     #[error("{what} is {value}, the limit is {limit}")]
     Limit {
-        /// What is limited.
+        /// The limited quantity.
         what: &'static str,
         /// Its value.
         value: usize,
         /// The limit.
         limit: usize,
     },
-    /// No condition of this grammar.
+    /// A syntax error.
     #[error("at byte {at}: {problem}")]
     Syntax {
-        /// Where, counted from 0.
+        /// Zero-based byte offset.
         at: usize,
-        /// What is wrong there.
+        /// Description of the error.
         problem: String,
     },
 }
@@ -62,7 +62,7 @@ pub struct Expression {
     root: Condition,
 }
 
-/// Equal text is an equal condition.
+/// Expressions are equal if their source text is.
 impl PartialEq for Expression {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
@@ -73,38 +73,31 @@ impl Eq for Expression {}
 
 impl Expression {
     /// Parses a condition.
-    ///
-    /// # Errors
-    /// What is wrong with it, and where.
     pub fn parse(text: &str) -> Result<Self, SqlError> {
         if text.len() > MAX_BYTES {
-            return Err(SqlError::Limit {
-                what: "length of the expression",
-                value: text.len(),
-                limit: MAX_BYTES,
-            });
+            return Err(SqlError::Limit { what: "expression length", value: text.len(), limit: MAX_BYTES });
         }
         Ok(Self { text: text.to_owned(), root: parser::parse(text)? })
     }
 
-    /// The text that it was parsed from.
+    /// Returns the source text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Whether a message is wanted; `property` looks up a property by its name.
+    /// Returns whether a message matches; `property` looks up its properties by name.
     pub fn matches<'p>(&self, property: &dyn Fn(&str) -> Option<&'p str>) -> bool {
         self.evaluate(property) == Some(true)
     }
 
-    /// The outcome; `None` = unknown.
+    /// Evaluates the expression; `None` means unknown.
     pub fn evaluate<'p>(&self, property: &dyn Fn(&str) -> Option<&'p str>) -> Option<bool> {
         evaluate::condition(&self.root, property)
     }
 }
 
-/// What is true, false or unknown.
+/// A node that evaluates to true, false or unknown.
 #[derive(Debug, Clone, PartialEq)]
 enum Condition {
     Constant(bool),
@@ -120,22 +113,22 @@ enum Condition {
     Text(Operand, TextTest, String),
 }
 
-/// What can be compared.
+/// An operand of a predicate.
 #[derive(Debug, Clone, PartialEq)]
 enum Operand {
     Number(Number),
     Text(String),
     Null,
     Property(String),
-    /// A property with a minus before it.
+    /// A property with a unary minus.
     Negated(String),
     Condition(Box<Condition>),
 }
 
-/// A whole number keeps all its digits.
+/// A number. Integers are kept exact.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Number {
-    Whole(i64),
+    Integer(i64),
     Decimal(f64),
 }
 

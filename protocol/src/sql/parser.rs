@@ -1,6 +1,6 @@
-//! Tokens to a condition.
+//! Recursive-descent parser for SQL-92 conditions.
 
-use super::lexer::{Kind, Lexer, Token, Word, syntax};
+use super::lexer::{Keyword, Kind, Lexer, Token, syntax};
 use super::{Comparison, Condition, MAX_DEPTH, MAX_NODES, Number, Operand, SqlError, TextTest, evaluate};
 
 pub(super) fn parse(text: &str) -> Result<Condition, SqlError> {
@@ -10,7 +10,7 @@ pub(super) fn parse(text: &str) -> Result<Condition, SqlError> {
         return Err(SqlError::Empty);
     }
     let mut parser = Parser { lexer, token, depth: 0, nodes: 0 };
-    let condition = parser.any()?.condition()?;
+    let condition = parser.disjunction()?.condition()?;
     match parser.token.kind {
         Kind::End => Ok(condition),
         _ => Err(parser.unexpected("the end of the expression")),
@@ -25,14 +25,14 @@ struct Parser<'t> {
     nodes: usize,
 }
 
-/// What was parsed, and where it begins.
+/// A parsed operand or condition and its byte offset.
 struct Parsed {
     operand: Operand,
     at: usize,
 }
 
 impl Parsed {
-    fn of(condition: Condition, at: usize) -> Self {
+    fn new(condition: Condition, at: usize) -> Self {
         Self { operand: Operand::Condition(Box::new(condition)), at }
     }
 
@@ -40,7 +40,7 @@ impl Parsed {
         match self.operand {
             Operand::Condition(condition) => Ok(*condition),
             Operand::Property(name) => Ok(Condition::Property(name)),
-            _ => Err(syntax(self.at, "a value alone is no condition")),
+            _ => Err(syntax(self.at, "expected a condition, found a value")),
         }
     }
 }
@@ -52,28 +52,28 @@ impl Parser<'_> {
     }
 
     fn eat(&mut self, kind: &Kind) -> Result<bool, SqlError> {
-        let is = self.token.kind == *kind;
-        if is {
+        let matched = self.token.kind == *kind;
+        if matched {
             self.advance()?;
         }
-        Ok(is)
+        Ok(matched)
     }
 
-    fn eat_word(&mut self, word: Word) -> Result<bool, SqlError> {
-        self.eat(&Kind::Word(word))
+    fn eat_keyword(&mut self, word: Keyword) -> Result<bool, SqlError> {
+        self.eat(&Kind::Keyword(word))
     }
 
     fn expect(&mut self, kind: &Kind, what: &str) -> Result<(), SqlError> {
         if self.eat(kind)? { Ok(()) } else { Err(self.unexpected(what)) }
     }
 
-    fn unexpected(&self, wanted: &str) -> SqlError {
+    fn unexpected(&self, expected: &str) -> SqlError {
         let found = match &self.token.kind {
             Kind::End => "the end".to_owned(),
             Kind::Property(name) => format!("{name:?}"),
-            Kind::Text(_) => "a text".to_owned(),
-            Kind::Number(_) | Kind::LeastWhole => "a number".to_owned(),
-            Kind::Word(word) => format!("{word:?}").to_uppercase(),
+            Kind::Text(_) => "a string".to_owned(),
+            Kind::Number(_) | Kind::MinMagnitude => "a number".to_owned(),
+            Kind::Keyword(word) => format!("{word:?}").to_uppercase(),
             Kind::Compare(_) => "a comparison".to_owned(),
             Kind::Open => "`(`".to_owned(),
             Kind::Close => "`)`".to_owned(),
@@ -81,7 +81,7 @@ impl Parser<'_> {
             Kind::Plus => "`+`".to_owned(),
             Kind::Minus => "`-`".to_owned(),
         };
-        syntax(self.token.at, format!("{wanted} is expected, {found} found"))
+        syntax(self.token.at, format!("expected {expected}, found {found}"))
     }
 
     fn node(&mut self) -> Result<(), SqlError> {
@@ -103,38 +103,38 @@ impl Parser<'_> {
         parsed
     }
 
-    /// Conditions joined by OR, or what stands alone: that may still be a value.
-    fn any(&mut self) -> Result<Parsed, SqlError> {
-        let first = self.all()?;
-        if self.token.kind != Kind::Word(Word::Or) {
+    /// Parses terms joined by OR. A single term may still be a plain value.
+    fn disjunction(&mut self) -> Result<Parsed, SqlError> {
+        let first = self.conjunction()?;
+        if self.token.kind != Kind::Keyword(Keyword::Or) {
             return Ok(first);
         }
         let at = first.at;
         let mut terms = vec![first.condition()?];
-        while self.eat_word(Word::Or)? {
-            terms.push(self.all()?.condition()?);
+        while self.eat_keyword(Keyword::Or)? {
+            terms.push(self.conjunction()?.condition()?);
         }
-        Ok(Parsed::of(Condition::Any(terms), at))
+        Ok(Parsed::new(Condition::Any(terms), at))
     }
 
-    fn all(&mut self) -> Result<Parsed, SqlError> {
+    fn conjunction(&mut self) -> Result<Parsed, SqlError> {
         let first = self.factor()?;
-        if self.token.kind != Kind::Word(Word::And) {
+        if self.token.kind != Kind::Keyword(Keyword::And) {
             return Ok(first);
         }
         let at = first.at;
         let mut factors = vec![first.condition()?];
-        while self.eat_word(Word::And)? {
+        while self.eat_keyword(Keyword::And)? {
             factors.push(self.factor()?.condition()?);
         }
-        Ok(Parsed::of(Condition::All(factors), at))
+        Ok(Parsed::new(Condition::All(factors), at))
     }
 
     fn factor(&mut self) -> Result<Parsed, SqlError> {
         let at = self.token.at;
-        if self.eat_word(Word::Not)? {
+        if self.eat_keyword(Keyword::Not)? {
             let inner = self.nested(Self::factor)?.condition()?;
-            return Ok(Parsed::of(Condition::Not(Box::new(inner)), at));
+            return Ok(Parsed::new(Condition::Not(Box::new(inner)), at));
         }
         self.predicate()
     }
@@ -148,34 +148,36 @@ impl Parser<'_> {
             let right = self.operand()?;
             comparable(&left, comparison, at)?;
             comparable(&right, comparison, right_at)?;
-            return Ok(Parsed::of(Condition::Compare(left, comparison, right), at));
+            return Ok(Parsed::new(Condition::Compare(left, comparison, right), at));
         }
-        if self.eat_word(Word::Is)? {
-            let not = self.eat_word(Word::Not)?;
-            self.expect(&Kind::Word(Word::Null), "NULL")?;
-            return Ok(Parsed::of(negated(not, Condition::IsNull(left)), at));
+        if self.eat_keyword(Keyword::Is)? {
+            let not = self.eat_keyword(Keyword::Not)?;
+            self.expect(&Kind::Keyword(Keyword::Null), "NULL")?;
+            return Ok(Parsed::new(negated(not, Condition::IsNull(left)), at));
         }
-        let not = self.eat_word(Word::Not)?;
+        let not = self.eat_keyword(Keyword::Not)?;
         let test = match self.token.kind {
-            Kind::Word(Word::Between) => return Ok(Parsed::of(negated(not, self.between(left, at)?), at)),
-            Kind::Word(Word::In) => return Ok(Parsed::of(negated(not, self.list(left, at)?), at)),
-            Kind::Word(Word::Contains) => TextTest::Contains,
-            Kind::Word(Word::StartsWith) => TextTest::StartsWith,
-            Kind::Word(Word::EndsWith) => TextTest::EndsWith,
+            Kind::Keyword(Keyword::Between) => {
+                return Ok(Parsed::new(negated(not, self.between(left, at)?), at));
+            }
+            Kind::Keyword(Keyword::In) => return Ok(Parsed::new(negated(not, self.list(left, at)?), at)),
+            Kind::Keyword(Keyword::Contains) => TextTest::Contains,
+            Kind::Keyword(Keyword::StartsWith) => TextTest::StartsWith,
+            Kind::Keyword(Keyword::EndsWith) => TextTest::EndsWith,
             _ if not => return Err(self.unexpected("BETWEEN, IN, CONTAINS, STARTSWITH or ENDSWITH")),
             _ => return Ok(Parsed { operand: left, at }),
         };
         self.advance()?;
         self.node()?;
         let test = Condition::Text(property_only(left, at)?, test, self.text()?);
-        Ok(Parsed::of(negated(not, test), at))
+        Ok(Parsed::new(negated(not, test), at))
     }
 
     fn between(&mut self, left: Operand, at: usize) -> Result<Condition, SqlError> {
         self.advance()?;
         let low_at = self.token.at;
         let low = self.operand()?;
-        self.expect(&Kind::Word(Word::And), "AND")?;
+        self.expect(&Kind::Keyword(Keyword::And), "AND")?;
         let high_at = self.token.at;
         let high = self.operand()?;
         for (operand, at) in [(&left, at), (&low, low_at), (&high, high_at)] {
@@ -184,7 +186,7 @@ impl Parser<'_> {
         if let (Operand::Number(low), Operand::Number(high)) = (&low, &high)
             && evaluate::order(*low, *high) == Some(std::cmp::Ordering::Greater)
         {
-            return Err(syntax(low_at, "the lower bound of BETWEEN lies above the upper one"));
+            return Err(syntax(low_at, "the lower bound of BETWEEN exceeds the upper bound"));
         }
         Ok(Condition::Between(left, low, high))
     }
@@ -205,13 +207,12 @@ impl Parser<'_> {
     }
 
     fn text(&mut self) -> Result<String, SqlError> {
-        if !matches!(self.token.kind, Kind::Text(_)) {
-            return Err(self.unexpected("a text in single quotes"));
-        }
-        match self.advance()?.kind {
-            Kind::Text(text) => Ok(text),
-            _ => Err(self.unexpected("a text in single quotes")),
-        }
+        let Kind::Text(text) = &mut self.token.kind else {
+            return Err(self.unexpected("a single-quoted string"));
+        };
+        let text = std::mem::take(text);
+        self.advance()?;
+        Ok(text)
     }
 
     fn operand(&mut self) -> Result<Operand, SqlError> {
@@ -224,7 +225,7 @@ impl Parser<'_> {
                 | Kind::Open
                 | Kind::Plus
                 | Kind::Minus
-                | Kind::Word(Word::True | Word::False | Word::Null)
+                | Kind::Keyword(Keyword::True | Keyword::False | Keyword::Null)
         ) {
             return Err(self.unexpected("a property or a value"));
         }
@@ -233,12 +234,12 @@ impl Parser<'_> {
             Kind::Number(number) => Operand::Number(number),
             Kind::Text(text) => Operand::Text(text),
             Kind::Property(name) => Operand::Property(name),
-            Kind::Word(Word::Null) => Operand::Null,
-            Kind::Word(word) => Operand::Condition(Box::new(Condition::Constant(word == Word::True))),
+            Kind::Keyword(Keyword::Null) => Operand::Null,
+            Kind::Keyword(word) => Operand::Condition(Box::new(Condition::Constant(word == Keyword::True))),
             Kind::Plus | Kind::Minus => return self.signed(token.kind == Kind::Minus),
             _ => {
                 // A value in parentheses stays a value.
-                let inner = self.nested(Self::any)?;
+                let inner = self.nested(Self::disjunction)?;
                 self.expect(&Kind::Close, "`)`")?;
                 inner.operand
             }
@@ -246,24 +247,24 @@ impl Parser<'_> {
     }
 
     fn signed(&mut self, minus: bool) -> Result<Operand, SqlError> {
-        if self.token.kind == Kind::LeastWhole && minus {
+        if self.token.kind == Kind::MinMagnitude && minus {
             self.advance()?;
-            return Ok(Operand::Number(Number::Whole(i64::MIN)));
+            return Ok(Operand::Number(Number::Integer(i64::MIN)));
         }
         let at = self.token.at;
         let operand = self.nested(Self::operand)?;
         match (operand, minus) {
-            (Operand::Number(Number::Whole(value)), true) => value
+            (Operand::Number(Number::Integer(value)), true) => value
                 .checked_neg()
-                .map(|value| Operand::Number(Number::Whole(value)))
-                .ok_or_else(|| syntax(at, "too large a number")),
+                .map(|value| Operand::Number(Number::Integer(value)))
+                .ok_or_else(|| syntax(at, "number is out of range")),
             (Operand::Number(Number::Decimal(value)), true) => Ok(Operand::Number(Number::Decimal(-value))),
             (Operand::Property(name), true) => Ok(Operand::Negated(name)),
             (Operand::Negated(name), true) => Ok(Operand::Property(name)),
             (operand @ (Operand::Number(_) | Operand::Property(_) | Operand::Negated(_)), false) => {
                 Ok(operand)
             }
-            _ => Err(syntax(at, "a sign stands before a number or a property")),
+            _ => Err(syntax(at, "expected a number or property after the sign")),
         }
     }
 }
@@ -272,13 +273,13 @@ fn negated(not: bool, condition: Condition) -> Condition {
     if not { Condition::Not(Box::new(condition)) } else { condition }
 }
 
-/// Refuses literals that no comparison of this kind can be meant with.
+/// Rejects literals that are meaningless in this kind of comparison.
 fn comparable(operand: &Operand, comparison: Comparison, at: usize) -> Result<(), SqlError> {
     let equality = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
     match operand {
         Operand::Null => Err(syntax(at, "NULL cannot be compared; use IS NULL")),
-        Operand::Text(_) if !equality => Err(syntax(at, "a text has no order; compare with a number")),
-        Operand::Condition(_) if !equality => Err(syntax(at, "a condition has no order")),
+        Operand::Text(_) if !equality => Err(syntax(at, "strings support only = and <>")),
+        Operand::Condition(_) if !equality => Err(syntax(at, "conditions support only = and <>")),
         _ => Ok(()),
     }
 }
@@ -286,6 +287,6 @@ fn comparable(operand: &Operand, comparison: Comparison, at: usize) -> Result<()
 fn property_only(operand: Operand, at: usize) -> Result<Operand, SqlError> {
     match operand {
         Operand::Property(_) => Ok(operand),
-        _ => Err(syntax(at, "a property is expected on the left")),
+        _ => Err(syntax(at, "expected a property on the left")),
     }
 }

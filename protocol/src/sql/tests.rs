@@ -13,7 +13,6 @@ fn outcome(text: &str, properties: &[(&str, &str)]) -> Option<bool> {
     expression.evaluate(&property)
 }
 
-/// RB-97
 #[test]
 fn property_filters_follow_sql_92() {
     const T: Option<bool> = Some(true);
@@ -53,9 +52,8 @@ fn property_filters_follow_sql_92() {
     }
 }
 
-/// Check 46 of the protocol's conformance list, as far as it is the expression's.
 #[test]
-fn several_conditions_together() {
+fn evaluates_compound_conditions() {
     let text = "price BETWEEN 10 AND 20 AND region = 'eu'";
     assert_eq!(outcome(text, &[("price", "15"), ("region", "eu")]), Some(true));
     assert_eq!(outcome(text, &[("price", "15"), ("region", "us")]), Some(false));
@@ -68,24 +66,24 @@ fn several_conditions_together() {
     assert_eq!(outcome("(a) = (5) AND (b = 1) = TRUE", &[("a", "5"), ("b", "1")]), Some(true));
     assert_eq!(outcome("a = b", &[("a", "x"), ("b", "x")]), Some(true));
     assert_eq!(outcome("a < b", &[("a", "9"), ("b", "10")]), Some(true), "as numbers");
-    assert_eq!(outcome("a < b", &[("a", "x"), ("b", "y")]), None, "texts have no order");
+    assert_eq!(outcome("a < b", &[("a", "x"), ("b", "y")]), None, "strings are unordered");
     assert_eq!(outcome("a = TRUE", &[("a", "yes")]), None);
 }
 
 #[test]
-fn whole_numbers_keep_their_digits() {
+fn integers_compare_exactly() {
     assert_eq!(outcome("a = 9007199254740993", &[("a", "9007199254740992")]), Some(false));
     assert_eq!(outcome("a < 9007199254740993.5", &[("a", "9007199254740993")]), Some(true));
     assert_eq!(outcome("a = -9223372036854775808L", &[("a", "-9223372036854775808")]), Some(true));
     assert_eq!(outcome("a < 1e300 AND a > -1e300", &[("a", "9223372036854775807")]), Some(true));
     assert_eq!(outcome("a > -3.5", &[("a", "-3")]), Some(true));
     for text in ["NaN", "inf", " 5", "0x5", "5 "] {
-        assert_eq!(outcome("a <= 1e300", &[("a", text)]), None, "{text:?} is no number");
+        assert_eq!(outcome("a <= 1e300", &[("a", text)]), None, "{text:?} is not a number");
     }
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
+fn rejects_invalid_syntax() {
     for text in [
         "price >",
         "a = ",
@@ -141,12 +139,12 @@ fn size_depth_and_number_of_terms_are_limited() {
     assert!(limited(&format!("{} a", "NOT ".repeat(MAX_DEPTH + 1))));
     assert!(limited(&format!("{}1 = 1", "-".to_owned() + &"+".repeat(MAX_DEPTH + 1))));
     assert!(limited(&format!("a{}", " OR a".repeat(MAX_NODES))));
-    // Each level is looked at once: this would not end if it were twice.
+    // Parsing must not backtrack: visiting each level twice would take exponential time.
     let mixed = format!("{}a = 1{}", "(".repeat(MAX_DEPTH), " OR b = 2) AND c".repeat(MAX_DEPTH));
     Expression::parse(&mixed).expect("deep and mixed");
 }
 
-/// An expression as text, and its outcome worked out on the side for the properties of [`PROPERTIES`].
+/// An expression and its independently computed result for [`PROPERTIES`].
 type Sample = (String, Option<bool>);
 
 const PROPERTIES: &[(&str, &str)] = &[("one", "1"), ("ten", "10"), ("word", "abc"), ("yes", "true")];
@@ -184,12 +182,12 @@ fn sample() -> impl Strategy<Value = Sample> {
 
 proptest! {
     #[test]
-    fn any_text_gets_an_answer(text in any::<String>()) {
+    fn parsing_never_panics(text in any::<String>()) {
         let _ = Expression::parse(&text);
     }
 
     #[test]
-    fn any_sequence_of_tokens_gets_an_answer(tokens in prop::collection::vec(prop::sample::select(vec![
+    fn random_tokens_never_panic(tokens in prop::collection::vec(prop::sample::select(vec![
         "a", "b", "5", "-", "+", "1.5", "'x'", "''", "(", ")", ",", "=", "<>", "<", ">=", "AND", "OR", "NOT", "IN",
         "BETWEEN", "IS", "NULL", "TRUE", "CONTAINS", "/*", "*/", "--", "\n", "9223372036854775808", "1e", "L",
     ]), 0..60)) {

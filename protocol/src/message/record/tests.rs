@@ -18,9 +18,9 @@ fn builder<'a>(body: &'a [u8], topic: &'a str, properties: &'a [u8]) -> RecordBu
     }
 }
 
-/// Byte for byte what the layout of RocketMQ's records says; every field at its place.
+/// The encoding matches RocketMQ's record layout byte for byte.
 #[test]
-fn bytes_never_change() {
+fn encoding_is_stable() {
     let record = builder(b"hello", "orders", b"TAGS\x01a\x02").encode().expect("within the limits");
     let expected: Vec<u8> = [
         &[0, 0, 0, 109][..],
@@ -50,18 +50,18 @@ fn bytes_never_change() {
 }
 
 #[test]
-fn topic_longer_than_127_takes_the_second_magic() {
+fn long_topic_uses_magic_v2() {
     for (len, magic, extra) in [(127, MAGIC_V1, 0), (128, MAGIC_V2, 1)] {
         let topic = "t".repeat(len);
         let record = builder(b"b", &topic, b"").encode().expect("within the limits");
         assert_eq!(record[4..8], magic.to_be_bytes());
         assert_eq!(record.len(), FIXED_LEN + 1 + len + extra);
-        assert_eq!(Record::parse(&record).expect("own bytes").topic, topic);
+        assert_eq!(Record::parse(&record).expect("valid encoding").topic, topic);
     }
 }
 
 #[test]
-fn too_long_parts_are_refused_with_value_and_limit() {
+fn rejects_oversized_properties() {
     let properties = vec![b'p'; PROPERTIES_LIMIT + 1];
     assert_eq!(
         builder(b"b", "t", &properties).encode(),
@@ -71,16 +71,16 @@ fn too_long_parts_are_refused_with_value_and_limit() {
 }
 
 #[test]
-fn damaged_body_is_noticed() {
+fn detects_corrupt_body() {
     let mut record = builder(b"hello", "orders", b"").encode().expect("within the limits");
-    Record::parse(&record).expect("own bytes").check_body().expect("undamaged");
+    Record::parse(&record).expect("valid encoding").check_body().expect("valid CRC");
     record[84 + 4] ^= 1;
-    let error = Record::parse(&record).expect("the layout is whole").check_body();
+    let error = Record::parse(&record).expect("the layout is intact").check_body();
     assert!(matches!(error, Err(FormatError::Checksum { .. })), "{error:?}");
 }
 
 #[test]
-fn positions_are_refused_on_a_cut_record() {
+fn fill_positions_rejects_a_truncated_record() {
     let mut record = builder(b"hello", "orders", b"").encode().expect("within the limits");
     record.pop();
     assert!(matches!(fill_positions(&mut record, 1, 2, 3), Err(FormatError::Truncated { .. })));
@@ -105,12 +105,12 @@ proptest! {
         };
         let mut bytes = built.encode().expect("within the limits");
         prop_assert_eq!(bytes.len(), built.size());
-        let stored = Record::parse(&bytes).expect("own bytes");
+        let stored = Record::parse(&bytes).expect("valid encoding");
         prop_assert_eq!((stored.queue_offset, stored.physical_offset, stored.store_timestamp), (0, 0, 0));
-        stored.check_body().expect("undamaged");
+        stored.check_body().expect("valid CRC");
 
         fill_positions(&mut bytes, positions.0, positions.1, positions.2).expect("a record");
-        let read = Record::parse(&bytes).expect("own bytes");
+        let read = Record::parse(&bytes).expect("valid encoding");
         prop_assert_eq!((read.queue_offset, read.physical_offset, read.store_timestamp), positions);
         let parts = (
             read.queue_id, read.flag, read.born_timestamp, read.born_host, read.store_host, read.reconsume_times,
@@ -120,7 +120,7 @@ proptest! {
             queue_id, flag, born_timestamp, hosts.0, hosts.1, reconsume_times,
             prepared_offset, body.as_slice(), topic.as_str(), properties.as_slice(),
         );
-        // Compared in two halves: a tuple of ten fits, a mask of the host bits does not.
+        // The system flag is compared separately, without the host bits.
         prop_assert_eq!(parts, given);
         let hosts_mask = FLAG_BORN_HOST_V6 | FLAG_STORE_HOST_V6;
         prop_assert_eq!(read.system_flag & !hosts_mask, system_flag & !hosts_mask);
@@ -132,15 +132,15 @@ proptest! {
         let _ = fill_positions(&mut bytes, 1, 2, 3);
     }
 
-    /// A real record with one byte changed, or cut, either parses or is an error.
+    /// Parsing a record with one changed byte never panics, and a truncated record is an error.
     #[test]
-    fn damaged_record_never_panics(at in any::<prop::sample::Index>(), value in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn corrupt_record_never_panics(at in any::<prop::sample::Index>(), value in any::<u8>(), len in any::<prop::sample::Index>()) {
         let mut bytes = builder(b"hello", "orders", b"TAGS\x01a\x02").encode().expect("within the limits");
         let at = at.index(bytes.len());
         bytes[at] = value;
         let _ = fill_positions(&mut bytes.clone(), 1, 2, 3);
         let _ = Record::parse(&bytes);
-        bytes.truncate(cut.index(bytes.len()));
+        bytes.truncate(len.index(bytes.len()));
         prop_assert!(Record::parse(&bytes).is_err());
     }
 }
