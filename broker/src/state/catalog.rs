@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_and_the_index_of_their_last_change_go_together() {
+    fn tracks_topic_changes_by_log_index() {
         let topic = Arc::new(Topic {
             namespace: String::new(),
             name: "t".to_owned(),

@@ -78,8 +78,8 @@ mod tests {
         let letter =
             DeadLetter { key, queue_offset: 6, deliver_index: 7, reason: DeadLetterReason::ClientRequest };
         let bytes = letter.encode();
-        let reader = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
-        assert_eq!(bytes[..20], reader);
+        let prefix = [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4, 0, 0, 0, 5];
+        assert_eq!(bytes[..20], prefix);
         assert_eq!(bytes[20..], [0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 7, 2]);
         assert_eq!(DeadLetter::decode(&bytes), Some(letter));
         for reason in [DeadLetterReason::AttemptsExhausted, DeadLetterReason::Filtered] {

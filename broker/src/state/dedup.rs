@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use mq_store::{LogOffset, QueueOffset, State, StoreError, WriteBatch};
 use rustc_hash::FxHashMap;
 
-use super::keys::{CorruptState, KeyReader, REPEATS, queue_key};
+use super::keys::{CorruptState, DEDUP, KeyReader, queue_key};
 use super::types::{FrameHead, ItemId, StoredLocation};
 
 /// How long a send key is kept, in milliseconds of lease time.
@@ -98,7 +98,7 @@ impl DedupWindow {
             index: 0,
         };
         let mut good = true;
-        state.scan(REPEATS, &[], None, &mut |key, value| {
+        state.scan(DEDUP, &[], None, &mut |key, value| {
             let well_formed = value.len() > HEAD && (value.len() - HEAD).is_multiple_of(ENTRY);
             match (KeyReader(key).u64(), KeyReader(value).u64()) {
                 (Some(index), Some(lease_time)) if well_formed => {
@@ -108,7 +108,7 @@ impl DedupWindow {
             }
             good
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(REPEATS)) })
+        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(DEDUP)) })
     }
 
     fn push(&mut self, frame: Frame) {
@@ -143,7 +143,7 @@ impl DedupWindow {
                 self.slots.remove(&key);
             }
         }
-        batch.delete(REPEATS, &frame.index.to_be_bytes());
+        batch.delete(DEDUP, &frame.index.to_be_bytes());
     }
 
     /// Returns where the send with this key was stored.
@@ -190,7 +190,7 @@ impl DedupWindow {
         value.extend_from_slice(&lease_time.to_be_bytes());
         value.extend_from_slice(&self.store_time.to_be_bytes());
         value.append(&mut self.current);
-        batch.put(REPEATS, &index.to_be_bytes(), &value);
+        batch.put(DEDUP, &index.to_be_bytes(), &value);
         let frame = Frame { index, lease_time, value };
         self.entries += frame.entries();
         self.frames.push_back(frame);
@@ -214,9 +214,9 @@ impl DedupWindow {
             rest.iter().filter(|entry| !is_deleted(entry)).for_each(|entry| kept.extend_from_slice(entry));
             if kept.len() == HEAD {
                 kept.clear();
-                batch.delete(REPEATS, &frame.index.to_be_bytes());
+                batch.delete(DEDUP, &frame.index.to_be_bytes());
             } else {
-                batch.put(REPEATS, &frame.index.to_be_bytes(), &kept);
+                batch.put(DEDUP, &frame.index.to_be_bytes(), &kept);
             }
             frame.value = kept;
             self.entries -= before - frame.entries();

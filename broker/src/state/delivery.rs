@@ -415,7 +415,7 @@ impl Deliveries {
                 if from_latest && !self.queues.contains_key(&ProgressKey { group, queue }) {
                     continue;
                 }
-                let count = self.raise_one(ProgressKey { group, queue }, (before, min), batch);
+                let count = self.raise_one(ProgressKey { group, queue }, before..min, batch);
                 if count > 0 {
                     *skipped.entry((group, topic_id, incarnation)).or_insert(0) += count;
                 }
@@ -424,7 +424,8 @@ impl Deliveries {
         skipped
     }
 
-    fn raise_one(&mut self, key: ProgressKey, (before, min): (u64, u64), batch: &mut WriteBatch) -> u64 {
+    fn raise_one(&mut self, key: ProgressKey, purged: std::ops::Range<u64>, batch: &mut WriteBatch) -> u64 {
+        let min = purged.end;
         let progress = self.queues.entry(key).or_default();
         let cursor = progress.cursor;
         let dropped: Vec<u64> = progress.in_flight.range(..min).map(|(offset, _)| *offset).collect();
@@ -435,7 +436,7 @@ impl Deliveries {
         for &offset in &dropped {
             self.settle(key, offset, batch);
         }
-        dropped.len() as u64 + min.saturating_sub(cursor.max(before))
+        dropped.len() as u64 + min.saturating_sub(cursor.max(purged.start))
     }
 
     /// Drops all progress in a topic.

@@ -8,9 +8,9 @@ use prost::Message;
 use super::delivery::InFlight;
 use super::groups::GroupRecord;
 use super::keys::{
-    CHECKS, CURSORS, DELAYED, GIVEN_UP, GIVEN_UP_TIMES, GROUPS, HALVES, IN_FLIGHT, META, MOVED, NEEDED,
-    OUTCOME_TIMES, OUTCOMES, PRODUCER_RESULTS, PRODUCERS, QUEUES, REPEATS, ROLLS, SEGMENTS, SKIPPED, TIMERS,
-    TOPICS, UNPLACED,
+    CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, META, OUTCOME_TIMES,
+    OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES, RELOCATIONS, SEGMENTS, SKIPPED,
+    TIMERS, TOPICS, UNPLACED,
 };
 use super::topics::TopicRecord;
 
@@ -58,12 +58,12 @@ fn layout(family: usize) -> Layout {
             Vec::new(),
             [&[("sequence", 8)][..], &SENT, &[("store_time", 8)], &ITEM].concat(),
         ),
-        REPEATS => (
+        DEDUP => (
             vec![("index", 8)],
             vec![("lease_time", 8), ("store_time", 8)],
             [&[("send_key", 16)][..], &SENT, &ITEM[1..]].concat(),
         ),
-        ROLLS => (
+        QUEUE_RANGES => (
             [&QUEUE[..], &[("segment", 8)]].concat(),
             vec![("first", 8), ("next", 8), ("digest_before", 4), ("digest", 4)],
             Vec::new(),
@@ -73,18 +73,18 @@ fn layout(family: usize) -> Layout {
         SKIPPED => ([&GROUP[..], &QUEUE[..2]].concat(), vec![("messages", 8)], Vec::new()),
         DELAYED => (ITEM.to_vec(), vec![("due", 8)], Vec::new()),
         TIMERS => ([&[("due", 8)][..], &ITEM].concat(), TARGET.to_vec(), Vec::new()),
-        HALVES | GIVEN_UP => (ITEM.to_vec(), vec![("lease_time", 8)], Vec::new()),
-        CHECKS | GIVEN_UP_TIMES => (
+        HALVES | EXPIRED => (ITEM.to_vec(), vec![("lease_time", 8)], Vec::new()),
+        CHECKS | EXPIRED_TIMES => (
             [&[("lease_time", 8)][..], &ITEM].concat(),
             [&TARGET[..], &[("checks", 4), ("since", 8)]].concat(),
             Vec::new(),
         ),
-        NEEDED => (
+        PINS => (
             vec![("place", 8), ("needer", 8)],
             [&[("name", 8)][..], &ITEM, &[("size", 4)]].concat(),
             Vec::new(),
         ),
-        MOVED => (vec![("name", 8)], vec![("place", 8)], Vec::new()),
+        RELOCATIONS => (vec![("name", 8)], vec![("place", 8)], Vec::new()),
         OUTCOMES => (ITEM.to_vec(), vec![("lease_time", 8)], Vec::new()),
         OUTCOME_TIMES => (
             [&[("lease_time", 8)][..], &ITEM].concat(),

@@ -58,34 +58,22 @@ struct Entry {
 
 impl Entry {
     fn record(&self) -> GroupRecord {
-        let group = (*self.group).clone();
-        let SubscriptionGroup { namespace, name, id: _, incarnation, ordered, max_attempts, .. } = group;
-        let SubscriptionGroup {
-            retry_pauses_ms,
-            exponential,
-            consume_enabled,
-            broadcast_enabled,
-            from_latest,
-            created_at,
-            ..
-        } = &*self.group;
+        let group = &self.group;
         GroupRecord {
-            namespace,
-            name,
-            incarnation,
+            namespace: group.namespace.clone(),
+            name: group.name.clone(),
+            incarnation: group.incarnation,
             living: self.living,
-            ordered,
-            max_attempts,
-            retry_pauses_ms: retry_pauses_ms.clone(),
-            consume_enabled: *consume_enabled,
-            exponential: exponential.map(|pauses| ExponentialPauses {
-                initial_ms: pauses.initial_ms,
-                max_ms: pauses.max_ms,
-                multiplier_percent: pauses.multiplier_percent,
+            ordered: group.ordered,
+            max_attempts: group.max_attempts,
+            retry_pauses_ms: group.retry_pauses_ms.clone(),
+            consume_enabled: group.consume_enabled,
+            exponential: group.exponential.map(|Exponential { initial_ms, max_ms, multiplier_percent }| {
+                ExponentialPauses { initial_ms, max_ms, multiplier_percent }
             }),
-            from_latest: *from_latest,
-            created_at: created_at.0,
-            broadcast_disabled: !broadcast_enabled,
+            from_latest: group.from_latest,
+            created_at: group.created_at.0,
+            broadcast_disabled: !group.broadcast_enabled,
         }
     }
 }
@@ -109,12 +97,12 @@ pub(crate) struct Groups {
 impl Groups {
     pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self::default();
-        let mut good = true;
+        let mut valid = true;
         state.scan(GROUPS, &[], None, &mut |key, value| {
-            good = loaded.load_group(key, value).is_some();
-            good
+            valid = loaded.load_group(key, value).is_some();
+            valid
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(GROUPS)) })
+        Ok(if valid { Ok(loaded) } else { Err(CorruptState::new(GROUPS)) })
     }
 
     fn load_group(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
@@ -177,7 +165,7 @@ impl Groups {
             (Action::Create, _) if living => return Err((Code::Exists, String::new())),
             (Action::Upsert, Some((old, true))) => {
                 if command.from_latest.is_some_and(|latest| latest != old.from_latest) {
-                    let detail = "where a group begins is fixed when it is made; delete it first".to_owned();
+                    let detail = "cannot change from_latest of an existing group; delete it first".to_owned();
                     return Err((Code::Invalid, detail));
                 }
                 let group = merge_settings((*old).clone(), command)?;
@@ -196,7 +184,7 @@ impl Groups {
             }
             (Action::Delete, Some((old, true))) => ((*old).clone(), false),
             (Action::Delete, _) => return Err((Code::UnknownGroup, String::new())),
-            (Action::Unspecified, _) => return Err((Code::Invalid, "the action is not given".to_owned())),
+            (Action::Unspecified, _) => return Err((Code::Invalid, "missing action".to_owned())),
         };
         self.ids.insert(key, group.id);
         Ok(self.put(Entry { group: Arc::new(group), living: exists }, batch))
@@ -232,8 +220,8 @@ fn new_group(command: &SubscriptionGroupCommand, id: u32, incarnation: u32) -> S
     }
 }
 
-fn exponential(pauses: ExponentialPauses) -> Exponential {
-    let ExponentialPauses { initial_ms, max_ms, multiplier_percent } = pauses;
+fn exponential(backoff: ExponentialPauses) -> Exponential {
+    let ExponentialPauses { initial_ms, max_ms, multiplier_percent } = backoff;
     Exponential { initial_ms, max_ms, multiplier_percent }
 }
 
@@ -242,47 +230,39 @@ fn merge_settings(
     mut group: SubscriptionGroup,
     command: &SubscriptionGroupCommand,
 ) -> Result<SubscriptionGroup, (Code, String)> {
+    let invalid = |detail: String| Err((Code::Invalid, detail));
     group.ordered = command.ordered.unwrap_or(group.ordered);
     group.consume_enabled = command.consume_enabled.unwrap_or(group.consume_enabled);
     group.broadcast_enabled = command.broadcast_enabled.unwrap_or(group.broadcast_enabled);
     if let Some(max_attempts) = command.max_attempts {
         if max_attempts == 0 {
-            return Err((Code::Invalid, "0 attempts, the least is 1".to_owned()));
+            return invalid("max attempts must be at least 1".to_owned());
         }
         group.max_attempts = max_attempts;
     }
-    let pauses = command.retry_pauses_ms.len();
-    if pauses > MAX_BACKOFF_STEPS {
-        return Err((Code::Invalid, format!("{pauses} retry pauses, the limit is {MAX_BACKOFF_STEPS}")));
+    let steps = command.retry_pauses_ms.len();
+    if steps > MAX_BACKOFF_STEPS {
+        return invalid(format!("backoff list has {steps} entries, the limit is {MAX_BACKOFF_STEPS}"));
     }
-    let longest = command
-        .retry_pauses_ms
-        .iter()
-        .copied()
-        .chain(command.exponential.map(|backoff| backoff.max_ms))
-        .max();
+    let exponential_max = command.exponential.map(|backoff| backoff.max_ms);
+    let longest = command.retry_pauses_ms.iter().copied().chain(exponential_max).max();
     if let Some(longest) = longest.filter(|longest| *longest > MAX_BACKOFF_MS) {
-        let detail = format!("a retry pause of {longest} ms, the limit is {MAX_BACKOFF_MS}");
-        return Err((Code::Invalid, detail));
+        return invalid(format!("backoff of {longest} ms exceeds the limit of {MAX_BACKOFF_MS} ms"));
     }
-    if pauses > 0 && command.exponential.is_some() {
-        return Err((
-            Code::Invalid,
-            "a list of pauses and growing pauses; one of them can be in force".to_owned(),
-        ));
+    if steps > 0 && command.exponential.is_some() {
+        return invalid("cannot set both a backoff list and exponential backoff".to_owned());
     }
-    if pauses > 0 {
+    if steps > 0 {
         group.retry_pauses_ms.clone_from(&command.retry_pauses_ms);
         group.exponential = None;
     }
     if let Some(backoff) = command.exponential {
         let ExponentialPauses { initial_ms, max_ms, multiplier_percent } = backoff;
         if initial_ms == 0 || max_ms < initial_ms || !(100..=100_000).contains(&multiplier_percent) {
-            let detail = format!(
-                "pauses from {initial_ms} to {max_ms} ms, growing to {multiplier_percent} %; the first is at least 1 ms and \
-                 at most the longest, the growth 100 to 100,000 %"
-            );
-            return Err((Code::Invalid, detail));
+            return invalid(format!(
+                "invalid exponential backoff (initial {initial_ms} ms, max {max_ms} ms, multiplier \
+                 {multiplier_percent}%): initial must be 1 ms to max, multiplier 100% to 100000%"
+            ));
         }
         group.exponential = Some(exponential(backoff));
         group.retry_pauses_ms.clear();

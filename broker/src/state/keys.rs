@@ -45,7 +45,7 @@
 use bytes::Buf;
 use mq_store::QueueId;
 
-/// Column family names, indexed by family number. The names are persisted.
+/// Column family names, indexed by the constants below. The names are persisted, so some differ from them.
 pub const FAMILIES: &[&str] = &[
     "topics",
     "groups",
@@ -79,9 +79,9 @@ pub(crate) const CURSORS: usize = 3;
 pub(crate) const IN_FLIGHT: usize = 4;
 pub(crate) const PRODUCERS: usize = 5;
 pub(crate) const PRODUCER_RESULTS: usize = 6;
-pub(crate) const REPEATS: usize = 7;
+pub(crate) const DEDUP: usize = 7;
 pub(crate) const META: usize = 8;
-pub(crate) const ROLLS: usize = 9;
+pub(crate) const QUEUE_RANGES: usize = 9;
 pub(crate) const UNPLACED: usize = 10;
 pub(crate) const SEGMENTS: usize = 11;
 pub(crate) const SKIPPED: usize = 12;
@@ -91,10 +91,10 @@ pub(crate) const OUTCOMES: usize = 15;
 pub(crate) const OUTCOME_TIMES: usize = 16;
 pub(crate) const HALVES: usize = 17;
 pub(crate) const CHECKS: usize = 18;
-pub(crate) const GIVEN_UP: usize = 19;
-pub(crate) const GIVEN_UP_TIMES: usize = 20;
-pub(crate) const NEEDED: usize = 21;
-pub(crate) const MOVED: usize = 22;
+pub(crate) const EXPIRED: usize = 19;
+pub(crate) const EXPIRED_TIMES: usize = 20;
+pub(crate) const PINS: usize = 21;
+pub(crate) const RELOCATIONS: usize = 22;
 
 pub(crate) const SEGMENT: &[u8] = b"segment";
 pub(crate) const DUE_TIME: &[u8] = b"due_time";
@@ -103,7 +103,7 @@ pub(crate) const FLOOR: &[u8] = b"floor";
 pub(crate) const DELAYED_COUNT: &[u8] = b"delayed";
 pub(crate) const OUTCOMES_COUNT: &[u8] = b"outcomes";
 pub(crate) const HALVES_COUNT: &[u8] = b"halves";
-pub(crate) const GIVEN_UP_COUNT: &[u8] = b"given_up";
+pub(crate) const EXPIRED_COUNT: &[u8] = b"given_up";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]

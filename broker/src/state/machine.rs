@@ -47,14 +47,14 @@ use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Windows {
     pub producers: usize,
-    pub repeats: usize,
+    pub dedup: usize,
     pub outcomes: u64,
     pub segment_size: u64,
 }
 
 impl Windows {
     pub(crate) fn new(segment_size: u64) -> Self {
-        Self { producers: MAX_PRODUCERS, repeats: MAX_DEDUP_ENTRIES, outcomes: MAX_OUTCOMES, segment_size }
+        Self { producers: MAX_PRODUCERS, dedup: MAX_DEDUP_ENTRIES, outcomes: MAX_OUTCOMES, segment_size }
     }
 }
 
@@ -125,7 +125,7 @@ impl Machine {
             expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
             pins: PinnedRecords::load(shared, windows.segment_size)?,
             producers: Producers::load(state, windows.producers)??,
-            dedup: DedupWindow::load(state, windows.repeats)??,
+            dedup: DedupWindow::load(state, windows.dedup)??,
             ranges: SegmentQueueRanges::load(state, windows.segment_size)??,
             max_outcomes: windows.outcomes,
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
@@ -159,7 +159,8 @@ impl Machine {
         let mut results = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
-            let mut result = match self.apply_item((head, number), &item?, batch, effects) {
+            let id = ItemId { index: head.index, item: number };
+            let mut result = match self.apply_item(head, id, &item?, batch, effects) {
                 Err(MachineError::BadCommand { code, detail }) => {
                     if head.feature_level >= feature_level::STRICT_COMMANDS {
                         let detail =
@@ -205,7 +206,7 @@ impl Machine {
         deleted: &[(u32, u32)],
         batch: &mut WriteBatch,
     ) -> Result<(), StoreError> {
-        deleted.iter().try_for_each(|life| self.ranges.forget(state, *life, batch))
+        deleted.iter().try_for_each(|topic| self.ranges.forget(state, *topic, batch))
     }
 
     /// Returns the newest run of each existing queue.
@@ -241,7 +242,8 @@ impl Machine {
 
     fn apply_item(
         &mut self,
-        (head, number): (FrameHead, u32),
+        head: FrameHead,
+        id: ItemId,
         item: &ItemView,
         batch: &mut WriteBatch,
         effects: &mut Effects,
@@ -253,10 +255,10 @@ impl Machine {
         match item.kind {
             command::MESSAGE => {
                 let meta = message::read(item).map_err(|error| undecodable(item, error))?;
-                Ok(self.message((head, number), item, meta, batch, effects))
+                Ok(self.message(head, id, item, meta, batch, effects))
             }
-            command::PLACE => self.apply_pointer((head, number), item, batch, effects),
-            command::RESCUE => self.relocate(head, item, batch),
+            command::POINTER => self.apply_pointer(head, id, item, batch, effects),
+            command::RELOCATE => self.relocate(head, item, batch),
             command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch)),
             command::DELIVER => {
                 decoded(item, |command| self.deliver(&command, at, batch, effects).unwrap_or_else(code_only))
@@ -296,7 +298,8 @@ impl Machine {
 
     fn message(
         &mut self,
-        (head, number): (FrameHead, u32),
+        head: FrameHead,
+        at: ItemId,
         item: &ItemView,
         meta: MessageMeta,
         batch: &mut WriteBatch,
@@ -326,7 +329,6 @@ impl Machine {
         };
         let queue = meta.queue;
         self.retained.write().stored(head.store_time);
-        let at = ItemId { index: head.index, item: number };
         let location =
             StoredLocation { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
         match meta.release {

@@ -3,7 +3,7 @@
 use mq_protocol::command;
 use mq_protocol::message::properties::{self, name};
 use mq_protocol::message::tag::tag_hash;
-use mq_protocol::message::{MessageItem, Origin, Place, Record, Release};
+use mq_protocol::message::{MessageItem, MessagePointer, Origin, Record, Release};
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, QueueId, Unit};
 
@@ -52,7 +52,7 @@ pub(crate) fn unit(frame: LogOffset, item: &ItemView) -> Option<(QueueId, Unit)>
             let meta = read(item).ok().filter(|meta| meta.release == Release::AtOnce)?;
             Some((meta.queue, meta.unit(frame, item)))
         }
-        command::PLACE => Some(unit_of(frame, item, &Place::parse(&item.body).ok()?)),
+        command::POINTER => Some(unit_of(frame, item, &MessagePointer::parse(&item.body).ok()?)),
         _ => None,
     }
 }

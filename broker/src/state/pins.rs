@@ -1,5 +1,5 @@
 //! Tracks records that retention must not purge. A pending message pins its record, as does a pointer for as
-//! long as the pointer is retained. Before its segment is purged, a pinned record is relocated by a `RESCUE`
+//! long as the pointer is retained. Before its segment is purged, a pinned record is relocated by a `RELOCATE`
 //! item.
 //!
 //! ```text
@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use mq_store::{LogOffset, State, StoreError, WriteBatch};
 
-use super::keys::{CorruptState, KeyReader, MOVED, NEEDED};
+use super::keys::{CorruptState, KeyReader, PINS, RELOCATIONS};
 use super::types::{ItemId, MachineError};
 
 const KEY_LEN: usize = 16;
@@ -98,7 +98,7 @@ pub(crate) struct PinnedRecords {
 impl PinnedRecords {
     pub(crate) fn load(state: &Arc<dyn State>, segment_size: u64) -> Result<Self, StoreError> {
         let mut any_moved = false;
-        state.scan(MOVED, &[], None, &mut |_, _| {
+        state.scan(RELOCATIONS, &[], None, &mut |_, _| {
             any_moved = true;
             false
         })?;
@@ -119,17 +119,17 @@ impl PinnedRecords {
     }
 
     fn set(&mut self, pin: RecordPin, batch: &mut WriteBatch) {
-        batch.put(NEEDED, &pin.key(), &pin.value());
+        batch.put(PINS, &pin.key(), &pin.value());
         self.overlay.insert(pin.key(), Some(pin));
         if pin.offset != pin.original_offset {
-            batch.put(MOVED, &pin.original_offset.0.to_be_bytes(), &pin.offset.0.to_be_bytes());
+            batch.put(RELOCATIONS, &pin.original_offset.0.to_be_bytes(), &pin.offset.0.to_be_bytes());
             self.overlay_moved.insert(pin.original_offset.0, Some(pin.offset));
             self.any_moved = true;
         }
     }
 
     fn unset(&mut self, key: Key, batch: &mut WriteBatch) {
-        batch.delete(NEEDED, &key);
+        batch.delete(PINS, &key);
         self.overlay.insert(key, None);
     }
 
@@ -147,7 +147,7 @@ impl PinnedRecords {
         let offset = self.resolve(original)?;
         self.unset(key(offset, PENDING), batch);
         if offset != original {
-            batch.delete(MOVED, &original.0.to_be_bytes());
+            batch.delete(RELOCATIONS, &original.0.to_be_bytes());
             self.overlay_moved.insert(original.0, None);
         }
         Ok(offset)
@@ -195,7 +195,7 @@ impl PinnedRecords {
         let (from, to) = (key(from, 0), key(to, 0));
         let mut found: BTreeMap<Key, RecordPin> = BTreeMap::new();
         let mut bad = false;
-        self.state.scan(NEEDED, &from, Some(&to), &mut |stored, value| {
+        self.state.scan(PINS, &from, Some(&to), &mut |stored, value| {
             match RecordPin::decode(stored, value) {
                 Some(pin) if !self.overlay.contains_key(&pin.key()) => drop(found.insert(pin.key(), pin)),
                 Some(_) => {}
@@ -204,7 +204,7 @@ impl PinnedRecords {
             !bad
         })?;
         if bad {
-            return Err(CorruptState::new(NEEDED).into());
+            return Err(CorruptState::new(PINS).into());
         }
         found.extend(self.overlay.range(from..to).filter_map(|(key, pin)| Some((*key, (*pin)?))));
         Ok(found.into_values().collect())
@@ -250,11 +250,11 @@ impl PinnedRecords {
         batch: &mut WriteBatch,
     ) -> Result<Vec<ItemId>, StoreError> {
         let mut purged = Vec::new();
-        self.state.scan(NEEDED, &[], Some(&key(floor, 0)), &mut |stored, value| {
-            batch.delete(NEEDED, stored);
+        self.state.scan(PINS, &[], Some(&key(floor, 0)), &mut |stored, value| {
+            batch.delete(PINS, stored);
             if let Some(pin) = RecordPin::decode(stored, value) {
                 if pin.offset != pin.original_offset {
-                    batch.delete(MOVED, &pin.original_offset.0.to_be_bytes());
+                    batch.delete(RELOCATIONS, &pin.original_offset.0.to_be_bytes());
                 }
                 purged.extend((pin.holder == pin.offset.0).then_some(pin.at));
             }
@@ -272,7 +272,7 @@ impl PinnedRecords {
 
 /// Returns the current offset of a relocated record, according to the applied state. Blocks on disk I/O.
 pub(crate) fn moved_to(state: &dyn State, original: LogOffset) -> Result<Option<LogOffset>, StoreError> {
-    let value = state.get(MOVED, &original.0.to_be_bytes())?;
+    let value = state.get(RELOCATIONS, &original.0.to_be_bytes())?;
     Ok(value.and_then(|value| KeyReader(&value).u64()).map(LogOffset))
 }
 
@@ -285,7 +285,7 @@ fn first_pinned(
     unchanged: impl Fn(&RecordPin) -> bool,
 ) -> Result<Option<LogOffset>, StoreError> {
     let mut first = None;
-    state.scan(NEEDED, &key(bound, 0), Some(&key(floor, 0)), &mut |stored, value| {
+    state.scan(PINS, &key(bound, 0), Some(&key(floor, 0)), &mut |stored, value| {
         first = match RecordPin::decode(stored, value) {
             Some(pin) => Some(pin.offset).filter(|_| pin.outlives(floor) && unchanged(&pin)),
             None => Some(bound),
@@ -312,7 +312,7 @@ pub(crate) fn pins_between(
     max: usize,
 ) -> Result<Vec<RecordPin>, StoreError> {
     let mut found: Vec<RecordPin> = Vec::new();
-    state.scan(NEEDED, &key(from, 0), Some(&key(to, 0)), &mut |stored, value| {
+    state.scan(PINS, &key(from, 0), Some(&key(to, 0)), &mut |stored, value| {
         let pin = RecordPin::decode(stored, value);
         if let Some(pin) = pin.filter(|pin| pin.outlives(to))
             && found.last().is_none_or(|last| last.offset != pin.offset)

@@ -14,8 +14,8 @@
 //! - A pointer whose source or topic no longer exists gets no queue offset.
 
 use mq_protocol::cluster::ItemRef;
-use mq_protocol::message::Place as Pointer;
-use mq_protocol::message::place::Source;
+use mq_protocol::message::MessagePointer;
+use mq_protocol::message::pointer::Source;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, QueueId, Unit};
 
@@ -98,15 +98,16 @@ impl PointerTarget {
     }
 
     /// Returns whether `pointer` refers to this target.
-    pub(crate) fn matches(&self, pointer: &Pointer<'_>) -> bool {
-        let Pointer { topic_id, incarnation, queue, target_size, target_offset, tag_hash, .. } = *pointer;
+    pub(crate) fn matches(&self, pointer: &MessagePointer<'_>) -> bool {
+        let MessagePointer { topic_id, incarnation, queue, target_size, target_offset, tag_hash, .. } =
+            *pointer;
         let unit = Unit { offset: LogOffset(target_offset), size: target_size, tag_hash };
         *self == Self { queue: QueueId::new(topic_id, incarnation, queue), unit }
     }
 
     /// Builds the pointer that makes the message visible.
-    pub(crate) fn pointer<'a>(&self, source: Source, source_key: &'a [u8]) -> Pointer<'a> {
-        Pointer {
+    pub(crate) fn pointer<'a>(&self, source: Source, source_key: &'a [u8]) -> MessagePointer<'a> {
+        MessagePointer {
             topic_id: self.queue.topic_id,
             incarnation: self.queue.incarnation,
             queue: self.queue.queue,
@@ -122,7 +123,7 @@ impl PointerTarget {
 }
 
 /// Returns the destination queue and the unit of a pointer.
-pub(crate) fn unit_of(frame: LogOffset, item: &ItemView, pointer: &Pointer<'_>) -> (QueueId, Unit) {
+pub(crate) fn unit_of(frame: LogOffset, item: &ItemView, pointer: &MessagePointer<'_>) -> (QueueId, Unit) {
     let offset = LogOffset(frame.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
     let unit = Unit { offset, size: pointer.target_size, tag_hash: pointer.tag_hash };
     (QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue), unit)

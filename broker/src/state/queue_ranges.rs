@@ -20,7 +20,7 @@ use mq_store::{
 };
 
 use super::keys::{
-    CorruptState, KeyReader, META, QUEUE_KEY_LEN, QUEUES, ROLLS, SEGMENT, UNPLACED, queue_key,
+    CorruptState, KeyReader, META, QUEUE_KEY_LEN, QUEUE_RANGES, QUEUES, SEGMENT, UNPLACED, queue_key,
 };
 use super::message;
 use super::topics::tail_of;
@@ -101,7 +101,7 @@ impl SegmentQueueRanges {
             value.extend(next.0.to_be_bytes());
             value.extend(digest_before.to_be_bytes());
             value.extend(digest.to_be_bytes());
-            batch.put(ROLLS, &key, &value);
+            batch.put(QUEUE_RANGES, &key, &value);
             self.overlay.insert(key);
         }
     }
@@ -121,7 +121,7 @@ impl SegmentQueueRanges {
         let first = run_key(QueueId::new(topic_id, incarnation, 0), LogOffset(0));
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let same_incarnation = |key: &[u8]| key[..8] == first[..8];
-        state.scan(ROLLS, &first, None, &mut |key, _| {
+        state.scan(QUEUE_RANGES, &first, None, &mut |key, _| {
             let more = same_incarnation(key);
             if more {
                 keys.push(key.to_vec());
@@ -129,7 +129,7 @@ impl SegmentQueueRanges {
             more
         })?;
         keys.extend(self.overlay.iter().filter(|key| same_incarnation(*key)).map(|key| key.to_vec()));
-        keys.iter().for_each(|key| batch.delete(ROLLS, key));
+        keys.iter().for_each(|key| batch.delete(QUEUE_RANGES, key));
         Ok(())
     }
 }
@@ -143,8 +143,8 @@ pub(crate) fn drop_below(
 ) -> Result<(), StoreError> {
     for queue in queues {
         let (from, to) = (run_key(queue, LogOffset(0)), run_key(queue, floor));
-        state.scan(ROLLS, &from, Some(&to), &mut |key, _| {
-            batch.delete(ROLLS, key);
+        state.scan(QUEUE_RANGES, &from, Some(&to), &mut |key, _| {
+            batch.delete(QUEUE_RANGES, key);
             true
         })?;
     }
@@ -181,7 +181,7 @@ impl StateQueues {
         filter: impl Fn(&QueueRun) -> bool,
     ) -> Result<Option<QueueRun>, StoreError> {
         let mut found = None;
-        self.state()?.scan(ROLLS, &run_key(id, from), None, &mut |key, value| {
+        self.state()?.scan(QUEUE_RANGES, &run_key(id, from), None, &mut |key, value| {
             let run = decode_run(key, value).filter(|run| run.id == id);
             let more = run.is_some_and(|run| !filter(&run));
             found = run.filter(|_| !more);

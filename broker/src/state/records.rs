@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use mq_protocol::command;
-use mq_protocol::message::Rescue;
+use mq_protocol::message::Relocation;
 use mq_store::{CommitLog, ItemRead, LogOffset, State, StoreError};
 
 use super::pins::moved_to;
@@ -69,11 +69,11 @@ impl RecordReader {
 
 /// Converts a relocated record back to the original item; returns other items unchanged.
 fn unwrap_relocated(item: ItemRead) -> ItemRead {
-    if item.kind != command::RESCUE {
+    if item.kind != command::RELOCATE {
         return item;
     }
-    match Rescue::parse(&item.body) {
-        Ok(Rescue { store_time, flags, body, .. }) => {
+    match Relocation::parse(&item.body) {
+        Ok(Relocation { store_time, flags, body, .. }) => {
             ItemRead { kind: command::MESSAGE, flags, body, store_time, ..item }
         }
         // The caller reports the unexpected item kind.

@@ -86,19 +86,19 @@ pub(crate) struct Topics {
 impl Topics {
     pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
         let mut loaded = Self::default();
-        let mut good = true;
+        let mut valid = true;
         state.scan(TOPICS, &[], None, &mut |key, value| {
-            good = loaded.load_topic(key, value).is_some();
-            good
+            valid = loaded.load_topic(key, value).is_some();
+            valid
         })?;
-        if !good {
+        if !valid {
             return Ok(Err(CorruptState::new(TOPICS)));
         }
         state.scan(QUEUES, &[], None, &mut |key, value| {
-            good = loaded.load_queue(key, value).is_some();
-            good
+            valid = loaded.load_queue(key, value).is_some();
+            valid
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(QUEUES)) })
+        Ok(if valid { Ok(loaded) } else { Err(CorruptState::new(QUEUES)) })
     }
 
     fn load_topic(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
@@ -260,7 +260,7 @@ impl Topics {
             Action::Create | Action::Upsert => self.create(id, command, batch),
             Action::Delete if living => Ok(self.delete(id.unwrap_or_default(), batch)),
             Action::Delete => Err((Code::UnknownTopic, String::new())),
-            Action::Unspecified => Err((Code::Invalid, "the action is not given".to_owned())),
+            Action::Unspecified => Err((Code::Invalid, "missing action".to_owned())),
         }
     }
 
@@ -301,15 +301,15 @@ impl Topics {
         let old = Arc::clone(&self.entries[id as usize - 1].topic);
         let topic = merge_settings((*old).clone(), command).map_err(|detail| (Code::Invalid, detail))?;
         if topic.queues < old.queues {
-            let detail = format!("{} queues, the topic has {} and cannot shrink", topic.queues, old.queues);
+            let detail = format!("cannot shrink the topic from {} to {} queues", old.queues, topic.queues);
             return Err((Code::Invalid, detail));
         }
         if topic_type::takes_fifo(topic.message_type) && topic.queues != old.queues && !command.allow_reorder
         {
             let detail = format!(
-                "{} queues, the FIFO topic has {}: message groups would move to other queues and lose their order; \
-                 allow_reorder accepts that",
-                topic.queues, old.queues
+                "changing a FIFO topic from {} to {} queues would make message groups lose their order; \
+                 set allow_reorder to proceed",
+                old.queues, topic.queues
             );
             return Err((Code::Invalid, detail));
         }
@@ -352,19 +352,22 @@ impl Topics {
 fn merge_settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, String> {
     if let Some(queues) = command.queues {
         if !(1..=MAX_QUEUES).contains(&queues) {
-            return Err(format!("{queues} queues, allowed are 1 to {MAX_QUEUES}"));
+            return Err(format!("invalid queue count {queues}: must be 1 to {MAX_QUEUES}"));
         }
         topic.queues = queues;
     }
     if let Some(permission) = command.permission {
         if permission & !(READ | WRITE) != 0 {
-            return Err(format!("permission {permission}, known bits are {READ} (read) and {WRITE} (write)"));
+            return Err(format!("invalid permission {permission}: bits are {READ} (read), {WRITE} (write)"));
         }
         topic.permission = permission;
     }
     if let Some(message_type) = command.message_type {
         if !topic_type::is_known(message_type) {
-            return Err(format!("message type {message_type}, known are 1 to 6 and {}", topic_type::MIXED));
+            return Err(format!(
+                "invalid message type {message_type}: must be 1 to 6 or {}",
+                topic_type::MIXED
+            ));
         }
         topic.message_type = message_type;
     }
@@ -374,14 +377,14 @@ fn merge_settings(mut topic: Topic, command: &TopicCommand) -> Result<Topic, Str
 /// Rejects names that would break the key encoding.
 pub(crate) fn check_names(namespace: &str, name: &str) -> Result<(), String> {
     if name.is_empty() {
-        return Err("the name is empty".to_owned());
+        return Err("name must not be empty".to_owned());
     }
     for text in [namespace, name] {
         if text.len() > MAX_NAME {
-            return Err(format!("a name of {} bytes, the limit is {MAX_NAME}", text.len()));
+            return Err(format!("name is {} bytes long, the limit is {MAX_NAME}", text.len()));
         }
         if text.contains('\0') {
-            return Err("a name holds a NUL".to_owned());
+            return Err("name must not contain NUL".to_owned());
         }
     }
     Ok(())
@@ -416,8 +419,8 @@ impl QueueTail {
     fn decode(mut reader: KeyReader<'_>) -> Option<Self> {
         let (next, digest) = (reader.u64()?, reader.u32()?);
         let (rolled, rolled_digest, min) = (reader.u64()?, reader.u32()?, reader.u64()?);
-        let whole = reader.rest().is_empty() && rolled <= next && min <= next;
-        whole.then_some(Self { next, digest, rolled, rolled_digest, min, dirty: false })
+        let valid = reader.rest().is_empty() && rolled <= next && min <= next;
+        valid.then_some(Self { next, digest, rolled, rolled_digest, min, dirty: false })
     }
 
     fn run(&self, id: QueueId, segment: LogOffset) -> QueueRun {

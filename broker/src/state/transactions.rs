@@ -10,7 +10,7 @@
 //! - A half message stays in `halves` until the first commit, rollback or expiry in the log.
 //! - Every check command reschedules the check, but only one that was sent to a producer is counted.
 
-use super::keys::{CHECKS, GIVEN_UP, GIVEN_UP_COUNT, GIVEN_UP_TIMES, HALVES, HALVES_COUNT, KeyReader};
+use super::keys::{CHECKS, EXPIRED, EXPIRED_COUNT, EXPIRED_TIMES, HALVES, HALVES_COUNT, KeyReader};
 use super::pointers::{PointerTarget, TARGET_LEN};
 use super::schedule::Families;
 
@@ -18,7 +18,7 @@ use super::schedule::Families;
 pub(crate) const HALF_FAMILIES: Families = Families { by_id: HALVES, by_time: CHECKS, count: HALVES_COUNT };
 /// Expired transactions, by lease time.
 pub(crate) const EXPIRED_FAMILIES: Families =
-    Families { by_id: GIVEN_UP, by_time: GIVEN_UP_TIMES, count: GIVEN_UP_COUNT };
+    Families { by_id: EXPIRED, by_time: EXPIRED_TIMES, count: EXPIRED_COUNT };
 
 /// A half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
-use mq_protocol::message::{MessageItem, Place, Record};
+use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::item::{ITEM_HEADER_LEN, ItemView, items};
 use mq_store::{
     CommitLog, FileSystem, FrameKind, Index, IndexConfig, IndexEntry, IndexKeys, LogOffset, PlacedEntry,
@@ -47,40 +46,29 @@ impl IndexKeys for MessageKeys {
             let offset = LogOffset(frame.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
             let seconds = u32::try_from(frame.entry.store_time / 1_000).unwrap_or(u32::MAX);
             // An undecodable message has no queue offset either.
-            let _ = match item.kind {
-                command::MESSAGE => index_message(&item.body, item.flags, None, (offset, seconds), found),
-                command::PLACE => self.index_pointer(&item, (offset, seconds), found)?,
+            let hashes = match item.kind {
+                command::MESSAGE => key_hashes(&item.body, item.flags, None),
+                command::POINTER => self.pointer_hashes(&item)?,
                 _ => None,
             };
+            found.extend(hashes.into_iter().flatten().map(|hash| IndexEntry { hash, offset, seconds }));
         }
         Ok(())
     }
 }
 
 impl MessageKeys {
-    fn index_pointer(
-        &self,
-        item: &ItemView,
-        at: (LogOffset, u32),
-        found: &mut Vec<IndexEntry>,
-    ) -> Result<Option<()>, StoreError> {
-        let Ok(pointer) = Place::parse(&item.body) else { return Ok(None) };
+    fn pointer_hashes(&self, item: &ItemView) -> Result<Option<Vec<u64>>, StoreError> {
+        let Ok(pointer) = MessagePointer::parse(&item.body) else { return Ok(None) };
         // `None` if the record has been purged.
         let target = self.records.probe(LogOffset(pointer.target_offset))?;
         let target = target.filter(|target| target.kind == command::MESSAGE);
-        Ok(target
-            .and_then(|target| index_message(&target.body, target.flags, Some(pointer.topic_id), at, found)))
+        Ok(target.and_then(|target| key_hashes(&target.body, target.flags, Some(pointer.topic_id))))
     }
 }
 
-/// Adds a message's index entries. For a pointer, `topic` is the destination topic.
-fn index_message(
-    body: &Bytes,
-    flags: u8,
-    topic: Option<u32>,
-    (offset, seconds): (LogOffset, u32),
-    found: &mut Vec<IndexEntry>,
-) -> Option<()> {
+/// Returns the distinct hashes of a message's keys and id. For a pointer, `topic` is the destination topic.
+fn key_hashes(body: &bytes::Bytes, flags: u8, topic: Option<u32>) -> Option<Vec<u64>> {
     let message = MessageItem::parse(body, flags).ok()?;
     let record = Record::parse(&message.record).ok()?;
     let properties = Properties::parse(record.properties).ok()?;
@@ -89,6 +77,5 @@ fn index_message(
     hashes.extend(properties.get(name::UNIQ_KEY).map(|id| key_hash(topic_id, id)));
     hashes.sort_unstable();
     hashes.dedup();
-    found.extend(hashes.into_iter().map(|hash| IndexEntry { hash, offset, seconds }));
-    Some(())
+    Some(hashes)
 }

@@ -4,8 +4,8 @@ use mq_protocol::cluster::{
     CheckTransactionCommand, EndTransactionCommand, ItemResult, RecallCommand, RecallResult,
     end_transaction_command::Resolution, item_result::Code,
 };
-use mq_protocol::message::Place as Pointer;
-use mq_protocol::message::place::Source;
+use mq_protocol::message::MessagePointer;
+use mq_protocol::message::pointer::Source;
 use mq_store::item::ItemView;
 use mq_store::seeded::{self, Bug};
 use mq_store::{LogOffset, Unit, WriteBatch};
@@ -39,12 +39,13 @@ impl Machine {
     /// Applies a pointer: appends its target to a queue if its source entry still exists.
     pub(super) fn apply_pointer(
         &mut self,
-        (head, number): (FrameHead, u32),
+        head: FrameHead,
+        at: ItemId,
         item: &ItemView,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
-        let pointer = Pointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
+        let pointer = MessagePointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let (queue, unit) = unit_of(head.offset, item, &pointer);
         let queue_exists = self.topics.range(queue).is_some();
         let original = LogOffset(pointer.target_offset);
@@ -62,7 +63,6 @@ impl Machine {
         self.pins.pin_pointer(original, record, unit.offset, unit.size, batch);
         self.retained.write().stored(head.store_time);
         effects.wake.insert(queue.topic_id);
-        let at = ItemId { index: head.index, item: number };
         let location = StoredLocation {
             queue,
             queue_offset: offset,
@@ -77,7 +77,7 @@ impl Machine {
     /// even if its topic was deleted.
     fn end_source(
         &mut self,
-        pointer: &Pointer<'_>,
+        pointer: &MessagePointer<'_>,
         at: LogTime,
         queue_exists: bool,
         batch: &mut WriteBatch,
@@ -94,7 +94,7 @@ impl Machine {
 
     fn end_delay(
         &mut self,
-        pointer: &Pointer<'_>,
+        pointer: &MessagePointer<'_>,
         batch: &mut WriteBatch,
     ) -> Result<Result<(), Code>, MachineError> {
         let Some((due, at)) = decode_time_key(pointer.source_key) else { return Ok(Err(Code::Invalid)) };
@@ -204,7 +204,7 @@ impl Machine {
     /// Commits the transaction of a pointer.
     pub(super) fn commit_half(
         &mut self,
-        pointer: &Pointer<'_>,
+        pointer: &MessagePointer<'_>,
         queue_exists: bool,
         now: LogTime,
         batch: &mut WriteBatch,
@@ -292,7 +292,7 @@ impl Machine {
     /// Ends the delivery of a dead-letter pointer whose queue exists. Changes nothing on error.
     pub(super) fn end_delivery(
         &mut self,
-        pointer: &Pointer<'_>,
+        pointer: &MessagePointer<'_>,
         at: LogTime,
         batch: &mut WriteBatch,
         effects: &mut Effects,

@@ -4,7 +4,7 @@ use mq_protocol::cluster::{
     ItemResult, ProducerCommand, RetentionCommand, RetentionResult, SubscriptionGroupCommand, TopicCommand,
     item_result::Code,
 };
-use mq_protocol::message::Rescue;
+use mq_protocol::message::Relocation;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::{LogOffset, WriteBatch};
 
@@ -124,8 +124,8 @@ impl Machine {
         item: &ItemView,
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
-        let Rescue { name: original, from, .. } =
-            Rescue::parse(&item.body).map_err(|error| undecodable(item, error))?;
+        let Relocation { name: original, from, .. } =
+            Relocation::parse(&item.body).map_err(|error| undecodable(item, error))?;
         let to = LogOffset(head.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN as u64);
         let bound = self.retained.read().floor().offset;
         if !self.pins.relocate(LogOffset(original), LogOffset(from), to, bound, batch)? {

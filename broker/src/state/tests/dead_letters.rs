@@ -2,34 +2,35 @@
 
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::command;
-use mq_protocol::message::Place as Pointer;
-use mq_protocol::message::place::Source;
+use mq_protocol::message::MessagePointer;
+use mq_protocol::message::dead_letter::Source;
 
 use super::*;
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason};
 use crate::state::keys::{GroupRef, ProgressKey};
 
-const LETTERS: QueueId = QueueId { topic_id: 2, incarnation: 1, queue: 0 };
+const DLQ: QueueId = QueueId { topic_id: 2, incarnation: 1, queue: 0 };
 
-fn bench() -> Bench {
-    let mut bench = Bench::with_topic_and_group();
+fn fixture() -> Fixture {
+    let mut fixture = Fixture::with_topic_and_group();
     let one_attempt = SubscriptionGroupCommand {
         max_attempts: Some(1),
         ..group_command("g", subscription_group_command::Action::Upsert)
     };
-    assert_eq!(bench.one(item(command::SUBSCRIPTION_GROUP, &one_attempt)).code(), Code::Ok);
-    bench.send(3, 0);
-    bench
+    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &one_attempt)).code(), Code::Ok);
+    fixture.send(3, 0);
+    fixture
 }
 
-fn place(position: u64, deliver_index: u64, expired: bool) -> EncodedItem {
-    let reason = if expired { DeadLetterReason::ClientRequest } else { DeadLetterReason::AttemptsExhausted };
-    place_in(LETTERS, DeadLetter { key: key(), queue_offset: position, deliver_index, reason })
+fn dead_letter(queue_offset: u64, deliver_index: u64, by_client: bool) -> EncodedItem {
+    let reason =
+        if by_client { DeadLetterReason::ClientRequest } else { DeadLetterReason::AttemptsExhausted };
+    dead_letter_to(DLQ, DeadLetter { key: key(), queue_offset, deliver_index, reason })
 }
 
-fn place_in(to: QueueId, letter: DeadLetter) -> EncodedItem {
+fn dead_letter_to(to: QueueId, letter: DeadLetter) -> EncodedItem {
     let source_key = letter.encode();
-    let pointer = Pointer {
+    let pointer = MessagePointer {
         topic_id: to.topic_id,
         incarnation: to.incarnation,
         queue: to.queue,
@@ -41,89 +42,93 @@ fn place_in(to: QueueId, letter: DeadLetter) -> EncodedItem {
         attempt: 1,
         overlay: &[],
     };
-    EncodedItem::new(command::PLACE, 0, command::VERSION, &[&pointer.encode().expect("short enough")])
+    EncodedItem::new(command::POINTER, 0, command::VERSION, &[&pointer.encode().expect("short enough")])
 }
 
 fn key() -> ProgressKey {
     ProgressKey { group: GroupRef { id: 1, incarnation: 1 }, queue: queue_id(0) }
 }
 
-fn in_flight(bench: &Bench) -> u64 {
-    bench.machine.deliveries.lock().total()
+fn in_flight(fixture: &Fixture) -> u64 {
+    fixture.machine.deliveries.lock().total()
 }
 
-fn next(bench: &Bench) -> u64 {
-    bench.machine.topics.range(LETTERS).map_or(0, |(_, next)| next)
+fn dlq_len(fixture: &Fixture) -> u64 {
+    fixture.machine.topics.range(DLQ).map_or(0, |(_, dlq_len)| dlq_len)
 }
 
 /// Retrying a dead-letter pointer must not create a second copy.
 #[test]
 fn dead_lettering_is_atomic_and_idempotent() {
-    let mut bench = bench();
-    let index = bench.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).index;
-    assert_eq!(bench.one(place(0, index, true)).code(), Code::UnknownTopic, "no such topic yet");
-    assert_eq!(in_flight(&bench), 2, "nothing ended");
-    assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
-    bench.restart();
-    let placed = bench.one(place(0, index, true));
-    assert_eq!((placed.code(), placed.message.map(|message| message.queue_offset)), (Code::Ok, Some(0)));
-    assert_eq!((in_flight(&bench), next(&bench)), (1, 1));
-    let before = dump(&*bench.state);
-    assert_eq!(bench.one(place(0, index, true)).code(), Code::SourceGone, "asked for again");
+    let mut fixture = fixture();
+    let index = fixture.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).index;
+    assert_eq!(fixture.one(dead_letter(0, index, true)).code(), Code::UnknownTopic, "no such topic yet");
+    assert_eq!(in_flight(&fixture), 2, "both remain in flight");
+    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    fixture.restart();
+    let result = fixture.one(dead_letter(0, index, true));
+    assert_eq!((result.code(), result.message.map(|message| message.queue_offset)), (Code::Ok, Some(0)));
+    assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 1));
+    let before = dump(&*fixture.state);
+    assert_eq!(fixture.one(dead_letter(0, index, true)).code(), Code::SourceGone, "duplicate");
     assert_eq!(
-        (next(&bench), dump(&*bench.state).len()),
+        (dlq_len(&fixture), dump(&*fixture.state).len()),
         (1, before.len() + 1),
-        "one more without an offset"
+        "only a row for the void pointer is added"
     );
-    bench.restart();
-    assert_eq!((in_flight(&bench), next(&bench)), (1, 1));
-    assert_eq!(bench.effects.units.iter().filter(|(queue, ..)| *queue == LETTERS).count(), 1);
+    fixture.restart();
+    assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 1));
+    assert_eq!(fixture.effects.units.iter().filter(|(queue, ..)| *queue == DLQ).count(), 1);
 }
 
 #[test]
 fn only_a_matching_eligible_delivery_is_dead_lettered() {
-    let mut bench = bench();
-    assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
-    assert_eq!(bench.one(put_topic("elsewhere", Some(1))).code(), Code::Ok);
-    let index = bench.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
-    assert_eq!(bench.one(place(0, index, false)).code(), Code::Rejected, "its invisible time runs");
-    assert_eq!(bench.one(place(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
-    assert_eq!(bench.one(place(1, index, true)).code(), Code::HandleExpired, "never handed out");
+    let mut fixture = fixture();
+    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    assert_eq!(fixture.one(put_topic("elsewhere", Some(1))).code(), Code::Ok);
+    let index = fixture.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
+    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Rejected, "still invisible");
+    assert_eq!(fixture.one(dead_letter(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
+    assert_eq!(fixture.one(dead_letter(1, index, true)).code(), Code::HandleExpired, "never delivered");
     let letter = DeadLetter {
         key: key(),
         queue_offset: 0,
         deliver_index: index,
         reason: DeadLetterReason::ClientRequest,
     };
-    assert_eq!(bench.one(place_in(QueueId { topic_id: 3, ..LETTERS }, letter)).code(), Code::Invalid);
+    assert_eq!(fixture.one(dead_letter_to(QueueId { topic_id: 3, ..DLQ }, letter)).code(), Code::Invalid);
     let group = GroupRef { id: 1, incarnation: 2 };
-    let other_life = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
-    assert_eq!(bench.one(place_in(LETTERS, other_life)).code(), Code::SourceGone);
-    bench.lease += 5_000;
-    assert_eq!(bench.one(place(0, index, true)).code(), Code::HandleExpired, "too late for the client");
-    assert_eq!((in_flight(&bench), next(&bench)), (1, 0));
-    assert_eq!(bench.one(place(0, index, false)).code(), Code::Ok, "no attempt left");
-    assert_eq!((in_flight(&bench), next(&bench)), (0, 1));
+    let other_incarnation = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
+    assert_eq!(fixture.one(dead_letter_to(DLQ, other_incarnation)).code(), Code::SourceGone);
+    fixture.lease += 5_000;
+    assert_eq!(
+        fixture.one(dead_letter(0, index, true)).code(),
+        Code::HandleExpired,
+        "too late for the client"
+    );
+    assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 0));
+    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Ok, "no attempt left");
+    assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (0, 1));
 }
 
 /// A filtered-out delivery may be dead-lettered before its last attempt, but not while it is invisible.
 #[test]
 fn filtered_delivery_is_dead_lettered_once_visible() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(1, 0);
-    assert_eq!(bench.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
-    let index = bench.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
-    let unwanted = |deliver_index| {
-        place_in(
-            LETTERS,
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(1, 0);
+    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    let index = fixture.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
+    let filtered = |deliver_index| {
+        dead_letter_to(
+            DLQ,
             DeadLetter { key: key(), queue_offset: 0, deliver_index, reason: DeadLetterReason::Filtered },
         )
     };
-    assert_eq!(bench.one(unwanted(index)).code(), Code::Rejected, "its invisible time runs");
-    bench.lease += 5_000;
-    assert_eq!(bench.one(place(0, index, false)).code(), Code::Rejected, "it has attempts left");
-    assert_eq!(bench.one(unwanted(index - 1)).code(), Code::HandleExpired, "another delivery");
-    assert_eq!(bench.one(unwanted(index)).code(), Code::Ok);
-    assert_eq!((in_flight(&bench), next(&bench)), (0, 1));
-    assert_eq!(bench.one(unwanted(index)).code(), Code::SourceGone, "once");
+    assert_eq!(fixture.one(filtered(index)).code(), Code::Rejected, "still invisible");
+    fixture.lease += 5_000;
+    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Rejected, "it has attempts left");
+    assert_eq!(fixture.one(filtered(index - 1)).code(), Code::HandleExpired, "another delivery");
+    assert_eq!(fixture.one(filtered(index)).code(), Code::Ok);
+    assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (0, 1));
+    assert_eq!(fixture.one(filtered(index)).code(), Code::SourceGone, "once");
 }

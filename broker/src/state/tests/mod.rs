@@ -33,7 +33,7 @@ use super::keys::{FAMILIES, META, SEGMENT};
 use super::machine::{Effects, Machine, Windows};
 use crate::state::types::FrameHead;
 
-pub(super) const WINDOWS: Windows = Windows { producers: 3, repeats: 10, outcomes: 4, segment_size: 4_096 };
+pub(super) const WINDOWS: Windows = Windows { producers: 3, dedup: 10, outcomes: 4, segment_size: 4_096 };
 
 pub(super) fn memory() -> Arc<dyn State> {
     Arc::new(MemoryState::new(Arc::new(OsFileSystem), FAMILIES))
@@ -50,12 +50,12 @@ pub(super) fn dump(state: &dyn State) -> Vec<(usize, Vec<u8>, Vec<u8>)> {
                 }
                 true
             })
-            .expect("memory does not fail");
+            .expect("in-memory state");
     }
     all
 }
 
-/// One frame of a log, as apply gets it.
+/// A log frame as passed to apply.
 #[derive(Clone, Debug)]
 pub(super) struct LoggedFrame {
     pub head: FrameHead,
@@ -63,7 +63,7 @@ pub(super) struct LoggedFrame {
 }
 
 /// A state machine with its state, fed frame by frame.
-pub(super) struct Bench {
+pub(super) struct Fixture {
     pub state: Arc<dyn State>,
     pub machine: Machine,
     pub log: Vec<LoggedFrame>,
@@ -72,19 +72,19 @@ pub(super) struct Bench {
     end: u64,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new() -> Self {
         let state = memory();
         let machine = Machine::load(&state, WINDOWS).expect("an empty state");
         Self { state, machine, log: Vec::new(), effects: Effects::default(), lease: 0, end: 0 }
     }
 
-    /// A bench with topic 1 (`t`, two queues) and group 1 (`g`).
+    /// Creates a fixture with topic 1 (`t`, two queues) and group 1 (`g`).
     pub fn with_topic_and_group() -> Self {
-        let mut bench = Self::new();
-        assert_eq!(bench.one(put_topic("t", Some(2))).code(), Code::Ok);
-        assert_eq!(bench.one(put_group("g")).code(), Code::Ok);
-        bench
+        let mut fixture = Self::new();
+        assert_eq!(fixture.one(put_topic("t", Some(2))).code(), Code::Ok);
+        assert_eq!(fixture.one(put_group("g")).code(), Code::Ok);
+        fixture
     }
 
     pub fn frame(&mut self, items: &[EncodedItem]) -> Vec<ItemResult> {
@@ -118,9 +118,9 @@ impl Bench {
         self.frame(&[item]).remove(0)
     }
 
-    /// The same state machine after a restart of the process.
+    /// Reloads the state machine from its state, as after a process restart.
     pub fn restart(&mut self) {
-        self.machine = Machine::load(&self.state, WINDOWS).expect("own state");
+        self.machine = Machine::load(&self.state, WINDOWS).expect("valid state");
     }
 
     pub fn send(&mut self, count: usize, queue: u32) {
@@ -139,11 +139,11 @@ pub(super) fn apply(
 ) -> Vec<ItemResult> {
     let mut batch = WriteBatch::new();
     machine.begin_frame(frame.head, &mut batch);
-    let results = machine.apply_frame(frame.head, &frame.body, &mut batch, effects).expect("own frame");
+    let results = machine.apply_frame(frame.head, &frame.body, &mut batch, effects).expect("valid frame");
     machine.flush(&mut batch);
     batch.set_applied(EntryId::new(1, frame.head.index));
-    state.write(&batch).expect("memory does not fail");
-    results.iter().map(|result| ItemResult::decode(result.clone()).expect("own result")).collect()
+    state.write(&batch).expect("in-memory state");
+    results.iter().map(|result| ItemResult::decode(result.clone()).expect("valid result")).collect()
 }
 
 pub(super) fn item(kind: u8, command: &impl Message) -> EncodedItem {
@@ -181,11 +181,15 @@ pub(super) fn delete_group(name: &str) -> EncodedItem {
 }
 
 pub(super) fn message(topic: u32, incarnation: u32, queue: u32, tag: &str, origin: Origin) -> EncodedItem {
-    held(Trailer { topic_id: topic, incarnation, origin, release: Release::AtOnce }, queue, tag)
+    message_with_trailer(
+        Trailer { topic_id: topic, incarnation, origin, release: Release::AtOnce },
+        queue,
+        tag,
+    )
 }
 
-/// A message with this trailer.
-pub(super) fn held(trailer: Trailer, queue: u32, tag: &str) -> EncodedItem {
+/// Builds a message item with this trailer.
+pub(super) fn message_with_trailer(trailer: Trailer, queue: u32, tag: &str) -> EncodedItem {
     let mut properties = PropertiesBuilder::new();
     if !tag.is_empty() {
         properties.push("TAGS", tag).expect("a plain tag");

@@ -1,77 +1,80 @@
 //! Relocation of pinned records so that their segment can be purged.
 
 use mq_protocol::cluster::{RetentionCommand, end_transaction_command::Resolution};
-use mq_protocol::message::{MessageItem, Rescue};
+use mq_protocol::message::{MessageItem, Relocation};
 use mq_store::item::{ITEM_HEADER_LEN, items};
 
-use super::super::keys::{MOVED, NEEDED};
+use super::super::keys::{PINS, RELOCATIONS};
 use super::super::pins::{moved_to, pins_between};
 use super::pointers::{at, delayed, due_pointers, fill_segments, recall, send_delayed, time};
 use super::transactions::{commit, end, prepare};
 use super::*;
 
 /// Returns the kind, flags and body of the log item at this offset.
-fn stored(bench: &Bench, place: LogOffset) -> (u8, u8, Bytes) {
-    let found = bench.log.iter().flat_map(|frame| {
-        let items = items(&frame.body).map(|item| item.expect("own item"));
+fn stored(fixture: &Fixture, location: LogOffset) -> (u8, u8, Bytes) {
+    let found = fixture.log.iter().flat_map(|frame| {
+        let items = items(&frame.body).map(|item| item.expect("valid item"));
         let offset = frame.head.offset.0 + ITEM_HEADER_LEN as u64;
         items.map(move |item| (offset + u64::from(item.position), (item.kind, item.flags, item.body)))
     });
-    found.into_iter().find(|(offset, _)| *offset == place.0).expect("an item").1
+    found.into_iter().find(|(offset, _)| *offset == location.0).expect("an item").1
 }
 
 /// Builds the relocation item for the record first stored at `name` and now at `from`.
-fn rescue_of(bench: &Bench, name: LogOffset, from: LogOffset) -> EncodedItem {
-    let rescue = match stored(bench, from) {
-        (command::MESSAGE, flags, body) => Rescue { name: name.0, from: from.0, store_time: 77, flags, body },
-        (_, _, body) => Rescue { from: from.0, ..Rescue::parse(&body).expect("own item") },
+fn relocation_item(fixture: &Fixture, name: LogOffset, from: LogOffset) -> EncodedItem {
+    let relocation = match stored(fixture, from) {
+        (command::MESSAGE, flags, body) => {
+            Relocation { name: name.0, from: from.0, store_time: 77, flags, body }
+        }
+        (_, _, body) => Relocation { from: from.0, ..Relocation::parse(&body).expect("valid item") },
     };
-    EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&rescue.head(), &rescue.body])
+    EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&relocation.head(), &relocation.body])
 }
 
 /// Builds a relocation item for the `which`th pinned record, if any.
-pub(super) fn rescue_any(bench: &Bench, which: usize) -> Option<EncodedItem> {
-    let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(bench.end())), 100);
-    let all = all.expect("memory does not fail");
-    let need = all.get(which % all.len().max(1))?;
-    Some(rescue_of(bench, need.original_offset, need.offset))
+pub(super) fn relocate_any(fixture: &Fixture, which: usize) -> Option<EncodedItem> {
+    let all = pins_between(&*fixture.state, (LogOffset(0), LogOffset(fixture.end())), 100);
+    let all = all.expect("in-memory state");
+    let pin = all.get(which % all.len().max(1))?;
+    Some(relocation_item(fixture, pin.original_offset, pin.offset))
 }
 
 /// Relocates the only pinned record below `to` and returns its new offset.
-fn rescue_only(bench: &mut Bench, to: u64) -> LogOffset {
+fn relocate_only(fixture: &mut Fixture, to: u64) -> LogOffset {
     let range = (LogOffset(0), LogOffset(to));
-    let [need] = pins_between(&*bench.state, range, 9).expect("memory does not fail")[..] else {
-        panic!("one record is needed")
+    let [pin] = pins_between(&*fixture.state, range, 9).expect("in-memory state")[..] else {
+        panic!("expected exactly one pinned record")
     };
-    let item = rescue_of(bench, need.original_offset, need.offset);
-    assert_eq!(bench.one(item.clone()).code(), Code::Ok);
-    let place = moved_to(&*bench.state, need.original_offset).expect("memory").expect("it was moved");
-    assert!(place > need.offset);
-    assert_eq!(bench.one(item).code(), Code::SourceGone, "it does not lie there any more");
-    let (_, _, first) = stored(bench, need.original_offset);
-    let (_, _, now) = stored(bench, place);
-    let now = Rescue::parse(&now).expect("own item");
+    let item = relocation_item(fixture, pin.original_offset, pin.offset);
+    assert_eq!(fixture.one(item.clone()).code(), Code::Ok);
+    let location =
+        moved_to(&*fixture.state, pin.original_offset).expect("in-memory state").expect("relocated");
+    assert!(location > pin.offset);
+    assert_eq!(fixture.one(item).code(), Code::SourceGone, "stale source offset");
+    let (_, _, first) = stored(fixture, pin.original_offset);
+    let (_, _, now) = stored(fixture, location);
+    let now = Relocation::parse(&now).expect("valid item");
     assert_eq!(now.body, first);
-    MessageItem::parse(&now.body, now.flags).expect("the message as it was");
-    place
+    MessageItem::parse(&now.body, now.flags).expect("an intact message");
+    location
 }
 
 /// Purges the log below the `count`th remaining segment.
-fn give_up(bench: &mut Bench, count: usize) -> Code {
-    let segments = bench.machine.retained.read().segments();
+fn purge(fixture: &mut Fixture, count: usize) -> Code {
+    let segments = fixture.machine.retained.read().segments();
     let last = segments[count - 1];
     let command = RetentionCommand { offset: last.end.0, index: last.last.0 };
-    let code = bench.one(item(command::RETENTION, &command)).code();
+    let code = fixture.one(item(command::RETENTION, &command)).code();
     if code == Code::Ok {
         let mut batch = WriteBatch::new();
-        bench.machine.drop_below(last.end, &mut batch).expect("memory does not fail");
-        bench.state.write(&batch).expect("memory does not fail");
+        fixture.machine.drop_below(last.end, &mut batch).expect("in-memory state");
+        fixture.state.write(&batch).expect("in-memory state");
     }
     code
 }
 
-fn rows(bench: &Bench, wanted: usize) -> usize {
-    dump(&*bench.state).into_iter().filter(|(family, ..)| *family == wanted).count()
+fn rows(fixture: &Fixture, wanted: usize) -> usize {
+    dump(&*fixture.state).into_iter().filter(|(family, ..)| *family == wanted).count()
 }
 
 const SEGMENT: u64 = WINDOWS.segment_size;
@@ -79,115 +82,120 @@ const SEGMENT: u64 = WINDOWS.segment_size;
 /// A pointer built with the old offset stays valid, and a second relocation moves the copy.
 #[test]
 fn relocated_message_frees_its_segment_and_is_delivered_once() {
-    let mut bench = Bench::with_topic_and_group();
-    let sent = send_delayed(&mut bench, 50);
-    let name = LogOffset(sent.item_offset);
-    fill_segments(&mut bench, 2);
-    assert_eq!(give_up(&mut bench, 1), Code::StillNeeded);
-    rescue_only(&mut bench, SEGMENT);
-    bench.restart();
-    assert_eq!(give_up(&mut bench, 1), Code::Ok);
-    fill_segments(&mut bench, 4);
-    assert_eq!(give_up(&mut bench, 3), Code::StillNeeded, "now the copy");
-    let second = rescue_only(&mut bench, 4 * SEGMENT);
-    assert_eq!(give_up(&mut bench, 3), Code::Ok);
-    let pointers = due_pointers(&bench, 50);
-    let shown = bench.frame(&[time(50), pointers[0].clone()]);
-    assert_eq!(shown[1].message.expect("placed").queue_offset, 0);
-    assert_eq!(bench.one(pointers[0].clone()).code(), Code::SourceGone, "once");
-    bench.restart();
-    assert_eq!(moved_to(&*bench.state, name).expect("memory"), Some(second), "its pointer reads it");
+    let mut fixture = Fixture::with_topic_and_group();
+    let sent = send_delayed(&mut fixture, 50);
+    let original = LogOffset(sent.item_offset);
+    fill_segments(&mut fixture, 2);
+    assert_eq!(purge(&mut fixture, 1), Code::StillNeeded);
+    relocate_only(&mut fixture, SEGMENT);
+    fixture.restart();
+    assert_eq!(purge(&mut fixture, 1), Code::Ok);
+    fill_segments(&mut fixture, 4);
+    assert_eq!(purge(&mut fixture, 3), Code::StillNeeded, "the copy is pinned");
+    let second = relocate_only(&mut fixture, 4 * SEGMENT);
+    assert_eq!(purge(&mut fixture, 3), Code::Ok);
+    let pointers = due_pointers(&fixture, 50);
+    let released = fixture.frame(&[time(50), pointers[0].clone()]);
+    assert_eq!(released[1].message.expect("appended").queue_offset, 0);
+    assert_eq!(fixture.one(pointers[0].clone()).code(), Code::SourceGone, "once");
+    fixture.restart();
+    assert_eq!(
+        moved_to(&*fixture.state, original).expect("in-memory state"),
+        Some(second),
+        "the pointer resolves to the copy"
+    );
     // The copy is purged with its pointer and leaves no state.
-    let left = bench.machine.retained.read().segments().len();
-    fill_segments(&mut bench, left + 3);
-    assert_eq!(give_up(&mut bench, left + 3), Code::Ok);
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0));
+    let left = fixture.machine.retained.read().segments().len();
+    fill_segments(&mut fixture, left + 3);
+    assert_eq!(purge(&mut fixture, left + 3), Code::Ok);
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0));
 }
 
 #[test]
 fn copy_stays_as_long_as_its_pointer() {
-    let mut bench = Bench::with_topic_and_group();
-    send_delayed(&mut bench, 50);
-    let pointers = due_pointers(&bench, 50);
-    fill_segments(&mut bench, 2);
-    bench.frame(&[time(50), pointers[0].clone()]);
-    fill_segments(&mut bench, 4);
-    rescue_only(&mut bench, SEGMENT);
-    assert_eq!(give_up(&mut bench, 1), Code::Ok);
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (1, 1));
+    let mut fixture = Fixture::with_topic_and_group();
+    send_delayed(&mut fixture, 50);
+    let pointers = due_pointers(&fixture, 50);
+    fill_segments(&mut fixture, 2);
+    fixture.frame(&[time(50), pointers[0].clone()]);
+    fill_segments(&mut fixture, 4);
+    relocate_only(&mut fixture, SEGMENT);
+    assert_eq!(purge(&mut fixture, 1), Code::Ok);
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (1, 1));
     // The pointer's segment is purged while the copy remains.
-    assert_eq!(give_up(&mut bench, 3), Code::Ok);
-    let left = bench.machine.retained.read().segments().len();
-    fill_segments(&mut bench, left + 2);
-    assert_eq!(give_up(&mut bench, left + 2), Code::Ok, "nobody needs it");
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0));
+    assert_eq!(purge(&mut fixture, 3), Code::Ok);
+    let left = fixture.machine.retained.read().segments().len();
+    fill_segments(&mut fixture, left + 2);
+    assert_eq!(purge(&mut fixture, left + 2), Code::Ok, "not pinned");
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0));
 }
 
 #[test]
 fn recall_of_a_relocated_message_returns_its_offset() {
-    let mut bench = Bench::with_topic_and_group();
-    let sent = send_delayed(&mut bench, 50);
-    fill_segments(&mut bench, 2);
-    let place = rescue_only(&mut bench, SEGMENT);
-    assert_eq!(give_up(&mut bench, 1), Code::Ok);
+    let mut fixture = Fixture::with_topic_and_group();
+    let sent = send_delayed(&mut fixture, 50);
+    fill_segments(&mut fixture, 2);
+    let location = relocate_only(&mut fixture, SEGMENT);
+    assert_eq!(purge(&mut fixture, 1), Code::Ok);
     for _ in 0..2 {
-        let recalled = bench.one(recall(at(&sent))).recall.expect("taken back");
-        assert_eq!(recalled.item_offset, place.0, "where its id can be read");
-        bench.restart();
+        let recalled = fixture.one(recall(at(&sent))).recall.expect("recalled");
+        assert_eq!(recalled.item_offset, location.0, "the relocated offset");
+        fixture.restart();
     }
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0));
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0));
 }
 
 #[test]
 fn relocated_half_message_can_commit_or_expire() {
-    let mut bench = Bench::with_topic_and_group();
-    let half = prepare(&mut bench);
-    fill_segments(&mut bench, 2);
-    let late = commit(&bench, half);
-    rescue_only(&mut bench, SEGMENT);
-    assert_eq!(give_up(&mut bench, 1), Code::Ok);
-    assert_eq!(bench.one(late).code(), Code::Ok, "a commit that was on its way");
+    let mut fixture = Fixture::with_topic_and_group();
+    let half = prepare(&mut fixture);
+    fill_segments(&mut fixture, 2);
+    let late = commit(&fixture, half);
+    relocate_only(&mut fixture, SEGMENT);
+    assert_eq!(purge(&mut fixture, 1), Code::Ok);
+    assert_eq!(fixture.one(late).code(), Code::Ok, "a commit built before the relocation");
 
-    let forgotten = prepare(&mut bench);
-    fill_segments(&mut bench, 4);
-    let to = bench.machine.retained.read().segments()[3].end.0;
-    let all = pins_between(&*bench.state, (LogOffset(0), LogOffset(to)), 9).expect("memory");
-    for need in all {
-        assert_eq!(bench.one(rescue_of(&bench, need.original_offset, need.offset)).code(), Code::Ok);
+    let abandoned = prepare(&mut fixture);
+    fill_segments(&mut fixture, 4);
+    let to = fixture.machine.retained.read().segments()[3].end.0;
+    let all = pins_between(&*fixture.state, (LogOffset(0), LogOffset(to)), 9).expect("in-memory state");
+    for pin in all {
+        assert_eq!(fixture.one(relocation_item(&fixture, pin.original_offset, pin.offset)).code(), Code::Ok);
     }
-    assert_eq!(bench.one(end(forgotten, Resolution::GiveUp)).code(), Code::Ok);
-    assert_eq!(give_up(&mut bench, 4), Code::Ok);
-    assert_eq!(bench.machine.expired.len(), 1, "its record lies further up");
-    let left = bench.machine.retained.read().segments().len();
-    fill_segments(&mut bench, left + 3);
-    assert_eq!(give_up(&mut bench, left + 3), Code::Ok, "a transaction that was given up keeps nothing");
-    assert_eq!((bench.machine.expired.len(), rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0, 0));
+    assert_eq!(fixture.one(end(abandoned, Resolution::GiveUp)).code(), Code::Ok);
+    assert_eq!(purge(&mut fixture, 4), Code::Ok);
+    assert_eq!(fixture.machine.expired.len(), 1, "its record was relocated above the floor");
+    let left = fixture.machine.retained.read().segments().len();
+    fill_segments(&mut fixture, left + 3);
+    assert_eq!(purge(&mut fixture, left + 3), Code::Ok, "an expired transaction pins nothing");
+    assert_eq!((fixture.machine.expired.len(), rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0, 0));
 }
 
 #[test]
 fn unpinned_or_stale_relocation_is_rejected() {
-    let mut bench = Bench::with_topic_and_group();
-    let sent = send_delayed(&mut bench, 50);
-    let name = LogOffset(sent.item_offset);
-    bench.send(1, 0);
-    let other = LogOffset(bench.effects.units[0].2.offset.0);
-    assert_eq!(bench.one(rescue_of(&bench, other, other)).code(), Code::SourceGone, "nobody needs it");
-    let wrong = Rescue { name: name.0 - 8, from: name.0, store_time: 0, flags: 0, body: Bytes::new() };
-    let wrong = EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&wrong.head()]);
-    assert_eq!(bench.one(wrong).code(), Code::SourceGone, "it has another name");
-    let short = EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&[0; 9]]);
-    assert_eq!(bench.one(short).code(), Code::Invalid);
-    let mine = rescue_of(&bench, name, name);
-    let frame = bench.frame(&[recall(at(&sent)), mine]);
-    assert_eq!(frame[1].code(), Code::SourceGone, "taken back in the same frame");
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (0, 0));
+    let mut fixture = Fixture::with_topic_and_group();
+    let sent = send_delayed(&mut fixture, 50);
+    let original = LogOffset(sent.item_offset);
+    fixture.send(1, 0);
+    let other = LogOffset(fixture.effects.units[0].2.offset.0);
+    assert_eq!(fixture.one(relocation_item(&fixture, other, other)).code(), Code::SourceGone, "not pinned");
+    let wrong =
+        Relocation { name: original.0 - 8, from: original.0, store_time: 0, flags: 0, body: Bytes::new() };
+    let wrong = EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&wrong.head()]);
+    assert_eq!(fixture.one(wrong).code(), Code::SourceGone, "wrong original offset");
+    let short = EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&[0; 9]]);
+    assert_eq!(fixture.one(short).code(), Code::Invalid);
+    let mine = relocation_item(&fixture, original, original);
+    let frame = fixture.frame(&[recall(at(&sent)), mine]);
+    assert_eq!(frame[1].code(), Code::SourceGone, "recalled in the same frame");
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0));
     // Stored, relocated and made visible in one frame: the overlay must match the final state.
-    let frame = bench.frame(&[delayed((1, 1, 0), 5, Origin::Anonymous), time(9)]);
+    let frame = fixture.frame(&[delayed((1, 1, 0), 5, Origin::Anonymous), time(9)]);
     assert_eq!((frame[0].code(), frame[1].code()), (Code::Ok, Code::Ok));
-    let name = LogOffset(frame[0].message.expect("stored").item_offset);
-    let mut together = vec![rescue_of(&bench, name, name)];
-    together.extend(due_pointers(&bench, 9));
-    let codes: Vec<_> = bench.frame(&together).iter().map(ItemResult::code).collect();
+    let original = LogOffset(frame[0].message.expect("stored").item_offset);
+    let mut together = vec![relocation_item(&fixture, original, original)];
+    together.extend(due_pointers(&fixture, 9));
+    let codes: Vec<_> = fixture.frame(&together).iter().map(ItemResult::code).collect();
     assert_eq!(codes, [Code::Ok, Code::Ok]);
-    assert_eq!((rows(&bench, NEEDED), rows(&bench, MOVED)), (1, 1));
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (1, 1));
 }

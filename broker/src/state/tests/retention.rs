@@ -18,190 +18,186 @@ fn retention(segment: SealedSegment) -> EncodedItem {
     item(command::RETENTION, &command)
 }
 
-fn segments(bench: &Bench) -> Vec<SealedSegment> {
-    bench.machine.retained.read().segments()
+fn segments(fixture: &Fixture) -> Vec<SealedSegment> {
+    fixture.machine.retained.read().segments()
 }
 
-/// A bench whose log has more than `count` sealed segments of messages in queue 0.
-fn bench_with_segments(count: usize) -> Bench {
-    let mut bench = Bench::with_topic_and_group();
-    while segments(&bench).len() < count {
-        bench.send(1, 0);
+/// Creates a fixture with at least `count` sealed segments of messages in queue 0.
+fn fixture_with_segments(count: usize) -> Fixture {
+    let mut fixture = Fixture::with_topic_and_group();
+    while segments(&fixture).len() < count {
+        fixture.send(1, 0);
     }
-    bench
+    fixture
 }
 
 /// Mirrors apply after the floor rises: raises the minimum queue offsets.
-fn raise(bench: &mut Bench, min: u64) -> Vec<Skipped> {
+fn raise(fixture: &mut Fixture, min: u64) -> Vec<Skipped> {
     let mut batch = WriteBatch::new();
     let minimums = BTreeMap::from([(queue_id(0), QueueOffset(min)), (queue_id(1), QueueOffset(0))]);
-    let skipped = bench.machine.raise_minimums(&minimums, &mut batch, &mut bench.effects);
-    bench.state.write(&batch).expect("memory does not fail");
+    let skipped = fixture.machine.raise_minimums(&minimums, &mut batch, &mut fixture.effects);
+    fixture.state.write(&batch).expect("in-memory state");
     skipped
 }
 
-fn cursor(bench: &Bench, queue: u32) -> Option<u64> {
+fn cursor(fixture: &Fixture, queue: u32) -> Option<u64> {
     let key = ProgressKey { group: GROUP, queue: queue_id(queue) };
-    bench.machine.deliveries.lock().progress(&key).map(|progress| progress.cursor)
+    fixture.machine.deliveries.lock().progress(&key).map(|progress| progress.cursor)
 }
 
 #[test]
-fn segments_are_known_with_their_last_entry_and_store_time() {
-    let mut bench = bench_with_segments(3);
-    let found = segments(&bench);
+fn sealed_segments_record_their_last_entry_and_store_time() {
+    let mut fixture = fixture_with_segments(3);
+    let found = segments(&fixture);
     for (number, segment) in (0..).zip(&found) {
         assert_eq!((segment.base.0, segment.end.0), (number * SEGMENT, (number + 1) * SEGMENT));
         let inside: Vec<_> =
-            bench.log.iter().filter(|frame| frame.head.offset.0 / SEGMENT == number).collect();
-        let last = inside.last().expect("frames lie in it").head;
+            fixture.log.iter().filter(|frame| frame.head.offset.0 / SEGMENT == number).collect();
+        let last = inside.last().expect("a non-empty segment").head;
         assert_eq!((segment.last.0, segment.store_time), (last.index, last.store_time));
     }
-    bench.restart();
-    assert_eq!(segments(&bench), found, "the store has them");
+    fixture.restart();
+    assert_eq!(segments(&fixture), found, "persisted");
 }
 
 #[test]
 fn floor_rises_only_to_segment_boundaries() {
-    let mut bench = bench_with_segments(3);
-    let found = segments(&bench);
+    let mut fixture = fixture_with_segments(3);
+    let found = segments(&fixture);
     let wrong = [
         RetentionCommand { offset: found[0].end.0 + 8, index: found[0].last.0 },
         RetentionCommand { offset: found[0].end.0, index: found[0].last.0 + 1 },
         RetentionCommand { offset: found[2].end.0 + SEGMENT, index: found[2].last.0 },
     ];
     for command in wrong {
-        assert_eq!(bench.one(item(command::RETENTION, &command)).code(), Code::Invalid, "{command:?}");
+        assert_eq!(fixture.one(item(command::RETENTION, &command)).code(), Code::Invalid, "{command:?}");
     }
-    assert_eq!((segments(&bench).len(), bench.effects.floor), (3, None));
+    assert_eq!((segments(&fixture).len(), fixture.effects.floor), (3, None));
 
-    let done = bench.one(retention(found[1])).retention.expect("a result");
+    let done = fixture.one(retention(found[1])).retention.expect("a result");
     let expected = RetentionResult { changed: true, offset: found[1].end.0, index: found[1].last.0 };
     assert_eq!(done, expected);
     let floor = LogFloor { offset: found[1].end, index: found[1].last };
-    assert_eq!(bench.effects.floor.take(), Some(floor));
-    let lower = bench.one(retention(found[0])).retention.expect("a result");
+    assert_eq!(fixture.effects.floor.take(), Some(floor));
+    let lower = fixture.one(retention(found[0])).retention.expect("a result");
     assert_eq!(lower, RetentionResult { changed: false, ..expected }, "reached already");
-    assert_eq!(bench.effects.floor, None);
-    bench.restart();
-    assert_eq!(bench.machine.retained.read().floor(), floor);
-    assert_eq!(segments(&bench), found[2..]);
+    assert_eq!(fixture.effects.floor, None);
+    fixture.restart();
+    assert_eq!(fixture.machine.retained.read().floor(), floor);
+    assert_eq!(segments(&fixture), found[2..]);
 }
 
 /// A group whose messages were purged resumes at the oldest remaining one, and the loss is counted.
 #[test]
 fn groups_resume_at_the_oldest_remaining_message() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(20, 0);
-    bench.send(3, 1);
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(20, 0);
+    fixture.send(3, 1);
     let taken = deliver(0, 6, &[0, 1, 2, 4, 5], &[]);
-    let index = bench.log.len() as u64;
-    assert_eq!(bench.one(item(command::DELIVER, &taken)).code(), Code::Ok);
-    assert_eq!(bench.one(ack(&[(0, index), (4, index)])).code(), Code::Ok);
+    let index = fixture.log.len() as u64;
+    assert_eq!(fixture.one(item(command::DELIVER, &taken)).code(), Code::Ok);
+    assert_eq!(fixture.one(ack(&[(0, index), (4, index)])).code(), Code::Ok);
 
     // 1, 2 and 5 were in flight; 6 to 9 were never delivered.
-    let lost = raise(&mut bench, 10);
+    let lost = raise(&mut fixture, 10);
     assert_eq!(lost, [Skipped { group: GROUP, topic_id: 1, count: 7 }]);
-    assert_eq!(cursor(&bench, 0), Some(10));
-    assert_eq!(bench.machine.deliveries.lock().total(), 0, "what is gone is not in flight");
-    assert!(bench.effects.wake.contains(&1));
-    let late = bench.one(ack(&[(1, index), (12, index)])).ack.expect("a result");
-    assert_eq!(
-        late.codes,
-        [Code::Ok as u32, Code::HandleExpired as u32],
-        "an ack that comes late is none the worse"
-    );
+    assert_eq!(cursor(&fixture, 0), Some(10));
+    assert_eq!(fixture.machine.deliveries.lock().total(), 0, "purged messages are not in flight");
+    assert!(fixture.effects.wake.contains(&1));
+    let late = fixture.one(ack(&[(1, index), (12, index)])).ack.expect("a result");
+    assert_eq!(late.codes, [Code::Ok as u32, Code::HandleExpired as u32], "acking a purged message succeeds");
 
     // Offsets selected before the purge are rejected, even for a group without progress in the queue.
-    assert_eq!(bench.one(item(command::DELIVER, &deliver(6, 8, &[6, 7], &[]))).code(), Code::Rejected);
-    assert_eq!(bench.one(item(command::DELIVER, &deliver(10, 12, &[10, 11], &[]))).code(), Code::Ok);
-    assert_eq!(raise(&mut bench, 10), [], "nothing twice");
-    assert_eq!(raise(&mut bench, 12), [Skipped { group: GROUP, topic_id: 1, count: 2 }]);
-    bench.restart();
-    let totals: Vec<_> = bench.machine.retained.read().skipped().collect();
-    assert_eq!(totals, [(GROUP, 1, 9)], "the sum is kept");
-    assert_eq!(bench.machine.topics().range(queue_id(0)), Some((12, 20)));
-    assert_eq!(cursor(&bench, 0), Some(12));
+    assert_eq!(fixture.one(item(command::DELIVER, &deliver(6, 8, &[6, 7], &[]))).code(), Code::Rejected);
+    assert_eq!(fixture.one(item(command::DELIVER, &deliver(10, 12, &[10, 11], &[]))).code(), Code::Ok);
+    assert_eq!(raise(&mut fixture, 10), [], "not counted twice");
+    assert_eq!(raise(&mut fixture, 12), [Skipped { group: GROUP, topic_id: 1, count: 2 }]);
+    fixture.restart();
+    let totals: Vec<_> = fixture.machine.retained.read().skipped().collect();
+    assert_eq!(totals, [(GROUP, 1, 9)], "the total is persisted");
+    assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((12, 20)));
+    assert_eq!(cursor(&fixture, 0), Some(12));
 }
 
 #[test]
 fn unread_queues_count_as_skipped_only_for_consuming_groups() {
-    let mut bench = Bench::with_topic_and_group();
-    assert_eq!(bench.one(put_group("stranger")).code(), Code::Ok);
-    bench.send(5, 0);
-    bench.send(2, 1);
-    let of_queue_1 = DeliverCommand { queue: queue_ref(1), ..deliver(0, 1, &[0], &[]) };
-    assert_eq!(bench.one(item(command::DELIVER, &of_queue_1)).code(), Code::Ok);
-    assert_eq!(raise(&mut bench, 4), [Skipped { group: GROUP, topic_id: 1, count: 4 }]);
-    assert_eq!((cursor(&bench, 0), cursor(&bench, 1)), (Some(4), Some(1)));
-    assert_eq!(bench.one(delete_group("g")).code(), Code::Ok);
-    assert_eq!(bench.machine.retained.read().skipped().count(), 0, "goes with the group");
-    bench.restart();
-    assert_eq!(bench.machine.retained.read().skipped().count(), 0);
+    let mut fixture = Fixture::with_topic_and_group();
+    assert_eq!(fixture.one(put_group("stranger")).code(), Code::Ok);
+    fixture.send(5, 0);
+    fixture.send(2, 1);
+    let from_queue_1 = DeliverCommand { queue: queue_ref(1), ..deliver(0, 1, &[0], &[]) };
+    assert_eq!(fixture.one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
+    assert_eq!(raise(&mut fixture, 4), [Skipped { group: GROUP, topic_id: 1, count: 4 }]);
+    assert_eq!((cursor(&fixture, 0), cursor(&fixture, 1)), (Some(4), Some(1)));
+    assert_eq!(fixture.one(delete_group("g")).code(), Code::Ok);
+    assert_eq!(fixture.machine.retained.read().skipped().count(), 0, "deleted with the group");
+    fixture.restart();
+    assert_eq!(fixture.machine.retained.read().skipped().count(), 0);
 }
 
 /// Messages stored before a from-latest group was created are neither lost by it nor delivered to it.
 #[test]
 fn from_latest_group_loses_nothing_in_unread_queues() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(5, 0);
-    bench.send(2, 1);
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(5, 0);
+    fixture.send(2, 1);
     let late = SubscriptionGroupCommand {
         from_latest: Some(true),
         ..group_command("late", subscription_group_command::Action::Create)
     };
-    assert_eq!(bench.one(item(command::SUBSCRIPTION_GROUP, &late)).code(), Code::Ok);
-    let of_queue_1 = DeliverCommand { group_id: 2, queue: queue_ref(1), ..deliver(0, 2, &[], &[]) };
-    assert_eq!(bench.one(item(command::DELIVER, &of_queue_1)).code(), Code::Ok);
-    assert_eq!(raise(&mut bench, 4), []);
+    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &late)).code(), Code::Ok);
+    let from_queue_1 = DeliverCommand { group_id: 2, queue: queue_ref(1), ..deliver(0, 2, &[], &[]) };
+    assert_eq!(fixture.one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
+    assert_eq!(raise(&mut fixture, 4), []);
     let key = ProgressKey { group: GroupRef { id: 2, incarnation: 1 }, queue: queue_id(0) };
-    let known = bench.machine.deliveries.lock().progress(&key).is_some();
-    assert!(!known, "its first receive there begins behind everything that was stored before it");
+    let known = fixture.machine.deliveries.lock().progress(&key).is_some();
+    assert!(!known, "the first receive must start after messages older than the group");
 }
 
 #[test]
 fn delivery_below_the_minimum_offset_is_rejected() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(5, 0);
-    assert_eq!(raise(&mut bench, 3), [], "nobody consumes the topic");
-    assert_eq!(bench.one(item(command::DELIVER, &deliver(0, 4, &[2, 3], &[]))).code(), Code::Rejected);
-    assert_eq!(bench.one(item(command::DELIVER, &deliver(0, 4, &[3], &[]))).code(), Code::Ok);
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(5, 0);
+    assert_eq!(raise(&mut fixture, 3), [], "the topic has no consumers");
+    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 4, &[2, 3], &[]))).code(), Code::Rejected);
+    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 4, &[3], &[]))).code(), Code::Ok);
 }
 
 #[test]
 fn settled_offset_is_the_minimum_over_consuming_groups() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(10, 0);
-    let settled = |bench: &Bench| {
-        let settled = bench.machine.deliveries.lock().settled();
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(10, 0);
+    let settled = |fixture: &Fixture| {
+        let settled = fixture.machine.deliveries.lock().settled();
         [0, 1].map(|queue| settled.below((1, 1), queue))
     };
-    assert_eq!(settled(&bench), [0, 0], "nobody consumes it");
-    let index = bench.log.len() as u64;
-    bench.one(item(command::DELIVER, &deliver(0, 8, &[3, 5], &[])));
-    assert_eq!(settled(&bench), [3, 0]);
-    bench.one(ack(&[(3, index)]));
-    assert_eq!(settled(&bench), [5, 0]);
-    bench.one(ack(&[(5, index)]));
-    assert_eq!(settled(&bench), [8, 0]);
-    assert_eq!(bench.one(put_group("second")).code(), Code::Ok);
-    bench.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..deliver(0, 2, &[], &[]) }));
-    assert_eq!(settled(&bench), [2, 0], "the slowest counts");
-    bench.send(5, 1);
+    assert_eq!(settled(&fixture), [0, 0], "no consumers");
+    let index = fixture.log.len() as u64;
+    fixture.one(item(command::DELIVER, &deliver(0, 8, &[3, 5], &[])));
+    assert_eq!(settled(&fixture), [3, 0]);
+    fixture.one(ack(&[(3, index)]));
+    assert_eq!(settled(&fixture), [5, 0]);
+    fixture.one(ack(&[(5, index)]));
+    assert_eq!(settled(&fixture), [8, 0]);
+    assert_eq!(fixture.one(put_group("second")).code(), Code::Ok);
+    fixture.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..deliver(0, 2, &[], &[]) }));
+    assert_eq!(settled(&fixture), [2, 0], "the slowest group decides");
+    fixture.send(5, 1);
     let second = |to| DeliverCommand { queue: queue_ref(1), ..deliver(0, to, &[], &[]) };
-    bench.one(item(command::DELIVER, &second(5)));
-    assert_eq!(settled(&bench), [2, 0], "one group never came to this queue");
-    bench.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..second(4) }));
-    assert_eq!(settled(&bench), [2, 4]);
+    fixture.one(item(command::DELIVER, &second(5)));
+    assert_eq!(settled(&fixture), [2, 0], "one group never read this queue");
+    fixture.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..second(4) }));
+    assert_eq!(settled(&fixture), [2, 4]);
 }
 
 #[test]
-fn the_due_time_never_falls() {
-    let mut bench = Bench::new();
-    for (told, expected) in [(50, 50), (40, 50), (60, 60)] {
-        assert_eq!(bench.one(item(command::TIME, &TimeCommand { due_time: told })).code(), Code::Ok);
-        assert_eq!(bench.machine.retained.read().due_time(), expected);
+fn due_time_is_monotonic() {
+    let mut fixture = Fixture::new();
+    for (proposed, expected) in [(50, 50), (40, 50), (60, 60)] {
+        assert_eq!(fixture.one(item(command::TIME, &TimeCommand { due_time: proposed })).code(), Code::Ok);
+        assert_eq!(fixture.machine.retained.read().due_time(), expected);
     }
-    bench.restart();
-    assert_eq!(bench.machine.retained.read().due_time(), 60);
-    assert_eq!(segments(&bench).iter().map(|segment| segment.last).max(), None::<LogIndex>);
+    fixture.restart();
+    assert_eq!(fixture.machine.retained.read().due_time(), 60);
+    assert_eq!(segments(&fixture).iter().map(|segment| segment.last).max(), None::<LogIndex>);
 }

@@ -14,46 +14,46 @@ use super::*;
 
 #[test]
 fn topic_keeps_its_id_and_gets_a_new_incarnation() {
-    let mut bench = Bench::new();
-    let first = bench.one(put_topic("a", None)).topic.expect("made");
+    let mut fixture = Fixture::new();
+    let first = fixture.one(put_topic("a", None)).topic.expect("created");
     assert_eq!((first.id, first.incarnation, first.changed), (1, 1, true));
-    assert_eq!(bench.one(put_topic("b", None)).topic.expect("made").id, 2);
-    assert_eq!(bench.one(delete_topic("a")).code(), Code::Ok);
-    assert_eq!(bench.one(delete_topic("a")).code(), Code::UnknownTopic);
-    bench.restart();
-    let again = bench.one(put_topic("a", None)).topic.expect("made again");
+    assert_eq!(fixture.one(put_topic("b", None)).topic.expect("created").id, 2);
+    assert_eq!(fixture.one(delete_topic("a")).code(), Code::Ok);
+    assert_eq!(fixture.one(delete_topic("a")).code(), Code::UnknownTopic);
+    fixture.restart();
+    let again = fixture.one(put_topic("a", None)).topic.expect("recreated");
     assert_eq!((again.id, again.incarnation), (1, 2));
-    let topic = bench.machine.catalog.read().topic("", "a").expect("there");
+    let topic = fixture.machine.catalog.read().topic("", "a").expect("exists");
     assert_eq!((topic.queues, topic.permission, topic.message_type), (8, 6, 1), "defaults of a new topic");
-    assert!(bench.effects.topics_changed);
-    assert_eq!(bench.effects.removed, [(1, 1)]);
+    assert!(fixture.effects.topics_changed);
+    assert_eq!(fixture.effects.removed, [(1, 1)]);
 }
 
 #[test]
-fn change_touches_only_what_is_named_and_never_shrinks() {
-    let mut bench = Bench::new();
+fn update_changes_only_set_fields_and_never_shrinks() {
+    let mut fixture = Fixture::new();
     let command = TopicCommand {
         queues: Some(4),
         permission: Some(2),
         message_type: Some(3),
         ..topic_command("t", Action::Create)
     };
-    assert_eq!(bench.one(item(command::TOPIC, &command)).code(), Code::Ok);
-    assert_eq!(bench.one(item(command::TOPIC, &command)).code(), Code::Exists);
-    let unchanged = bench.one(put_topic("t", Some(4))).topic.expect("there");
+    assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Ok);
+    assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Exists);
+    let unchanged = fixture.one(put_topic("t", Some(4))).topic.expect("exists");
     assert!(!unchanged.changed);
-    let shrunk = bench.one(put_topic("t", Some(3)));
+    let shrunk = fixture.one(put_topic("t", Some(3)));
     assert_eq!(shrunk.code(), Code::Invalid);
     assert!(shrunk.detail.contains("cannot shrink"), "{}", shrunk.detail);
-    assert!(bench.one(put_topic("t", Some(6))).topic.expect("there").changed);
-    let topic = bench.machine.catalog.read().topic("", "t").expect("there");
+    assert!(fixture.one(put_topic("t", Some(6))).topic.expect("exists").changed);
+    let topic = fixture.machine.catalog.read().topic("", "t").expect("exists");
     assert_eq!((topic.queues, topic.permission, topic.message_type, topic.incarnation), (6, 2, 3, 1));
-    assert_eq!(bench.machine.topics().range(queue_id(5)), Some((0, 0)), "the new queues are there");
+    assert_eq!(fixture.machine.topics().range(queue_id(5)), Some((0, 0)), "the new queues exist");
 }
 
 #[test]
 fn malformed_topics_are_invalid() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let long = "n".repeat(256);
     let bad = [
         topic_command("", Action::Create),
@@ -66,14 +66,14 @@ fn malformed_topics_are_invalid() {
         TopicCommand { message_type: Some(0), ..topic_command("t", Action::Create) },
     ];
     for command in bad {
-        assert_eq!(bench.one(item(command::TOPIC, &command)).code(), Code::Invalid, "{command:?}");
+        assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Invalid, "{command:?}");
     }
-    assert!(dump(&*bench.state).is_empty(), "nothing was changed");
+    assert!(dump(&*fixture.state).is_empty(), "nothing was changed");
 }
 
 #[test]
 fn group_keeps_its_id_and_its_settings() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let command = SubscriptionGroupCommand {
         ordered: Some(true),
         max_attempts: Some(3),
@@ -82,121 +82,121 @@ fn group_keeps_its_id_and_its_settings() {
         broadcast_enabled: Some(false),
         ..group_command("g", subscription_group_command::Action::Create)
     };
-    let made = bench.one(item(command::SUBSCRIPTION_GROUP, &command)).topic.expect("made");
-    assert_eq!((made.id, made.incarnation), (1, 1));
-    assert_eq!(bench.one(item(command::SUBSCRIPTION_GROUP, &command)).code(), Code::Exists);
-    assert!(!bench.one(put_group("g")).topic.expect("there").changed, "nothing is named");
-    bench.restart();
-    let group = bench.machine.catalog.read().group("", "g").expect("there");
+    let created = fixture.one(item(command::SUBSCRIPTION_GROUP, &command)).topic.expect("created");
+    assert_eq!((created.id, created.incarnation), (1, 1));
+    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &command)).code(), Code::Exists);
+    assert!(!fixture.one(put_group("g")).topic.expect("exists").changed, "no field is set");
+    fixture.restart();
+    let group = fixture.machine.catalog.read().group("", "g").expect("exists");
     assert_eq!((group.ordered, group.max_attempts, group.consume_enabled), (true, 3, false));
     assert!(!group.broadcast_enabled);
     assert_eq!(group.retry_pauses_ms, [1, 2]);
-    assert_eq!(bench.one(delete_group("g")).code(), Code::Ok);
-    assert_eq!(bench.one(delete_group("g")).code(), Code::UnknownGroup);
-    let again = bench.one(put_group("g")).topic.expect("made again");
+    assert_eq!(fixture.one(delete_group("g")).code(), Code::Ok);
+    assert_eq!(fixture.one(delete_group("g")).code(), Code::UnknownGroup);
+    let again = fixture.one(put_group("g")).topic.expect("recreated");
     assert_eq!((again.id, again.incarnation), (1, 2));
-    let group = bench.machine.catalog.read().group("", "g").expect("there");
-    assert_eq!((group.ordered, group.max_attempts), (false, 17), "settings of the earlier life are gone");
+    let group = fixture.machine.catalog.read().group("", "g").expect("exists");
+    assert_eq!((group.ordered, group.max_attempts), (false, 17), "settings are reset");
     assert!(group.broadcast_enabled);
     let none = SubscriptionGroupCommand {
         max_attempts: Some(0),
         ..group_command("h", subscription_group_command::Action::Create)
     };
-    assert_eq!(bench.one(item(command::SUBSCRIPTION_GROUP, &none)).code(), Code::Invalid);
+    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &none)).code(), Code::Invalid);
 }
 
 #[test]
 fn messages_get_dense_offsets_in_log_order() {
-    let mut bench = Bench::with_topic_and_group();
+    let mut fixture = Fixture::with_topic_and_group();
     let items = [
         message(1, 1, 0, "TagA", Origin::Anonymous),
         message(1, 1, 1, "", Origin::Anonymous),
         message(1, 1, 0, "", Origin::Anonymous),
     ];
-    let results = bench.frame(&items);
-    let places: Vec<_> =
+    let results = fixture.frame(&items);
+    let offsets: Vec<_> =
         results.iter().map(|result| result.message.map(|m| (m.queue, m.queue_offset))).collect();
-    assert_eq!(places, [Some((0, 0)), Some((1, 0)), Some((0, 1))]);
-    let head = bench.log.last().expect("applied").head;
+    assert_eq!(offsets, [Some((0, 0)), Some((1, 0)), Some((0, 1))]);
+    let head = fixture.log.last().expect("applied").head;
     let first = results[0].message.expect("stored");
     assert_eq!(first.item_offset, head.offset.0 + 72 + 16, "body of the first item");
     assert_eq!((first.store_time, results[0].index), (head.store_time, head.index));
     let size = items[0].body().len() as u32 - 8;
     let unit = Unit { offset: LogOffset(first.item_offset), size, tag_hash: tag_hash(Some("TagA")) };
-    assert_eq!(bench.effects.units[0], (queue_id(0), QueueOffset(0), unit));
-    bench.restart();
-    let next = bench.one(message(1, 1, 0, "", Origin::Anonymous)).message.expect("stored");
+    assert_eq!(fixture.effects.units[0], (queue_id(0), QueueOffset(0), unit));
+    fixture.restart();
+    let next = fixture.one(message(1, 1, 0, "", Origin::Anonymous)).message.expect("stored");
     assert_eq!(next.queue_offset, 2, "the next offset survives a restart");
 }
 
 #[test]
 fn message_for_a_missing_queue_is_rejected_without_an_offset() {
-    let mut bench = Bench::with_topic_and_group();
+    let mut fixture = Fixture::with_topic_and_group();
     for (topic, incarnation, queue) in [(0, 1, 0), (2, 1, 0), (1, 2, 0), (1, 0, 0), (1, 1, 2)] {
-        let result = bench.one(message(topic, incarnation, queue, "", Origin::Anonymous));
+        let result = fixture.one(message(topic, incarnation, queue, "", Origin::Anonymous));
         assert_eq!(result.code(), Code::UnknownTopic, "{topic} {incarnation} {queue}");
     }
     let closed = TopicCommand { permission: Some(4), ..topic_command("t", Action::Upsert) };
-    bench.one(item(command::TOPIC, &closed));
-    assert_eq!(bench.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::NotWritable);
-    assert!(bench.effects.units.is_empty());
-    assert_eq!(bench.machine.topics().range(queue_id(0)), Some((0, 0)));
+    fixture.one(item(command::TOPIC, &closed));
+    assert_eq!(fixture.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::NotWritable);
+    assert!(fixture.effects.units.is_empty());
+    assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((0, 0)));
 }
 
 #[test]
-fn deleted_topic_takes_everything_with_it() {
-    let mut bench = Bench::with_topic_and_group();
-    bench.send(3, 0);
-    bench.one(message(1, 1, 0, "", Origin::SendKey([7; 16])));
-    assert_eq!(bench.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
-    bench.effects.units.clear();
+fn deleting_a_topic_removes_all_its_state() {
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(3, 0);
+    fixture.one(message(1, 1, 0, "", Origin::SendKey([7; 16])));
+    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
+    fixture.effects.units.clear();
     // Sent in the same frame as the deletion, so it must never become visible.
     let items = [message(1, 1, 0, "", Origin::SendKey([8; 16])), delete_topic("t"), put_topic("t", Some(1))];
-    let results = bench.frame(&items);
+    let results = fixture.frame(&items);
     assert!(results.iter().all(|result| result.code() == Code::Ok), "{results:?}");
-    assert!(bench.effects.units.is_empty(), "its units are dropped");
-    assert_eq!(bench.machine.deliveries.lock().total(), 0);
-    let left: Vec<usize> = dump(&*bench.state).into_iter().map(|(family, ..)| family).collect();
+    assert!(fixture.effects.units.is_empty(), "its units are dropped");
+    assert_eq!(fixture.machine.deliveries.lock().total(), 0);
+    let left: Vec<usize> = dump(&*fixture.state).into_iter().map(|(family, ..)| family).collect();
     assert_eq!(left, [0, 1, 2, 8], "one topic, one group, one queue, the newest store time");
-    assert_eq!(bench.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::UnknownTopic);
-    assert_eq!(bench.one(ack(&[(0, 6)])).code(), Code::UnknownTopic, "acks of the earlier life are refused");
+    assert_eq!(fixture.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::UnknownTopic);
+    assert_eq!(fixture.one(ack(&[(0, 6)])).code(), Code::UnknownTopic, "ack for the old incarnation");
     let key = Origin::SendKey([8; 16]);
-    let new = bench.one(message(1, 2, 0, "", key)).message.expect("stored");
-    assert_eq!((new.queue_offset, new.repeat), (0, false), "the new life begins at 0");
+    let new = fixture.one(message(1, 2, 0, "", key)).message.expect("stored");
+    assert_eq!((new.queue_offset, new.repeat), (0, false), "the new incarnation starts at 0");
 }
 
 #[test]
 fn unknown_kinds_and_versions_are_rejected() {
-    let mut bench = Bench::with_topic_and_group();
-    // Frames fill segments, whatever is in them.
+    let mut fixture = Fixture::with_topic_and_group();
+    // Even rejected frames fill segments.
     let dump = |state: &dyn State| {
         let all = dump(state).into_iter();
         all.filter(|(family, ..)| *family != super::super::keys::SEGMENTS).collect::<Vec<_>>()
     };
-    let before = dump(&*bench.state);
+    let before = dump(&*fixture.state);
     for kind in (0..=u8::MAX).filter(|kind| !matches!(kind, 1 | 2 | 10..=14 | 17..=24 | 30..=32)) {
-        let result = bench.one(EncodedItem::new(kind, 0, 1, &[b"?"]));
+        let result = fixture.one(EncodedItem::new(kind, 0, 1, &[b"?"]));
         assert_eq!(result.code(), Code::UnsupportedKind, "kind {kind}");
     }
     let newer = EncodedItem::new(command::ACK, 0, 2, &[]);
-    assert_eq!(bench.one(newer).code(), Code::UnsupportedKind);
+    assert_eq!(fixture.one(newer).code(), Code::UnsupportedKind);
     for kind in [1, 2, 10, 11, 12, 13, 14, 17, 18, 19, 20, 21, 22, 23, 24, 30, 31, 32] {
-        let result = bench.one(EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
-        assert_eq!(result.code(), Code::Invalid, "bytes that are no such command, kind {kind}");
+        let result = fixture.one(EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
+        assert_eq!(result.code(), Code::Invalid, "undecodable body, kind {kind}");
     }
-    assert_eq!(dump(&*bench.state), before, "nothing was changed");
+    assert_eq!(dump(&*fixture.state), before, "nothing was changed");
 }
 
 #[test]
 fn an_unknown_or_undecodable_command_is_an_error_from_level_2() {
-    let mut bench = Bench::with_topic_and_group();
+    let mut fixture = Fixture::with_topic_and_group();
     let garbage = (0..=u8::MAX).map(|kind| EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
     for item in garbage.chain([EncodedItem::new(command::ACK, 0, 2, &[])]) {
-        assert_ne!(bench.one(item).code(), Code::Ok, "skipped at level 1");
-        let mut frame = bench.log.last().expect("just applied").clone();
+        assert_ne!(fixture.one(item).code(), Code::Ok, "skipped at level 1");
+        let mut frame = fixture.log.last().expect("just applied").clone();
         frame.head.feature_level = 2;
         let mut batch = mq_store::WriteBatch::new();
-        let applied = bench.machine.apply_frame(frame.head, &frame.body, &mut batch, &mut bench.effects);
+        let applied = fixture.machine.apply_frame(frame.head, &frame.body, &mut batch, &mut fixture.effects);
         let error = applied.expect_err("stops the member").to_string();
         assert!(error.contains(&format!("item 0 of log entry {}", frame.head.index)), "{error}");
     }
@@ -204,33 +204,34 @@ fn an_unknown_or_undecodable_command_is_an_error_from_level_2() {
 
 #[test]
 fn the_legacy_feature_level_command_replays_as_in_the_first_release() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let level = |level| item(command::FEATURE_LEVEL, &FeatureLevelCommand { level });
-    assert_eq!(bench.one(level(1)).code(), Code::Ok);
-    assert_eq!(bench.one(level(2)).code(), Code::UnsupportedKind);
+    assert_eq!(fixture.one(level(1)).code(), Code::Ok);
+    assert_eq!(fixture.one(level(2)).code(), Code::UnsupportedKind);
 }
 
 #[test]
 fn digest_mark_becomes_an_effect() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let mark = item(command::DIGEST_MARK, &DigestMarkCommand { mark: 9, ..Default::default() });
-    assert_eq!(bench.one(mark).code(), Code::Ok);
-    assert_eq!(bench.effects.marks, [DigestMarkCommand { mark: 9, ..Default::default() }]);
+    assert_eq!(fixture.one(mark).code(), Code::Ok);
+    assert_eq!(fixture.effects.marks, [DigestMarkCommand { mark: 9, ..Default::default() }]);
 }
 
 #[test]
 fn group_backoff_is_bounded() {
-    let mut bench = Bench::with_topic_and_group();
-    let most = 24 * 3_600_000;
+    let mut fixture = Fixture::with_topic_and_group();
+    let limit = 24 * 3_600_000;
     let upsert = || group_command("g", subscription_group_command::Action::Upsert);
-    let growing =
+    let exponential =
         |max_ms| mq_protocol::cluster::ExponentialPauses { initial_ms: 1, max_ms, multiplier_percent: 200 };
-    for (pause, expected) in [(most, Code::Ok), (most + 1, Code::Invalid), (u64::MAX, Code::Invalid)] {
-        let list = SubscriptionGroupCommand { retry_pauses_ms: vec![0, pause], ..upsert() };
-        let result = bench.one(item(command::SUBSCRIPTION_GROUP, &list));
-        assert_eq!(result.code(), expected, "{pause}: {}", result.detail);
-        let grows = SubscriptionGroupCommand { exponential: Some(growing(pause)), ..upsert() };
-        let result = bench.one(item(command::SUBSCRIPTION_GROUP, &grows));
-        assert_eq!(result.code(), expected, "{pause}: {}", result.detail);
+    for (backoff, expected) in [(limit, Code::Ok), (limit + 1, Code::Invalid), (u64::MAX, Code::Invalid)] {
+        let list = SubscriptionGroupCommand { retry_pauses_ms: vec![0, backoff], ..upsert() };
+        let result = fixture.one(item(command::SUBSCRIPTION_GROUP, &list));
+        assert_eq!(result.code(), expected, "{backoff}: {}", result.detail);
+        let with_exponential =
+            SubscriptionGroupCommand { exponential: Some(exponential(backoff)), ..upsert() };
+        let result = fixture.one(item(command::SUBSCRIPTION_GROUP, &with_exponential));
+        assert_eq!(result.code(), expected, "{backoff}: {}", result.detail);
     }
 }
