@@ -3,7 +3,7 @@
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::command;
 use mq_protocol::message::MessagePointer;
-use mq_protocol::message::dead_letter::Source;
+use mq_protocol::message::pointer::Source;
 
 use super::*;
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason};
