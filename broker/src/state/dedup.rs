@@ -19,11 +19,11 @@
 
 use std::collections::VecDeque;
 
-use mq_store::{LogOffset, QueueOffset, State, StoreError, WriteBatch};
+use mq_store::{LogOffset, QueueOffset, State, WriteBatch};
 use rustc_hash::FxHashMap;
 
-use super::keys::{CorruptState, DEDUP, KeyReader, queue_key};
-use super::types::{FrameHead, ItemId, StoredLocation};
+use super::keys::{DEDUP, KeyReader, queue_key};
+use super::types::{FrameHead, ItemId, MachineError, StoredLocation, load_family};
 
 /// How long a send key is kept, in milliseconds of lease time.
 pub const DEDUP_TTL_MS: u64 = 2 * 60 * 1_000;
@@ -86,7 +86,7 @@ fn topic_of(entry: &[u8; ENTRY]) -> u32 {
 }
 
 impl DedupWindow {
-    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Self, MachineError> {
         let mut loaded = Self {
             frames: VecDeque::new(),
             first: 0,
@@ -97,18 +97,12 @@ impl DedupWindow {
             store_time: 0,
             index: 0,
         };
-        let mut good = true;
-        state.scan(DEDUP, &[], None, &mut |key, value| {
+        load_family(state, DEDUP, |key, value| {
             let well_formed = value.len() > HEAD && (value.len() - HEAD).is_multiple_of(ENTRY);
-            match (KeyReader(key).u64(), KeyReader(value).u64()) {
-                (Some(index), Some(lease_time)) if well_formed => {
-                    loaded.push(Frame { index, lease_time, value: value.to_vec() });
-                }
-                _ => good = false,
-            }
-            good
+            let (index, lease_time) = (KeyReader(key).u64()?, KeyReader(value).u64()?);
+            well_formed.then(|| loaded.push(Frame { index, lease_time, value: value.to_vec() }))
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(DEDUP)) })
+        Ok(loaded)
     }
 
     fn push(&mut self, frame: Frame) {

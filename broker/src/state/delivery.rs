@@ -18,12 +18,12 @@ use std::sync::Arc;
 use mq_protocol::cluster::{
     AckPosition, ChangeInvisibleCommand, DeliverCommand, DeliverResult, Redelivery, item_result::Code,
 };
-use mq_store::{QueueId, State, StoreError, WriteBatch};
+use mq_store::{QueueId, State, WriteBatch};
 
 pub(crate) use self::in_flight::InFlight;
 use super::dead_letters::{DeadLetter, DeadLetterReason};
-use super::keys::{CURSORS, CorruptState, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
-use super::types::LogTime;
+use super::keys::{CURSORS, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
+use super::types::{LogTime, MachineError, load_family};
 
 /// Maximum in-flight messages per subscription group and queue.
 pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
@@ -59,30 +59,20 @@ pub(crate) struct Deliveries {
 }
 
 impl Deliveries {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut loaded = Self::default();
-        let mut good = true;
-        state.scan(CURSORS, &[], None, &mut |key, value| {
-            match (ProgressKey::decode(&mut KeyReader(key)), KeyReader(value).u64()) {
-                (Some(key), Some(cursor)) => loaded.queues.entry(key).or_default().cursor = cursor,
-                _ => good = false,
-            }
-            good
+        load_family(state, CURSORS, |key, value| {
+            let (key, cursor) = (ProgressKey::decode(&mut KeyReader(key))?, KeyReader(value).u64()?);
+            loaded.queues.entry(key).or_default().cursor = cursor;
+            Some(())
         })?;
-        if !good {
-            return Ok(Err(CorruptState::new(CURSORS)));
-        }
         let mut interned = BTreeSet::new();
-        state.scan(IN_FLIGHT, &[], None, &mut |key, value| {
+        load_family(state, IN_FLIGHT, |key, value| {
             let mut reader = KeyReader(key);
-            let (key, offset) = (ProgressKey::decode(&mut reader), reader.u64());
-            match (key, offset, InFlight::decode(value, &mut interned)) {
-                (Some(key), Some(offset), Some(entry)) => loaded.insert(key, offset, entry),
-                _ => good = false,
-            }
-            good
+            let (key, offset) = (ProgressKey::decode(&mut reader)?, reader.u64()?);
+            InFlight::decode(value, &mut interned).map(|entry| loaded.insert(key, offset, entry))
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(IN_FLIGHT)) })
+        Ok(loaded)
     }
 
     pub(crate) fn progress(&self, key: &ProgressKey) -> Option<&Progress> {

@@ -7,12 +7,13 @@ use mq_protocol::cluster::{
     ExponentialPauses, SubscriptionGroupCommand, TopicResult, item_result::Code,
     subscription_group_command::Action,
 };
-use mq_store::{LogOffset, State, StoreError, WriteBatch};
+use mq_store::{LogOffset, State, WriteBatch};
 use prost::Message;
 
 use super::catalog::{Exponential, SubscriptionGroup, full_name};
-use super::keys::{CorruptState, GROUPS, GroupRef, KeyReader};
+use super::keys::{GROUPS, GroupRef, KeyReader};
 use super::topics::check_names;
+use super::types::{MachineError, load_family};
 
 /// Default maximum of delivery attempts, including the first.
 pub const DEFAULT_MAX_ATTEMPTS: u32 = 17;
@@ -95,14 +96,10 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut loaded = Self::default();
-        let mut valid = true;
-        state.scan(GROUPS, &[], None, &mut |key, value| {
-            valid = loaded.load_group(key, value).is_some();
-            valid
-        })?;
-        Ok(if valid { Ok(loaded) } else { Err(CorruptState::new(GROUPS)) })
+        load_family(state, GROUPS, |key, value| loaded.load_group(key, value))?;
+        Ok(loaded)
     }
 
     fn load_group(&mut self, key: &[u8], value: &[u8]) -> Option<()> {

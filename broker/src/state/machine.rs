@@ -111,8 +111,8 @@ impl Machine {
     /// Loads the state machine from the store.
     pub(crate) fn load(shared: &Arc<dyn State>, windows: Windows) -> Result<Self, MachineError> {
         let state = &**shared;
-        let topics = Topics::load(state)??;
-        let groups = Groups::load(state)??;
+        let topics = Topics::load(state)?;
+        let groups = Groups::load(state)?;
         let mut catalog = Catalog::default();
         topics.iter().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
         groups.iter().for_each(|group| catalog.put_group(Arc::clone(group)));
@@ -124,13 +124,13 @@ impl Machine {
             halves: Schedule::load(shared, HALF_FAMILIES)?,
             expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
             pins: PinnedRecords::load(shared, windows.segment_size)?,
-            producers: Producers::load(state, windows.producers)??,
-            dedup: DedupWindow::load(state, windows.dedup)??,
-            ranges: SegmentQueueRanges::load(state, windows.segment_size)??,
+            producers: Producers::load(state, windows.producers)?,
+            dedup: DedupWindow::load(state, windows.dedup)?,
+            ranges: SegmentQueueRanges::load(state, windows.segment_size)?,
             max_outcomes: windows.outcomes,
-            retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)??)),
+            retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)?)),
             catalog: Arc::new(RwLock::new(catalog)),
-            deliveries: Arc::new(Mutex::new(Deliveries::load(state)??)),
+            deliveries: Arc::new(Mutex::new(Deliveries::load(state)?)),
         })
     }
 

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mq_protocol::cluster::item_result::Code;
-use mq_store::{State, StoreError, WriteBatch};
+use mq_store::{State, WriteBatch};
 
-use super::keys::{CorruptState, KeyReader, PRODUCER_RESULTS, PRODUCERS};
-use super::types::{LOCATION_LEN, StoredLocation};
+use super::keys::{KeyReader, PRODUCER_RESULTS, PRODUCERS};
+use super::types::{LOCATION_LEN, MachineError, StoredLocation, load_family};
 use mq_protocol::message::NativeSend;
 
 /// Sequences that a producer may have outstanding: results are kept for this many above the floor.
@@ -66,21 +66,11 @@ fn result_key(id: u64, index: u64) -> [u8; 16] {
 }
 
 impl Producers {
-    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State, max: usize) -> Result<Self, MachineError> {
         let mut loaded = Self { max, ..Self::default() };
-        let mut good = true;
-        state.scan(PRODUCERS, &[], None, &mut |key, value| {
-            good = loaded.load_producer(key, value).is_some();
-            good
-        })?;
-        if !good {
-            return Ok(Err(CorruptState::new(PRODUCERS)));
-        }
-        state.scan(PRODUCER_RESULTS, &[], None, &mut |key, value| {
-            good = loaded.load_results(key, value).is_some();
-            good
-        })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(PRODUCER_RESULTS)) })
+        load_family(state, PRODUCERS, |key, value| loaded.load_producer(key, value))?;
+        load_family(state, PRODUCER_RESULTS, |key, value| loaded.load_results(key, value))?;
+        Ok(loaded)
     }
 
     fn load_producer(&mut self, key: &[u8], value: &[u8]) -> Option<()> {

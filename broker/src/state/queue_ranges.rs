@@ -24,6 +24,7 @@ use super::keys::{
 };
 use super::message;
 use super::topics::tail_of;
+use super::types::MachineError;
 
 /// Number of units emitted at once during a rebuild.
 const REBUILD_BATCH: usize = 4_096;
@@ -64,18 +65,10 @@ pub(crate) struct SegmentQueueRanges {
 }
 
 impl SegmentQueueRanges {
-    pub(crate) fn load(
-        state: &dyn State,
-        segment_size: u64,
-    ) -> Result<Result<Self, CorruptState>, StoreError> {
-        let segment = match state.get(META, SEGMENT)? {
-            None => None,
-            Some(value) => match KeyReader(&value).u64() {
-                Some(segment) => Some(LogOffset(segment)),
-                None => return Ok(Err(CorruptState::new(META))),
-            },
-        };
-        Ok(Ok(Self { segment_size, segment, overlay: BTreeSet::new() }))
+    pub(crate) fn load(state: &dyn State, segment_size: u64) -> Result<Self, MachineError> {
+        let decode = |value: Vec<u8>| KeyReader(&value).u64().map(LogOffset).ok_or(CorruptState::new(META));
+        let segment = state.get(META, SEGMENT)?.map(decode).transpose()?;
+        Ok(Self { segment_size, segment, overlay: BTreeSet::new() })
     }
 
     /// Returns the segment of the newest item frame.

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::{RetentionCommand, item_result::Code};
-use mq_store::{LogIndex, LogOffset, State, StoreError, WriteBatch};
+use mq_store::{LogIndex, LogOffset, State, WriteBatch};
 
 use super::keys::{CorruptState, DUE_TIME, FLOOR, GroupRef, KeyReader, META, SEGMENTS, SKIPPED, STORE_TIME};
-use super::types::FrameHead;
+use super::types::{FrameHead, MachineError, load_family};
 
 /// The replicated start of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,37 +54,22 @@ pub(crate) struct Retained {
 }
 
 impl Retained {
-    pub(crate) fn load(
-        state: &dyn State,
-        segment_size: u64,
-    ) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State, segment_size: u64) -> Result<Self, MachineError> {
         let mut loaded = Self { segment_size, ..Self::default() };
         let number =
             |key| state.get(META, key).map(|value| value.map_or(Some(0), |value| KeyReader(&value).u64()));
         let (Some(due_time), Some(store_time)) = (number(DUE_TIME)?, number(STORE_TIME)?) else {
-            return Ok(Err(CorruptState::new(META)));
+            return Err(CorruptState::new(META).into());
         };
         (loaded.due_time, loaded.store_time, loaded.written) = (due_time, store_time, store_time);
         if let Some(value) = state.get(META, FLOOR)? {
             let mut reader = KeyReader(&value);
-            let (Some(offset), Some(index)) = (reader.u64(), reader.u64()) else {
-                return Ok(Err(CorruptState::new(META)));
-            };
+            let (offset, index) = reader.u64().zip(reader.u64()).ok_or(CorruptState::new(META))?;
             loaded.floor = LogFloor { offset: LogOffset(offset), index: LogIndex(index) };
         }
-        let mut good = true;
-        state.scan(SEGMENTS, &[], None, &mut |key, value| {
-            good = loaded.load_segment(key, value).is_some();
-            good
-        })?;
-        if !good {
-            return Ok(Err(CorruptState::new(SEGMENTS)));
-        }
-        state.scan(SKIPPED, &[], None, &mut |key, value| {
-            good = loaded.load_skipped(key, value).is_some();
-            good
-        })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(SKIPPED)) })
+        load_family(state, SEGMENTS, |key, value| loaded.load_segment(key, value))?;
+        load_family(state, SKIPPED, |key, value| loaded.load_skipped(key, value))?;
+        Ok(loaded)
     }
 
     fn load_segment(&mut self, key: &[u8], value: &[u8]) -> Option<()> {

@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::{TopicCommand, TopicResult, item_result::Code, topic_command::Action};
 use mq_protocol::topic_type;
-use mq_store::{
-    LogOffset, QueueId, QueueOffset, QueueRun, State, StoreError, Unit, WriteBatch, running_digest,
-};
+use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun, State, Unit, WriteBatch, running_digest};
 use prost::Message;
 
 use super::catalog::{READ, Topic, WRITE, full_name};
-use super::keys::{CorruptState, KeyReader, QUEUES, TOPICS, queue_key};
+use super::keys::{KeyReader, QUEUES, TOPICS, queue_key};
+use super::types::{MachineError, load_family};
 
 /// Default number of queues of a topic.
 pub const DEFAULT_QUEUES: u32 = 8;
@@ -84,21 +83,11 @@ pub(crate) struct Topics {
 }
 
 impl Topics {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut loaded = Self::default();
-        let mut valid = true;
-        state.scan(TOPICS, &[], None, &mut |key, value| {
-            valid = loaded.load_topic(key, value).is_some();
-            valid
-        })?;
-        if !valid {
-            return Ok(Err(CorruptState::new(TOPICS)));
-        }
-        state.scan(QUEUES, &[], None, &mut |key, value| {
-            valid = loaded.load_queue(key, value).is_some();
-            valid
-        })?;
-        Ok(if valid { Ok(loaded) } else { Err(CorruptState::new(QUEUES)) })
+        load_family(state, TOPICS, |key, value| loaded.load_topic(key, value))?;
+        load_family(state, QUEUES, |key, value| loaded.load_queue(key, value))?;
+        Ok(loaded)
     }
 
     fn load_topic(&mut self, key: &[u8], value: &[u8]) -> Option<()> {

@@ -1,9 +1,23 @@
 //! Basic types shared by the modules of the state machine.
 
 use mq_protocol::cluster::item_result::Code;
-use mq_store::{LogOffset, QueueId, QueueOffset, StoreError};
+use mq_store::{LogOffset, QueueId, QueueOffset, State, StoreError};
 
 use super::keys::{CURSOR_KEY_LEN, CorruptState, IN_FLIGHT_KEY_LEN, KeyReader, QUEUE_KEY_LEN, queue_key};
+
+/// Passes every row of a family to `load`, which returns `None` if the row is malformed.
+pub(super) fn load_family(
+    state: &dyn State,
+    family: usize,
+    mut load: impl FnMut(&[u8], &[u8]) -> Option<()>,
+) -> Result<(), MachineError> {
+    let mut valid = true;
+    state.scan(family, &[], None, &mut |key, value| {
+        valid = load(key, value).is_some();
+        valid
+    })?;
+    if valid { Ok(()) } else { Err(CorruptState::new(family).into()) }
+}
 
 /// Header of the frame being applied.
 #[derive(Clone, Copy, Debug)]
