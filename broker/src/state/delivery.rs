@@ -18,12 +18,12 @@ use std::sync::Arc;
 use mq_protocol::cluster::{
     AckPosition, ChangeInvisibleCommand, DeliverCommand, DeliverResult, Redelivery, item_result::Code,
 };
-use mq_store::{QueueId, State, StoreError, WriteBatch};
+use mq_store::{QueueId, State, WriteBatch};
 
 pub(crate) use self::in_flight::InFlight;
 use super::dead_letters::{DeadLetter, DeadLetterReason};
-use super::keys::{CURSORS, CorruptState, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
-use super::types::LogTime;
+use super::keys::{CURSORS, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
+use super::types::{LogTime, MachineError, load_family};
 
 pub use crate::model::MAX_IN_FLIGHT_PER_QUEUE;
 /// Maximum in-flight messages per broker group.
@@ -58,30 +58,20 @@ pub(crate) struct Deliveries {
 }
 
 impl Deliveries {
-    pub(crate) fn load(state: &dyn State) -> Result<Result<Self, CorruptState>, StoreError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut loaded = Self::default();
-        let mut good = true;
-        state.scan(CURSORS, &[], None, &mut |key, value| {
-            match (ProgressKey::decode(&mut KeyReader(key)), KeyReader(value).u64()) {
-                (Some(key), Some(cursor)) => loaded.queues.entry(key).or_default().cursor = cursor,
-                _ => good = false,
-            }
-            good
+        load_family(state, CURSORS, |key, value| {
+            let (key, cursor) = (ProgressKey::decode(&mut KeyReader(key))?, KeyReader(value).u64()?);
+            loaded.queues.entry(key).or_default().cursor = cursor;
+            Some(())
         })?;
-        if !good {
-            return Ok(Err(CorruptState::new(CURSORS)));
-        }
         let mut interned = BTreeSet::new();
-        state.scan(IN_FLIGHT, &[], None, &mut |key, value| {
+        load_family(state, IN_FLIGHT, |key, value| {
             let mut reader = KeyReader(key);
-            let (key, offset) = (ProgressKey::decode(&mut reader), reader.u64());
-            match (key, offset, InFlight::decode(value, &mut interned)) {
-                (Some(key), Some(offset), Some(entry)) => loaded.insert(key, offset, entry),
-                _ => good = false,
-            }
-            good
+            let (key, offset) = (ProgressKey::decode(&mut reader)?, reader.u64()?);
+            InFlight::decode(value, &mut interned).map(|entry| loaded.insert(key, offset, entry))
         })?;
-        Ok(if good { Ok(loaded) } else { Err(CorruptState::new(IN_FLIGHT)) })
+        Ok(loaded)
     }
 
     pub(crate) fn progress(&self, key: &ProgressKey) -> Option<&Progress> {
@@ -414,7 +404,7 @@ impl Deliveries {
                 if from_latest && !self.queues.contains_key(&ProgressKey { group, queue }) {
                     continue;
                 }
-                let count = self.raise_one(ProgressKey { group, queue }, (before, min), batch);
+                let count = self.raise_one(ProgressKey { group, queue }, before..min, batch);
                 if count > 0 {
                     *skipped.entry((group, topic_id, incarnation)).or_insert(0) += count;
                 }
@@ -423,7 +413,8 @@ impl Deliveries {
         skipped
     }
 
-    fn raise_one(&mut self, key: ProgressKey, (before, min): (u64, u64), batch: &mut WriteBatch) -> u64 {
+    fn raise_one(&mut self, key: ProgressKey, purged: std::ops::Range<u64>, batch: &mut WriteBatch) -> u64 {
+        let min = purged.end;
         let progress = self.queues.entry(key).or_default();
         let cursor = progress.cursor;
         let dropped: Vec<u64> = progress.in_flight.range(..min).map(|(offset, _)| *offset).collect();
@@ -434,7 +425,7 @@ impl Deliveries {
         for &offset in &dropped {
             self.settle(key, offset, batch);
         }
-        dropped.len() as u64 + min.saturating_sub(cursor.max(before))
+        dropped.len() as u64 + min.saturating_sub(cursor.max(purged.start))
     }
 
     /// Drops all progress in a topic.
