@@ -4,7 +4,7 @@ use mq_protocol::names::resource_key;
 use mq_store::QueueId;
 use rustc_hash::FxHashMap;
 
-use super::{Metrics, Out, signed};
+use super::{Metrics, OutLabels, signed};
 use crate::group::Groups;
 use crate::state::StateView;
 
@@ -21,15 +21,15 @@ impl Metrics {
         for (labels, lag) in &series {
             self.consumer_lag.get_or_create(labels).set(signed(*lag));
         }
-        let before = std::mem::replace(&mut *self.lag_series.lock(), series.keys().cloned().collect());
-        for labels in before.iter().filter(|labels| !series.contains_key(labels)) {
+        let previous = std::mem::replace(&mut *self.lag_series.lock(), series.keys().cloned().collect());
+        for labels in previous.iter().filter(|labels| !series.contains_key(labels)) {
             self.consumer_lag.remove(labels);
         }
     }
 }
 
-/// The lag of every consumer group in every topic that it has consumed from.
-fn lags(broker_group: &str, view: &StateView) -> impl Iterator<Item = (Out, u64)> {
+/// Returns the lag of every consumer group in every topic that it has consumed from.
+fn lags(broker_group: &str, view: &StateView) -> impl Iterator<Item = (OutLabels, u64)> {
     let cursors = view.shared().deliveries.lock().cursors();
     let mut consumed = FxHashMap::<_, u64>::default();
     for (key, cursor, in_flight) in cursors {
@@ -44,7 +44,7 @@ fn lags(broker_group: &str, view: &StateView) -> impl Iterator<Item = (Out, u64)
             let range = |queue| view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
             (0..topic.queues).map(range).map(|(min, next)| next.saturating_sub(min)).sum()
         });
-        let labels = Out {
+        let labels = OutLabels {
             node_id: broker_group.to_owned(),
             topic: resource_key(&topic.namespace, &topic.name),
             consumer_group: resource_key(&group.namespace, &group.name),

@@ -1,6 +1,6 @@
-//! Figures of a broker. Names and labels that RocketMQ has keep their meaning (`rocketmq_…`); what a replicated log
-//! adds is named `raftmq_…`. Every label value comes from a bounded set: topics and groups that exist, clients that
-//! are remembered, fixed words.
+//! Broker metrics. Those that RocketMQ also has keep their names, labels and meaning (`rocketmq_…`); the rest
+//! are named `raftmq_…`. Every label value comes from a bounded set: existing topics and groups, tracked
+//! clients, or constants.
 
 mod health;
 mod lag;
@@ -9,6 +9,7 @@ mod refresh;
 use std::time::Duration;
 
 use mq_protocol::message::Record;
+use mq_protocol::names::resource_key;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -22,13 +23,13 @@ use crate::config::Config;
 use crate::model::{Delivery, Message, MessageType, content_type};
 use crate::state::Topic;
 
-/// Longest label value that a client can bring.
+/// Maximum length of a label value supplied by a client.
 const LABEL_CHARS_MAX: usize = 32;
-/// What stands for a group that a client names and no broker group of this node has.
+/// The label value for a consumer group that no local broker group has.
 const UNKNOWN_GROUP: &str = "unknown";
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct In {
+struct InLabels {
     node_id: String,
     topic: String,
     message_type: &'static str,
@@ -36,7 +37,7 @@ struct In {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Out {
+struct OutLabels {
     node_id: String,
     topic: String,
     consumer_group: String,
@@ -45,7 +46,7 @@ struct Out {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Rpc {
+struct RpcLabels {
     protocol_type: &'static str,
     request_code: &'static str,
     response_code: i32,
@@ -94,122 +95,124 @@ fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.25, 2.0, 18))
 }
 
-/// All figures of the process.
-#[derive(Debug)]
-pub struct Metrics {
-    cluster: String,
-    /// `node_id` of the metrics that cover the whole process.
-    node_id: String,
-    pub(crate) health: health::HealthMetrics,
-    consumer_lag: Family<Out, Gauge>,
-    lag_series: Mutex<Vec<Out>>,
-    messages_in: Family<In, Counter>,
-    bytes_in: Family<In, Counter>,
-    message_size: Family<In, Histogram, fn() -> Histogram>,
-    messages_out: Family<Out, Counter>,
-    bytes_out: Family<Out, Counter>,
-    rpc_latency: Family<Rpc, Histogram, fn() -> Histogram>,
-    producer_connections: Family<Connection, Gauge>,
-    consumer_connections: Family<Connection, Gauge>,
-    topics: Gauge,
-    subscription_groups: Gauge,
-    repeats: Family<BrokerGroupLabel, Counter>,
-    in_flight_messages: Family<BrokerGroupLabel, Gauge>,
-    index_lag_bytes: Family<BrokerGroupLabel, Gauge>,
-    delayed: Family<BrokerGroupLabel, Gauge>,
-    halves: Family<BrokerGroupLabel, Gauge>,
-    given_up: Family<BrokerGroupLabel, Gauge>,
-    uncommitted_bytes: Family<BrokerGroupLabel, Gauge>,
-    unflushed_bytes: Family<BrokerGroupLabel, Gauge>,
-    apply_lag: Family<BrokerGroupLabel, Gauge>,
-    member_in_flight: Family<MemberLabel, Gauge>,
-    snapshot_done: Family<TransferLabel, Gauge>,
-    snapshot_bytes: Family<TransferLabel, Gauge>,
-    open_files: Gauge,
-    open_files_max: Gauge,
-    tasks: Gauge,
-    uncommitted_bytes_max: Family<BrokerGroupLabel, Gauge>,
-    term: Family<BrokerGroupLabel, Gauge>,
-    feature_level: Family<BrokerGroupLabel, Gauge>,
-    max_feature_level: Gauge,
-    leader: Family<BrokerGroupLabel, Gauge>,
-    last_index: Family<BrokerGroupLabel, Gauge>,
-    committed_index: Family<BrokerGroupLabel, Gauge>,
-    applied_index: Family<BrokerGroupLabel, Gauge>,
-    log_bytes: Family<BrokerGroupLabel, Gauge>,
-    log_floor: Family<BrokerGroupLabel, Gauge>,
-    skipped: Family<SubscriptionLabel, Gauge>,
-    filters: Family<SubscriptionLabel, Gauge>,
-    disk_used: Gauge,
-    member_lag: Family<MemberLabel, Gauge>,
-    leader_changes: Family<BrokerGroupLabel, Counter>,
-    last_terms: Mutex<Vec<(String, u64)>>,
-    used: Mutex<Used>,
-}
+type GroupGauge = Family<BrokerGroupLabel, Gauge>;
+type Histograms<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
 
-/// Label sets in use, so that those of deleted topics can be dropped.
-#[derive(Debug, Default)]
-struct Used {
-    ins: FxHashSet<In>,
-    outs: FxHashSet<Out>,
-}
-
-impl Default for Metrics {
-    fn default() -> Self {
-        Self {
-            cluster: String::new(),
-            node_id: String::new(),
-            health: health::HealthMetrics::default(),
-            consumer_lag: Family::default(),
-            lag_series: Mutex::default(),
-            messages_in: Family::default(),
-            bytes_in: Family::default(),
-            message_size: Family::new_with_constructor(size_histogram),
-            messages_out: Family::default(),
-            bytes_out: Family::default(),
-            rpc_latency: Family::new_with_constructor(latency_histogram),
-            producer_connections: Family::default(),
-            consumer_connections: Family::default(),
-            topics: Gauge::default(),
-            subscription_groups: Gauge::default(),
-            repeats: Family::default(),
-            in_flight_messages: Family::default(),
-            index_lag_bytes: Family::default(),
-            delayed: Family::default(),
-            halves: Family::default(),
-            given_up: Family::default(),
-            uncommitted_bytes: Family::default(),
-            unflushed_bytes: Family::default(),
-            apply_lag: Family::default(),
-            member_in_flight: Family::default(),
-            snapshot_done: Family::default(),
-            snapshot_bytes: Family::default(),
-            open_files: Gauge::default(),
-            open_files_max: Gauge::default(),
-            tasks: Gauge::default(),
-            uncommitted_bytes_max: Family::default(),
-            term: Family::default(),
-            feature_level: Family::default(),
-            max_feature_level: Gauge::default(),
-            leader: Family::default(),
-            last_index: Family::default(),
-            committed_index: Family::default(),
-            applied_index: Family::default(),
-            log_bytes: Family::default(),
-            log_floor: Family::default(),
-            skipped: Family::default(),
-            filters: Family::default(),
-            disk_used: Gauge::default(),
-            member_lag: Family::default(),
-            leader_changes: Family::default(),
-            last_terms: Mutex::default(),
-            used: Mutex::default(),
+/// Defines a struct from plain fields and tables of metrics, with `Default` and one registration method per
+/// table. A row is `field: Type [optional histogram constructor] = "name", "help",`.
+macro_rules! define_metrics {
+    (@new) => { Default::default() };
+    (@new $histogram:ident) => { Family::new_with_constructor($histogram) };
+    (
+        $(#[$doc:meta])*
+        $vis:vis struct $set:ident { $($(#[$field_doc:meta])* $field_vis:vis $field:ident: $type:ty,)* }
+        $(fn $register:ident { $($metric:ident: $kind:ty $([$new:ident])? = $name:literal, $help:literal,)* })*
+    ) => {
+        $(#[$doc])*
+        #[derive(Debug)]
+        $vis struct $set {
+            $($(#[$field_doc])* $field_vis $field: $type,)*
+            $($($metric: $kind,)*)*
         }
+
+        impl Default for $set {
+            fn default() -> Self {
+                Self { $($field: Default::default(),)* $($($metric: define_metrics!(@new $($new)?),)*)* }
+            }
+        }
+
+        impl $set {
+            $(pub(super) fn $register(&self, registry: &mut Registry) {
+                $(registry.register($name, $help, self.$metric.clone());)*
+            })*
+        }
+    };
+}
+use define_metrics;
+
+define_metrics! {
+    /// All metrics of the broker process.
+    pub struct Metrics {
+        cluster: String,
+        /// The `node_id` label of the metrics that cover the whole process.
+        node_id: String,
+        pub(crate) health: health::HealthMetrics,
+        lag_series: Mutex<Vec<OutLabels>>,
+        last_terms: Mutex<Vec<(String, u64)>>,
+        series: Mutex<ActiveSeries>,
+    }
+    fn register_traffic {
+        consumer_lag: Family<OutLabels, Gauge> = "rocketmq_consumer_lag_messages",
+            "Messages not yet acknowledged by a consumer group (leader only)",
+        messages_in: Family<InLabels, Counter> = "rocketmq_messages_in", "Messages stored",
+        bytes_in: Family<InLabels, Counter> = "rocketmq_throughput_in", "Message body bytes stored",
+        message_size: Histograms<InLabels> [size_histogram] = "rocketmq_message_size", "Body size in bytes",
+        messages_out: Family<OutLabels, Counter> = "rocketmq_messages_out", "Messages delivered",
+        bytes_out: Family<OutLabels, Counter> = "rocketmq_throughput_out", "Message body bytes delivered",
+    }
+    fn register_node {
+        rpc_latency: Histograms<RpcLabels> [latency_histogram] = "rocketmq_rpc_latency",
+            "Request latency in milliseconds",
+        producer_connections: Family<Connection, Gauge> = "rocketmq_producer_connections",
+            "Recently active producers",
+        consumer_connections: Family<Connection, Gauge> = "rocketmq_consumer_connections",
+            "Recently active consumers",
+        topics: Gauge = "rocketmq_topic_number", "Number of topics",
+        subscription_groups: Gauge = "rocketmq_consumer_group_number", "Number of consumer groups",
+    }
+    fn register_raftmq {
+        duplicates: Family<BrokerGroupLabel, Counter> = "raftmq_repeats", "Duplicate sends not stored again",
+        in_flight_messages: GroupGauge = "raftmq_in_flight_messages", "Unacknowledged deliveries",
+        delayed: GroupGauge = "raftmq_delayed_messages", "Delayed messages that are not yet due",
+        half_messages: GroupGauge = "raftmq_half_messages", "Half messages awaiting commit or rollback",
+        expired_transactions: GroupGauge = "raftmq_given_up_transactions",
+            "Transactions that expired after their last check",
+        skipped: Family<SubscriptionLabel, Gauge> = "raftmq_skipped_messages",
+            "Messages purged by retention before the consumer group received them",
+        filters: Family<SubscriptionLabel, Gauge> = "raftmq_contradicting_filters",
+            "Distinct filters that the members of a consumer group use for a topic, if more than one",
+        term: GroupGauge = "raftmq_term", "Current Raft term",
+        term_changes: Family<BrokerGroupLabel, Counter> = "raftmq_term_changes",
+            "Raft term changes since the process started",
+        leader: GroupGauge = "raftmq_leader", "1 while this member is the leader",
+        last_index: GroupGauge = "raftmq_last_index", "Last index in this member's log",
+        committed_index: GroupGauge = "raftmq_committed_index", "Last log index known to be committed",
+        applied_index: GroupGauge = "raftmq_applied_index", "Last log index applied on this member",
+        apply_lag: GroupGauge = "raftmq_apply_lag_entries", "Committed entries not yet applied",
+        uncommitted_bytes: GroupGauge = "raftmq_uncommitted_bytes", "Bytes proposed but not yet applied",
+        uncommitted_bytes_max: GroupGauge = "raftmq_uncommitted_bytes_max",
+            "Current limit on bytes proposed but not yet applied: about one second of the group's throughput",
+        member_lag: Family<MemberLabel, Gauge> = "raftmq_member_lag_entries",
+            "Log entries by which a member lags (leader only)",
+        member_in_flight: Family<MemberLabel, Gauge> = "raftmq_member_in_flight_bytes",
+            "Bytes sent to a member and not yet acknowledged (leader only)",
+        snapshot_done: Family<TransferLabel, Gauge> = "raftmq_snapshot_done_bytes",
+            "Bytes transferred so far by a running snapshot transfer",
+        snapshot_bytes: Family<TransferLabel, Gauge> = "raftmq_snapshot_bytes",
+            "Total bytes of a running snapshot transfer; 0 until known",
+        feature_level: GroupGauge = "raftmq_feature_level", "Feature level of the group",
+        max_feature_level: Gauge = "raftmq_feature_level_max", "Highest feature level this node supports",
+        log_bytes: GroupGauge = "raftmq_log_bytes", "Size of the CommitLog in bytes",
+        log_floor: GroupGauge = "raftmq_log_floor_bytes",
+            "Physical offset below which the CommitLog is purged",
+        unflushed_bytes: GroupGauge = "raftmq_unflushed_bytes", "Log bytes not yet flushed to disk",
+        index_lag_bytes: GroupGauge = "raftmq_index_lag_bytes", "Applied log bytes not yet indexed by key",
+        disk_used: Gauge = "raftmq_disk_used_percent", "Usage of the data directory's file system in percent",
+        open_files: Gauge = "raftmq_open_files", "Open file descriptors, including sockets",
+        open_files_max: Gauge = "raftmq_open_files_max", "Limit on open file descriptors",
+        tasks: Gauge = "raftmq_tasks", "Live tasks on the runtime that serves clients",
     }
 }
 
+/// The label sets in use, tracked so that the series of deleted topics can be removed.
+#[derive(Debug, Default)]
+struct ActiveSeries {
+    incoming: FxHashSet<InLabels>,
+    outgoing: FxHashSet<OutLabels>,
+}
+
 impl Metrics {
-    /// The metrics of the broker with these settings.
+    /// Creates the metrics of a broker.
     pub fn new(config: &Config) -> Self {
         // RocketMQ's `node_id` is the broker name. A process with several broker groups has no single one.
         let node_id = match config.broker.group.as_slice() {
@@ -219,181 +222,30 @@ impl Metrics {
         Self { cluster: label_value(&config.cluster), node_id: label_value(node_id), ..Self::default() }
     }
 
-    /// Makes the figures visible.
+    /// Adds all metrics to `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        self.register_rocketmq(registry);
-        self.register_groups(registry);
-        self.register_waiting(registry);
+        let common = [("cluster".into(), self.cluster.clone().into()), ("node_type".into(), "broker".into())];
+        let rocketmq = registry.sub_registry_with_labels(common.into_iter());
+        self.register_traffic(rocketmq);
+        self.register_node(rocketmq.sub_registry_with_label(("node_id".into(), self.node_id.clone().into())));
+        self.register_raftmq(registry);
         self.health.register(registry);
     }
 
-    /// The metrics that RocketMQ has too, with its common labels.
-    fn register_rocketmq(&self, registry: &mut Registry) {
-        let common = [("cluster".into(), self.cluster.clone().into()), ("node_type".into(), "broker".into())];
-        let registry = registry.sub_registry_with_labels(common.into_iter());
-        registry.register(
-            "rocketmq_consumer_lag_messages",
-            "Messages not yet acknowledged by a consumer group (leader only)",
-            self.consumer_lag.clone(),
-        );
-        registry.register("rocketmq_messages_in", "Messages stored", self.messages_in.clone());
-        registry.register("rocketmq_throughput_in", "Bytes of bodies stored", self.bytes_in.clone());
-        registry.register("rocketmq_message_size", "Body size in bytes", self.message_size.clone());
-        registry.register("rocketmq_messages_out", "Messages delivered", self.messages_out.clone());
-        registry.register("rocketmq_throughput_out", "Bytes of bodies delivered", self.bytes_out.clone());
-        let registry = registry.sub_registry_with_label(("node_id".into(), self.node_id.clone().into()));
-        registry.register("rocketmq_rpc_latency", "Time of a call in ms", self.rpc_latency.clone());
-        registry.register(
-            "rocketmq_producer_connections",
-            "Producers seen lately",
-            self.producer_connections.clone(),
-        );
-        registry.register(
-            "rocketmq_consumer_connections",
-            "Consumers seen lately",
-            self.consumer_connections.clone(),
-        );
-        registry.register("rocketmq_topic_number", "Topics", self.topics.clone());
-        registry.register(
-            "rocketmq_consumer_group_number",
-            "Subscription groups",
-            self.subscription_groups.clone(),
-        );
-    }
-
-    /// Figures of what waits to be shown.
-    fn register_waiting(&self, registry: &mut Registry) {
-        for (name, help, figure) in [
-            ("raftmq_delayed_messages", "Messages that wait for their delivery time", &self.delayed),
-            ("raftmq_half_messages", "Messages that wait for the end of their transaction", &self.halves),
-            ("raftmq_given_up_transactions", "Transactions given up after the last check", &self.given_up),
-        ] {
-            registry.register(name, help, figure.clone());
-        }
-    }
-
-    /// Figures of what the broker groups take in and hold.
-    fn register_groups(&self, registry: &mut Registry) {
-        registry.register(
-            "raftmq_repeats",
-            "Sends answered with the place of an earlier one",
-            self.repeats.clone(),
-        );
-        registry.register(
-            "raftmq_in_flight_messages",
-            "Deliveries not settled",
-            self.in_flight_messages.clone(),
-        );
-        registry.register(
-            "raftmq_index_lag_bytes",
-            "Bytes of log applied and not yet found by key",
-            self.index_lag_bytes.clone(),
-        );
-        registry.register(
-            "raftmq_uncommitted_bytes",
-            "Bytes proposed, not applied",
-            self.uncommitted_bytes.clone(),
-        );
-        registry.register(
-            "raftmq_unflushed_bytes",
-            "Bytes of the log that the disk does not have yet",
-            self.unflushed_bytes.clone(),
-        );
-        registry.register(
-            "raftmq_apply_lag_entries",
-            "Committed entries that wait for apply",
-            self.apply_lag.clone(),
-        );
-        registry.register(
-            "raftmq_member_in_flight_bytes",
-            "Bytes sent to a member and not acknowledged (leader only)",
-            self.member_in_flight.clone(),
-        );
-        registry.register("raftmq_open_files", "Files and sockets of the process", self.open_files.clone());
-        registry.register("raftmq_tasks", "Tasks of the process's client work", self.tasks.clone());
-        registry.register(
-            "raftmq_open_files_max",
-            "Files and sockets that the process may have open",
-            self.open_files_max.clone(),
-        );
-        registry.register(
-            "raftmq_uncommitted_bytes_max",
-            "Bytes that may be proposed and not applied now: what the group gets through in about a second",
-            self.uncommitted_bytes_max.clone(),
-        );
-        registry.register(
-            "raftmq_snapshot_done_bytes",
-            "Bytes that a snapshot on its way has brought",
-            self.snapshot_done.clone(),
-        );
-        registry.register(
-            "raftmq_snapshot_bytes",
-            "Bytes that a snapshot on its way has to bring; 0 until that is known",
-            self.snapshot_bytes.clone(),
-        );
-        self.register_logs(registry);
-    }
-
-    /// Figures of what is in the logs, and of who has it.
-    fn register_logs(&self, registry: &mut Registry) {
-        registry.register("raftmq_feature_level", "Feature level of the group", self.feature_level.clone());
-        registry.register(
-            "raftmq_feature_level_max",
-            "Highest feature level this node supports",
-            self.max_feature_level.clone(),
-        );
-        registry.register("raftmq_term", "Newest term seen", self.term.clone());
-        registry.register("raftmq_leader", "1 while this member leads", self.leader.clone());
-        registry.register("raftmq_last_index", "Last log index here", self.last_index.clone());
-        registry.register(
-            "raftmq_committed_index",
-            "Last committed log index known",
-            self.committed_index.clone(),
-        );
-        registry.register("raftmq_applied_index", "Last applied log index here", self.applied_index.clone());
-        registry.register(
-            "raftmq_disk_used_percent",
-            "Use of the data folder's file system",
-            self.disk_used.clone(),
-        );
-        registry.register("raftmq_log_bytes", "Bytes of the CommitLog", self.log_bytes.clone());
-        registry.register(
-            "raftmq_log_floor_bytes",
-            "Offset below which retention gave up the CommitLog",
-            self.log_floor.clone(),
-        );
-        registry.register(
-            "raftmq_skipped_messages",
-            "Messages that retention removed before a consumer group had them",
-            self.skipped.clone(),
-        );
-        registry.register(
-            "raftmq_contradicting_filters",
-            "Different filters with which members of a consumer group subscribe a topic, where there is more than one",
-            self.filters.clone(),
-        );
-        registry.register(
-            "raftmq_member_lag_entries",
-            "Entries a member lacks (leader only)",
-            self.member_lag.clone(),
-        );
-        registry.register("raftmq_term_changes", "Terms begun since the start", self.leader_changes.clone());
-    }
-
-    /// How many files and sockets the process may have open.
+    /// Records the process's file descriptor limit.
     pub fn open_files_max(&self, files: u64) {
         self.open_files_max.set(signed(files));
     }
 
-    /// A message was stored, or answered as a repeat.
-    pub fn stored(&self, group: &str, topic: &Topic, message: &Message, repeat: bool) {
-        if repeat {
-            self.repeats.get_or_create(&BrokerGroupLabel { group: group.to_owned() }).inc();
+    /// Records a message that was stored or recognized as a duplicate.
+    pub fn stored(&self, group: &str, topic: &Topic, message: &Message, duplicate: bool) {
+        if duplicate {
+            self.duplicates.get_or_create(&BrokerGroupLabel { group: group.to_owned() }).inc();
             return;
         }
-        let labels = In {
+        let labels = InLabels {
             node_id: group.to_owned(),
-            topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
+            topic: resource_key(&topic.namespace, &topic.name),
             message_type: message_type_label(content_type(message)),
             is_system: "false",
         };
@@ -402,17 +254,17 @@ impl Metrics {
         self.bytes_in.get_or_create(&labels).inc_by(bytes);
         #[expect(clippy::cast_precision_loss, reason = "bodies are small")]
         self.message_size.get_or_create(&labels).observe(bytes as f64);
-        let mut used = self.used.lock();
-        if !used.ins.contains(&labels) {
-            used.ins.insert(labels);
+        let mut series = self.series.lock();
+        if !series.incoming.contains(&labels) {
+            series.incoming.insert(labels);
         }
     }
 
-    /// A message was handed out.
+    /// Records a delivered message.
     pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, delivery: &Delivery) {
-        let labels = Out {
+        let labels = OutLabels {
             node_id: broker_group.to_owned(),
-            topic: mq_protocol::names::resource_key(&topic.namespace, &topic.name),
+            topic: resource_key(&topic.namespace, &topic.name),
             consumer_group: group.to_owned(),
             is_system: "false",
             is_retry: if delivery.attempt > 1 { "true" } else { "false" },
@@ -421,22 +273,22 @@ impl Metrics {
         self.bytes_out
             .get_or_create(&labels)
             .inc_by(Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64));
-        let mut used = self.used.lock();
-        if !used.outs.contains(&labels) {
-            used.outs.insert(labels);
+        let mut series = self.series.lock();
+        if !series.outgoing.contains(&labels) {
+            series.outgoing.insert(labels);
         }
     }
 
-    /// A call was answered; code 0 = it failed below the protocol.
-    pub fn rpc(&self, rpc: &'static str, code: i32, long_polling: bool, took: Duration) {
-        let labels = Rpc {
+    /// Records a completed request. `code` is 0 if it failed without a protocol status.
+    pub fn rpc(&self, rpc: &'static str, code: i32, long_polling: bool, latency: Duration) {
+        let labels = RpcLabels {
             protocol_type: "gRPC",
             request_code: rpc,
             response_code: code,
             is_long_polling: if long_polling { "true" } else { "false" },
             result: if code == 0 { "process_request_failed" } else { "success" },
         };
-        self.rpc_latency.get_or_create(&labels).observe(took.as_secs_f64() * 1_000.0);
+        self.rpc_latency.get_or_create(&labels).observe(latency.as_secs_f64() * 1_000.0);
     }
 }
 

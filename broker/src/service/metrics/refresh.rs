@@ -1,19 +1,18 @@
-//! Figures that are read about every second rather than counted.
+//! Gauges that are sampled periodically rather than updated on each event.
 
-use std::sync::Arc;
-
+use mq_protocol::names::resource_key;
 use rustc_hash::FxHashSet;
 
 use super::{
     BrokerGroupLabel, Connection, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel, TransferLabel,
     UNKNOWN_GROUP, label_value, signed,
 };
-use crate::group::Groups;
+use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
-use crate::state::{StateView, SubscriptionGroup};
+use crate::state::{SubscriptionGroup, Topic};
 
 impl Metrics {
-    /// Refreshes what is read rather than counted. Called about every second.
+    /// Samples the gauges. Called about once a second.
     pub fn refresh(&self, groups: &Groups, clients: &Clients) {
         let mut topics = FxHashSet::default();
         let mut subscription_groups = 0;
@@ -26,20 +25,23 @@ impl Metrics {
             let label = BrokerGroupLabel { group: group.name.clone() };
             if let Ok(open) = group.open() {
                 let known = open.view.topics();
-                topics.extend(known.iter().map(|t| mq_protocol::names::resource_key(&t.namespace, &t.name)));
+                topics.extend(known.iter().map(|t| resource_key(&t.namespace, &t.name)));
                 let known = open.view.groups();
                 subscription_groups += known.len();
-                let name =
-                    |g: &Arc<SubscriptionGroup>| mq_protocol::names::resource_key(&g.namespace, &g.name);
-                group_names.extend(known.iter().map(name));
-                self.refresh_retention(&label, &open.view);
-                self.refresh_filters(group, &label);
+                group_names.extend(known.iter().map(|g| resource_key(&g.namespace, &g.name)));
+                self.log_floor.get_or_create(&label).set(signed(open.view.floor().offset.0));
+                for (consumer, topic, count) in open.view.skipped() {
+                    self.skipped.get_or_create(&subscription(group, &topic, &consumer)).set(signed(count));
+                }
+                for conflict in open.consumer.contradictions() {
+                    let labels = subscription(group, &conflict.topic, &conflict.group);
+                    self.filters.get_or_create(&labels).set(signed(conflict.count() as u64));
+                }
                 self.in_flight_messages.get_or_create(&label).set(signed(open.view.in_flight()));
                 self.index_lag_bytes.get_or_create(&label).set(signed(open.view.index_lag()));
-                for (figure, value) in
-                    [&self.delayed, &self.halves, &self.given_up].into_iter().zip(open.view.pending_counts())
-                {
-                    figure.get_or_create(&label).set(signed(value));
+                let pending = [&self.delayed, &self.half_messages, &self.expired_transactions];
+                for (gauge, value) in pending.into_iter().zip(open.view.pending_counts()) {
+                    gauge.get_or_create(&label).set(signed(value));
                 }
             }
             self.refresh_log(group, &label);
@@ -55,38 +57,12 @@ impl Metrics {
         }
         self.topics.set(signed(topics.len() as u64));
         self.subscription_groups.set(signed(subscription_groups as u64));
-        self.forget_topics(&topics);
+        self.remove_deleted_topics(&topics);
         self.refresh_lag(groups);
         self.refresh_clients(clients, &group_names);
     }
 
-    fn refresh_retention(&self, label: &BrokerGroupLabel, view: &StateView) {
-        self.log_floor.get_or_create(label).set(signed(view.floor().offset.0));
-        let key = mq_protocol::names::resource_key;
-        for (consumer, topic, count) in view.skipped() {
-            let labels = SubscriptionLabel {
-                group: label.group.clone(),
-                topic: key(&topic.namespace, &topic.name),
-                consumer_group: key(&consumer.namespace, &consumer.name),
-            };
-            self.skipped.get_or_create(&labels).set(signed(count));
-        }
-    }
-
-    fn refresh_filters(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
-        let Ok(open) = group.open() else { return };
-        let key = mq_protocol::names::resource_key;
-        for found in open.consumer.contradictions() {
-            let labels = SubscriptionLabel {
-                group: label.group.clone(),
-                topic: key(&found.topic.namespace, &found.topic.name),
-                consumer_group: key(&found.group.namespace, &found.group.name),
-            };
-            self.filters.get_or_create(&labels).set(signed(found.count() as u64));
-        }
-    }
-
-    fn refresh_log(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
+    fn refresh_log(&self, group: &BrokerGroup, label: &BrokerGroupLabel) {
         let status = group.raft.status();
         let index = |found: Option<mq_store::LogIndex>| found.map_or(0, |index| index.0);
         self.feature_level.get_or_create(label).set(status.feature_level.into());
@@ -126,18 +102,18 @@ impl Metrics {
         }
         let mut terms = self.last_terms.lock();
         match terms.iter_mut().find(|(name, _)| *name == group.name) {
-            Some((_, before)) => {
-                self.leader_changes.get_or_create(label).inc_by(status.term.0.saturating_sub(*before));
-                *before = status.term.0;
+            Some((_, previous)) => {
+                self.term_changes.get_or_create(label).inc_by(status.term.0.saturating_sub(*previous));
+                *previous = status.term.0;
             }
             None => terms.push((group.name.clone(), status.term.0)),
         }
     }
 
-    fn forget_topics(&self, living: &FxHashSet<String>) {
-        let mut used = self.used.lock();
-        used.ins.retain(|labels| {
-            let keep = living.contains(&labels.topic);
+    fn remove_deleted_topics(&self, topics: &FxHashSet<String>) {
+        let mut series = self.series.lock();
+        series.incoming.retain(|labels| {
+            let keep = topics.contains(&labels.topic);
             if !keep {
                 self.messages_in.remove(labels);
                 self.bytes_in.remove(labels);
@@ -145,8 +121,8 @@ impl Metrics {
             }
             keep
         });
-        used.outs.retain(|labels| {
-            let keep = living.contains(&labels.topic);
+        series.outgoing.retain(|labels| {
+            let keep = topics.contains(&labels.topic);
             if !keep {
                 self.messages_out.remove(labels);
                 self.bytes_out.remove(labels);
@@ -161,13 +137,13 @@ impl Metrics {
         let short = |text: &str| label_value(&text.chars().take(LABEL_CHARS_MAX).collect::<String>());
         clients.visit(|_, client| {
             let labels = Connection {
-                // A label is made of what exists, not of what a client says.
+                // Only existing groups become label values, so that clients cannot create arbitrary series.
                 consumer_group: match client.group.is_empty() || groups.contains(&client.group) {
                     true => client.group.clone(),
                     false => UNKNOWN_GROUP.to_owned(),
                 },
                 language: match client.language.as_str() {
-                    // What the Node.js client sends as its language.
+                    // The Node.js client reports its language as "HTTP".
                     "HTTP" => "node_js".to_owned(),
                     language => short(language).to_lowercase(),
                 },
@@ -179,5 +155,13 @@ impl Metrics {
                 false => self.producer_connections.get_or_create(&labels).inc(),
             };
         });
+    }
+}
+
+fn subscription(group: &BrokerGroup, topic: &Topic, consumer: &SubscriptionGroup) -> SubscriptionLabel {
+    SubscriptionLabel {
+        group: group.name.clone(),
+        topic: resource_key(&topic.namespace, &topic.name),
+        consumer_group: resource_key(&consumer.namespace, &consumer.name),
     }
 }
