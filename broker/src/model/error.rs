@@ -1,30 +1,30 @@
-//! Failures of the broker that a caller acts on.
+//! Errors of broker operations.
 //!
-//! Each variant is there because somebody decides by it: repeat here, repeat elsewhere, give up, or report "unknown".
-//! They become wire codes in `api/status.rs` and nowhere else.
+//! Each variant calls for a distinct reaction: retry here, retry on another node, fail, or report an unknown
+//! outcome. Only `model/status.rs` maps them to wire codes.
 
 use mq_protocol::cluster::{ItemResult, item_result::Code};
 use mq_raft::{LeaderInfo, Lost, ProposeError, ReadError};
 use mq_store::StoreError;
 
-/// Why a call of a client or a node was not done.
+/// The reason why a request from a client or another node failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BrokerError {
-    /// Another member leads, or none is known. Nothing was proposed.
-    #[error("this node does not lead the broker group{}", leader_text(.leader.as_ref()))]
+    /// Another member is the leader, or no leader is known. Nothing was proposed.
+    #[error("this node is not the leader of the broker group{}", leader_text(.leader.as_ref()))]
     NotLeader {
-        /// Who leads, when known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// No majority of the group answers. Nothing was proposed.
-    #[error("no majority of the broker group answers")]
+    /// A quorum of the group is unreachable. Nothing was proposed.
+    #[error("cannot reach a quorum of the broker group")]
     NoQuorum,
-    /// A limit of this node or group is reached; the same call may pass later. Nothing was proposed.
-    #[error("busy: {what} is {value}, the limit is {limit}")]
+    /// A limit of this node or group was reached; a retry may succeed. Nothing was proposed.
+    #[error("busy: {what} reached {value}; the limit is {limit}")]
     Busy {
-        /// What is limited.
+        /// The limited quantity.
         what: &'static str,
-        /// Its value, with this call.
+        /// Its value, including this request.
         value: u64,
         /// The limit.
         limit: u64,
@@ -35,119 +35,119 @@ pub enum BrokerError {
         /// The operation that timed out.
         operation: &'static str,
     },
-    /// The call does not fit into one log entry. Nothing was proposed.
-    #[error("{value} bytes do not fit into one log entry of at most {limit} bytes")]
+    /// The request does not fit in one log entry. Nothing was proposed.
+    #[error("request of {value} bytes exceeds the log entry limit of {limit} bytes")]
     TooLarge {
-        /// Bytes of the call.
+        /// The request size in bytes.
         value: u64,
         /// The limit.
         limit: u64,
     },
-    /// It may have been done or not, or may still be done.
+    /// The request may or may not have been applied, and may still be applied later.
     #[error("outcome unknown: {reason}")]
     Unknown {
-        /// What came in between.
+        /// The event that interrupted the request.
         reason: &'static str,
     },
-    /// The group stops on this node; nothing was proposed.
+    /// The group is stopping on this node. Nothing was proposed.
     #[error("the broker group is stopping on this node")]
     Stopped,
-    /// No such topic, or the call names an earlier life of it.
+    /// The topic does not exist, or the request refers to an earlier incarnation of it.
     #[error("topic {topic:?} does not exist")]
     UnknownTopic {
-        /// The topic as the caller named it; empty when only a number was known.
+        /// The name in the request; empty if only the topic id was known.
         topic: String,
     },
-    /// No such subscription group, or the call names an earlier life of it.
-    #[error("subscription group {group:?} does not exist")]
+    /// The consumer group does not exist, or the request refers to an earlier incarnation of it.
+    #[error("consumer group {group:?} does not exist")]
     UnknownGroup {
-        /// The group as the caller named it.
+        /// The name in the request.
         group: String,
     },
-    /// It exists already.
-    #[error("{name:?} exists already")]
+    /// The topic or consumer group already exists.
+    #[error("{name:?} already exists")]
     Exists {
         /// The topic or group.
         name: String,
     },
-    /// The handle was never given, was replaced, or its invisible time is over.
-    #[error("receipt handle is not valid: {reason}")]
+    /// The receipt handle was never issued, was replaced, or its invisible duration has expired.
+    #[error("invalid receipt handle: {reason}")]
     InvalidHandle {
-        /// Which of these.
+        /// The cause.
         reason: &'static str,
     },
-    /// The topic takes no messages.
+    /// The topic does not accept messages.
     #[error("topic {topic:?} is not writable")]
     NotWritable {
         /// The topic.
         topic: String,
     },
-    /// The subscription group may not consume at present, or the topic may not be read.
+    /// Consumption is disabled for the consumer group, or the topic is not readable.
     #[error("{name:?} is not readable")]
     NotReadable {
         /// The group or topic whose setting forbids it.
         name: String,
     },
-    /// The subscription group may not read by positions of its consumers' own.
-    #[error(
-        "subscription group {group:?} forbids broadcast consumption: its consumers receive, they do not pull"
-    )]
+    /// The consumer group does not allow its consumers to read at their own offsets.
+    #[error("cannot pull: broadcast consumption is disabled for consumer group {group:?}; use receive")]
     NoBroadcast {
         /// The group.
         group: String,
     },
-    /// A producer of a higher epoch has taken over; whether an earlier try was stored is unknown.
-    #[error("a higher epoch of this producer exists")]
+    /// A producer with a higher epoch has taken over. An earlier attempt may have been stored.
+    #[error("send rejected: the producer was fenced by a higher epoch")]
     OlderEpoch,
-    /// The sequence lies below the producer's floor; whether it was stored is unknown.
-    #[error("the sequence lies below the producer's floor")]
+    /// The sequence number is below the producer's floor. The message may have been stored.
+    #[error("send rejected: the sequence number is below the producer's floor")]
     BelowFloor,
-    /// The message is not waiting: it was placed, taken back, settled otherwise, or never there. Nothing was done.
-    #[error("no such message is waiting; it may have been delivered or taken back")]
+    /// The message is not pending: it was made visible, recalled or otherwise settled, or never existed.
+    /// Nothing changed.
+    #[error("the message is not pending; it may have been delivered or recalled")]
     SourceGone,
-    /// The transaction has ended otherwise, or is not known. Nothing was done.
-    #[error("the transaction cannot be ended: {how}")]
+    /// The transaction has already ended with another outcome, or is unknown. Nothing changed.
+    #[error("cannot end the transaction: {how}")]
     TransactionOver {
         /// How it ended.
         how: &'static str,
     },
-    /// The sequence lies too far above the producer's floor. Nothing was stored.
-    #[error("the sequence lies 1,024 or more above the producer's floor")]
+    /// The sequence number is too far above the producer's floor. Nothing was stored.
+    #[error("send rejected: the sequence number is 1,024 or more above the producer's floor")]
     SequenceTooFar,
-    /// The group's feature level does not know what was asked.
+    /// The group's feature level does not support the request.
     #[error("not supported: {detail}")]
     Unsupported {
-        /// What.
+        /// The unsupported feature.
         detail: String,
     },
-    /// What was asked makes no sense, whoever asks and whenever.
-    #[error("invalid: {detail}")]
+    /// The request is invalid; retrying cannot help.
+    #[error("invalid request: {detail}")]
     Invalid {
-        /// What is wrong, with value and limit.
+        /// The violated rule, with the value and the limit.
         detail: String,
     },
-    /// A position that the queue does not have.
+    /// The offset is outside the queue's range.
     #[error("offset out of range: {detail}")]
     OffsetOutOfRange {
         /// The range.
         detail: String,
     },
-    /// The filter expression cannot be used.
-    #[error("filter expression is not valid: {detail}")]
+    /// The filter expression is invalid.
+    #[error("invalid filter expression: {detail}")]
     InvalidFilter {
-        /// What is wrong.
+        /// The violated rule.
         detail: String,
     },
-    /// What is stored here cannot be read; another node may have it.
-    #[error("cannot read what is stored here: {0}")]
+    /// Local storage cannot be read; another node may have the data.
+    #[error("failed to read local storage: {0}")]
     Storage(StoreError),
-    /// What the call needs is damaged on this node's disk: it hands over leadership and fetches it. Ask again.
-    #[error("the log is damaged here: {0}")]
+    /// The required data is corrupt on this node, which transfers leadership and repairs it. The caller
+    /// should retry.
+    #[error("the log is corrupt on this node: {0}")]
     Damaged(StoreError),
-    /// What was stored or answered cannot be understood: a bug or another version.
+    /// Stored data or a response cannot be interpreted, because of a bug or a version mismatch.
     #[error("internal error: {detail}")]
     Internal {
-        /// What was found.
+        /// The unexpected condition.
         detail: String,
     },
 }
@@ -163,7 +163,12 @@ impl BrokerError {
         Self::Busy { what: "in-flight messages of the consumer group and queue", value: limit, limit }
     }
 
-    /// The error for a result of apply that is not OK; `name` is the topic or group that the call is about.
+    /// Returns the error for a stored record that cannot be parsed.
+    pub(crate) fn malformed_record(error: impl std::fmt::Display) -> Self {
+        Self::Internal { detail: format!("failed to parse stored record: {error}") }
+    }
+
+    /// Returns the error for an apply result, or `None` if it is OK. `name` is the request's topic or group.
     #[must_use]
     pub fn from_result(result: &ItemResult, name: &str) -> Option<Self> {
         let name = || name.to_owned();
@@ -173,7 +178,7 @@ impl BrokerError {
             Code::UnknownTopic => Self::UnknownTopic { topic: name() },
             Code::UnknownGroup => Self::UnknownGroup { group: name() },
             Code::Exists => Self::Exists { name: name() },
-            Code::Rejected => Self::Unknown { reason: "the delivery was no longer free" },
+            Code::Rejected => Self::Unknown { reason: "the message was no longer available for delivery" },
             Code::HandleExpired => Self::InvalidHandle { reason: HANDLE_OVER },
             Code::OlderEpoch => Self::OlderEpoch,
             Code::BelowFloor => Self::BelowFloor,
@@ -183,21 +188,19 @@ impl BrokerError {
             Code::NotWritable => Self::NotWritable { topic: name() },
             Code::InFlightLimit => Self::in_flight_limit(),
             Code::SourceGone => Self::SourceGone,
-            Code::StillNeeded => {
-                Self::Invalid { detail: "records below the bound are still needed".to_owned() }
-            }
-            Code::NotDue => Self::Internal { detail: "a pointer before its time".to_owned() },
-            Code::OffsetAboveEnd => Self::OffsetOutOfRange { detail: "the queue ends before it".to_owned() },
+            Code::StillNeeded => Self::Invalid { detail: "records below the bound are pinned".into() },
+            Code::NotDue => Self::Internal { detail: "pointer applied before its due time".into() },
+            Code::OffsetAboveEnd => Self::OffsetOutOfRange { detail: "past the end of the queue".into() },
         })
     }
 }
 
-/// Reason of a handle that apply refused.
-pub(crate) const HANDLE_OVER: &str = "it was replaced or its invisible time is over";
+/// The reason given for a receipt handle that the state machine rejected.
+pub(crate) const HANDLE_OVER: &str = "it was replaced or its invisible duration has expired";
 
 impl From<tokio::task::JoinError> for BrokerError {
     fn from(error: tokio::task::JoinError) -> Self {
-        Self::Internal { detail: format!("reading thread: {error}") }
+        Self::Internal { detail: format!("read task failed: {error}") }
     }
 }
 
@@ -227,7 +230,7 @@ impl From<ReadError> for BrokerError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::NotLeader { leader } => Self::NotLeader { leader },
-            // A read has no outcome to be unsure of: nothing was proposed.
+            // A read proposes nothing, so its outcome is never unknown.
             ReadError::NoQuorum | ReadError::Deadline => Self::NoQuorum,
             ReadError::Stopped => Self::Stopped,
         }

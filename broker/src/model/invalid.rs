@@ -1,25 +1,24 @@
-//! Requests that are wrong in themselves: refused before anything is proposed, with the value and the rule in the
-//! text. Together with [`BrokerError`] this is everything that a call can end with.
+//! Request validation errors, raised before anything is proposed. Each message states the value and the rule.
 
 use mq_protocol::names::Invalid;
 
-/// Why a request is refused whatever the state of the group.
+/// The reason why a request is rejected regardless of the group's state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRequest {
-    /// The call arrived after its own deadline.
-    #[error("the deadline of the call has passed, nothing was done")]
+    /// The request arrived after its deadline.
+    #[error("the request deadline has passed; the request was not executed")]
     Expired,
-    /// Something else is malformed.
+    /// The request is malformed in a way that no other variant covers.
     #[error("{0}")]
     BadRequest(String),
-    /// A name or another text breaks a rule.
+    /// A name or another string violates a rule.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// A request that does not hold one or more messages of one topic.
+    /// The request is empty or contains messages of several topics.
     #[error("{0}")]
     Batch(&'static str),
-    /// The message's type is not the topic's.
-    #[error("topic {topic:?} takes {allowed} messages, this one is {sent}")]
+    /// The message type does not match the topic's.
+    #[error("cannot send a {sent} message to topic {topic:?}, which accepts {allowed} messages")]
     TypeConflict {
         /// The topic.
         topic: String,
@@ -28,29 +27,45 @@ pub enum InvalidRequest {
         /// The message's type.
         sent: String,
     },
-    /// An invisible duration out of range.
-    #[error("invisible duration of {value} ms: allowed are {min} to {max} ms")]
+    /// The invisible duration is out of range.
+    #[error("invisible duration must be {min} to {max} ms, got {value} ms")]
     InvisibleTime {
-        /// As sent.
+        /// The requested duration in milliseconds.
         value: i64,
-        /// Shortest.
+        /// The minimum.
         min: u64,
-        /// Longest.
+        /// The maximum.
         max: u64,
     },
-    /// A poll time that cannot be used.
-    #[error("polling time of {0} ms: it cannot be negative")]
+    /// The long-polling timeout is negative.
+    #[error("polling time must not be negative, got {0} ms")]
     PollingTime(i64),
-    /// A receipt handle that this cluster never made.
-    #[error("receipt handle is not valid: {0}")]
+    /// The receipt handle was not issued by this cluster.
+    #[error("invalid receipt handle: {0}")]
     Handle(&'static str),
-    /// A transaction id that this cluster never made.
-    #[error("the transaction id is not valid")]
+    /// The transaction id was not issued by this cluster.
+    #[error("invalid transaction id: it was not issued by this cluster")]
     TransactionId,
-    /// Something that this version does not do.
-    #[error("{0} is not offered by this version")]
+    /// This version does not implement the feature.
+    #[error("not supported by this version: {0}")]
     NotOffered(String),
-    /// A name that no broker group of the cluster has.
-    #[error("broker group {0:?} is not known")]
+    /// No broker group of the cluster has this name.
+    #[error("unknown broker group {0:?}")]
     UnknownBrokerGroup(String),
+}
+
+impl InvalidRequest {
+    /// Returns the page size requested in `field`, where 0 selects `default`. Rejects a value above `max`.
+    pub(crate) fn check_page_size(
+        field: &str,
+        value: u32,
+        default: usize,
+        max: usize,
+    ) -> Result<usize, Self> {
+        match value as usize {
+            0 => Ok(default),
+            size if size <= max => Ok(size),
+            size => Err(Self::BadRequest(format!("{field} must be at most {max}, got {size}"))),
+        }
+    }
 }

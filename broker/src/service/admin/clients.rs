@@ -1,20 +1,19 @@
-//! Connected clients, for administrators.
+//! Lists connected clients.
 
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ClientSubscription, ConnectedClient, ListClientsRequest, ListClientsResponse};
 use mq_protocol::names;
 
 use super::{AdminService, ok};
-use crate::model::{Error, InvalidRequest, RequestContext, Result};
-use crate::service::clients::{Client, Clients, TopicUse, Wanted};
+use crate::model::{InvalidRequest, RequestContext, Result};
+use crate::service::clients::{Client, ClientSelector, Clients, TopicUse};
 use crate::service::traced;
 
-/// Clients of an answer when the call names no number, and at most.
-const CLIENTS: usize = 500;
-const CLIENTS_MAX: usize = 1_000;
+const DEFAULT_PAGE_SIZE: usize = 500;
+const MAX_PAGE_SIZE: usize = 1_000;
 
 impl AdminService {
-    /// Lists the clients of a consumer group or topic that this node knows.
+    /// Lists the clients of a consumer group or topic that are known to this node.
     pub async fn list_clients(
         &self,
         cx: &RequestContext,
@@ -25,41 +24,24 @@ impl AdminService {
     }
 }
 
-/// Those that this node knows.
-fn list(clients: &Clients, node: &str, request: &ListClientsRequest) -> Result<ListClientsResponse, Error> {
+fn list(clients: &Clients, node: &str, request: &ListClientsRequest) -> Result<ListClientsResponse> {
     let ListClientsRequest { namespace, of, start_after, limit } = request;
-    let limit = match *limit as usize {
-        0 => CLIENTS,
-        limit if limit <= CLIENTS_MAX => limit,
-        limit => {
-            return Err(
-                InvalidRequest::BadRequest(format!("limit {limit}; the limit is {CLIENTS_MAX}")).into()
-            );
-        }
+    let limit = InvalidRequest::check_page_size("limit", *limit, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
+    let selector = match of {
+        Some(Of::SubscriptionGroup(name)) => ClientSelector::Group(&names::resource_key(namespace, name)),
+        Some(Of::Topic(name)) => ClientSelector::Topic(&names::resource_key(namespace, name)),
+        None => return Err(InvalidRequest::BadRequest("a consumer group or topic is required".into()).into()),
     };
-    let text = match of {
-        Some(Of::SubscriptionGroup(name) | Of::Topic(name)) => names::resource_key(namespace, name),
-        None => {
-            return Err(InvalidRequest::BadRequest(
-                "neither a subscription group nor a topic is named".into(),
-            )
-            .into());
-        }
-    };
-    let wanted = match of {
-        Some(Of::Topic(_)) => Wanted::Topic(&text),
-        _ => Wanted::Group(&text),
-    };
-    let (found, more) = clients.connected(wanted, start_after, limit);
-    let clients = found.into_iter().map(|(id, client)| shown(id, client, node)).collect();
+    let (found, more) = clients.connected(selector, start_after, limit);
+    let clients = found.into_iter().map(|(id, client)| client_info(id, client, node)).collect();
     Ok(ListClientsResponse { result: Some(ok(false)), node: node.to_owned(), clients, more })
 }
 
-fn shown(client_id: String, client: Client, here: &str) -> ConnectedClient {
+fn client_info(client_id: String, client: Client, local_node: &str) -> ConnectedClient {
     let consumer = client.is_consumer();
     let address = client.peer().map_or_else(String::new, |peer| peer.to_string());
-    let heard_ms_ago = u64::try_from(client.silent().as_millis()).unwrap_or(u64::MAX);
-    let Client { language, version, client_type, node, uses, left_out, .. } = client;
+    let heard_ms_ago = u64::try_from(client.idle_time().as_millis()).unwrap_or(u64::MAX);
+    let Client { language, version, client_type, node, topics, omitted_topics, .. } = client;
     let subscription = |TopicUse { topic, expression, sql }| ClientSubscription { topic, expression, sql };
     ConnectedClient {
         client_id,
@@ -67,9 +49,9 @@ fn shown(client_id: String, client: Client, here: &str) -> ConnectedClient {
         language,
         version,
         client_type,
-        node: node.unwrap_or_else(|| here.to_owned()),
+        node: node.unwrap_or_else(|| local_node.to_owned()),
         heard_ms_ago,
-        subscriptions: uses.into_iter().filter(|_| consumer).map(subscription).collect(),
-        left_out,
+        subscriptions: topics.into_iter().filter(|_| consumer).map(subscription).collect(),
+        left_out: omitted_topics,
     }
 }

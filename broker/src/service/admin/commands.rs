@@ -1,4 +1,4 @@
-//! Topics and subscription groups as administrators ask for them, made into commands of the log.
+//! Validates changes to topics and consumer groups and proposes them as log commands.
 
 use std::time::Instant;
 
@@ -13,7 +13,8 @@ use mq_store::QueueId;
 use super::{AdminService, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
-use crate::model::{BrokerError, InvalidRequest, RequestContext, Result, resource};
+use crate::model::InvalidRequest::{self, BadRequest};
+use crate::model::{BrokerError, RequestContext, Result, resource};
 use crate::service::validate;
 use crate::state::MAX_QUEUES;
 
@@ -21,9 +22,9 @@ impl AdminService {
     /// Creates or updates a topic.
     pub async fn put_topic(&self, cx: &RequestContext, request: &PutTopicRequest) -> Result<AdminResult> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            let command = command_of_topic(request)?;
-            self.lives_in_one_broker_group(&group, request, deadline).await?;
-            changed(&group.put_topic(&command, term, deadline).await?, &command.name)
+            let command = build_topic_command(request)?;
+            self.check_fifo_placement(&group, request, deadline).await?;
+            admin_result(&group.put_topic(&command, term, deadline).await?, &command.name)
         });
         result.await
     }
@@ -41,7 +42,7 @@ impl AdminService {
             ..TopicCommand::default()
         };
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            changed(&group.put_topic(command, term, deadline).await?, &command.name)
+            admin_result(&group.put_topic(command, term, deadline).await?, &command.name)
         });
         result.await
     }
@@ -74,8 +75,8 @@ impl AdminService {
         request: &PutSubscriptionGroupRequest,
     ) -> Result<AdminResult> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            let command = command_of_group(request.clone())?;
-            changed(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
+            let command = build_group_command(request.clone())?;
+            admin_result(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
         });
         result.await
     }
@@ -93,38 +94,39 @@ impl AdminService {
             ..SubscriptionGroupCommand::default()
         };
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            changed(&group.put_subscription_group(command, term, deadline).await?, &command.name)
+            admin_result(&group.put_subscription_group(command, term, deadline).await?, &command.name)
         });
         result.await
     }
 
-    /// A FIFO topic lives in one broker group (D20): clients of different languages choose different ones for a message group.
-    async fn lives_in_one_broker_group(
+    /// Rejects making a topic FIFO if another broker group has it, unless the request allows that. Clients in
+    /// different languages map a message group to different broker groups, which would break its order.
+    async fn check_fifo_placement(
         &self,
         group: &BrokerGroup,
         request: &PutTopicRequest,
         deadline: Instant,
     ) -> Result<(), InvalidRequest> {
         let known = group.topic(&request.namespace, &request.name).map(|topic| topic.message_type);
-        let becomes = request.message_type.is_some_and(takes_fifo) && !known.is_some_and(takes_fifo);
-        if !becomes || request.allow_several_broker_groups {
+        let becomes_fifo = request.message_type.is_some_and(takes_fifo) && !known.is_some_and(takes_fifo);
+        if !becomes_fifo || request.allow_several_broker_groups {
             return Ok(());
         }
         let topic = resource(&request.namespace, &request.name);
-        let here =
+        let local =
             self.broker.cluster.groups.serving().find(|other| {
                 other.name != group.name && other.topic(&topic.namespace, &topic.name).is_some()
             });
-        let mut elsewhere = here.map(|other| other.name.clone());
+        let mut elsewhere = local.map(|other| other.name.clone());
         if elsewhere.is_none() {
             let routes = self.broker.cluster.routes.look_up(&topic, deadline).await;
             let others = routes.into_iter().map(|route| route.broker_group);
             elsewhere = others.into_iter().find(|other| *other != group.name);
         }
         match elsewhere {
-            Some(other) => Err(InvalidRequest::BadRequest(format!(
-                "topic {:?} is in broker group {other:?}: a FIFO topic lives in one broker group, or clients of different \
-                 languages send one message group to different ones; allow_several_broker_groups says that this is meant",
+            Some(other) => Err(BadRequest(format!(
+                "FIFO topic {:?} already exists in broker group {other:?}; with several broker groups, clients in \
+            different languages can split a message group; set allow_several_broker_groups to accept this",
                 request.name
             ))),
             None => Ok(()),
@@ -132,28 +134,24 @@ impl AdminService {
     }
 }
 
-fn changed(result: &ItemResult, name: &str) -> Result<AdminResult> {
+fn admin_result(result: &ItemResult, name: &str) -> Result<AdminResult> {
     if result.code() == item_result::Code::Exists {
         return Err(BrokerError::Exists { name: name.to_owned() }.into());
     }
     Ok(ok(result.topic.as_ref().is_none_or(|topic| topic.changed)))
 }
 
-fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
-    let name = resource(&request.namespace, &request.name);
-    validate::writable_topic(&name)?;
+fn build_topic_command(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
+    validate::writable_topic(&resource(&request.namespace, &request.name))?;
     if let Some(queues) = request.queues.filter(|queues| !(1..=MAX_QUEUES).contains(queues)) {
-        return Err(InvalidRequest::BadRequest(format!("{queues} queues; allowed are 1 to {MAX_QUEUES}")));
+        return Err(BadRequest(format!("queues must be 1 to {MAX_QUEUES}, got {queues}")));
     }
     if let Some(permission) = request.permission.filter(|permission| !matches!(permission, 0 | 2 | 4 | 6)) {
-        return Err(InvalidRequest::BadRequest(format!(
-            "permission {permission}; allowed are 0, 2, 4 and 6"
-        )));
+        return Err(BadRequest(format!("permission must be 0, 2, 4 or 6, got {permission}")));
     }
     if let Some(kind) = request.message_type.filter(|number| !topic_type::is_known(*number)) {
-        return Err(InvalidRequest::BadRequest(format!(
-            "message type {kind}; allowed are 1 (NORMAL) to 6 (PRIORITY) and {MIXED} (MIXED)"
-        )));
+        let allowed = format!("1 (NORMAL) to 6 (PRIORITY) or {MIXED} (MIXED)");
+        return Err(BadRequest(format!("message type must be {allowed}, got {kind}")));
     }
     let action =
         if request.create_only { topic_command::Action::Create } else { topic_command::Action::Upsert };
@@ -168,13 +166,12 @@ fn command_of_topic(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRe
     })
 }
 
-fn command_of_group(
+fn build_group_command(
     request: PutSubscriptionGroupRequest,
 ) -> Result<SubscriptionGroupCommand, InvalidRequest> {
-    let name = resource(&request.namespace, &request.name);
-    validate::group(&name)?;
+    validate::group(&resource(&request.namespace, &request.name))?;
     if request.max_attempts == Some(0) {
-        return Err(InvalidRequest::BadRequest("max_attempts 0; at least one delivery is needed".into()));
+        return Err(BadRequest("max_attempts must be at least 1, got 0".into()));
     }
     let action = match request.create_only {
         true => subscription_group_command::Action::Create,

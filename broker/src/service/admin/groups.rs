@@ -1,4 +1,4 @@
-//! Subscription groups for administrators: their list, and where they go on.
+//! Lists consumer groups and resets their offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -13,7 +13,8 @@ use mq_protocol::names;
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
-use crate::model::{Error, InvalidRequest, RequestContext, Result, resource};
+use crate::model::InvalidRequest::BadRequest;
+use crate::model::{RequestContext, Result, resource};
 use crate::service::validate;
 use crate::state::{StateView, SubscriptionGroup};
 
@@ -40,32 +41,34 @@ impl AdminService {
     }
 }
 
-/// All subscription groups, with what somebody should know of them; or the attributes of the named one.
+/// Returns all consumer groups with their ordering and filter warnings, or only the settings of the named
+/// one.
 fn list(
     group: &BrokerGroup,
     request: &ListSubscriptionGroupsRequest,
-) -> Result<ListSubscriptionGroupsResponse, Error> {
+) -> Result<ListSubscriptionGroupsResponse> {
     let view = &group.open()?.view;
     if !request.name.is_empty() {
         let named = view.group(&request.namespace, &request.name).map(|group| info(&group, Vec::new()));
         return Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: Vec::from_iter(named) });
     }
-    let mut received = received(view);
+    let mut consumed_topics = consumed_topics(view);
     let contradictions = group.open()?.consumer.contradictions();
     let groups = view.groups().into_iter().map(|group| {
-        let topics = received.remove(&(group.id, group.incarnation)).unwrap_or_default();
-        let mut info = info(&group, unordered(view, &group, topics));
+        let topics = consumed_topics.remove(&(group.id, group.incarnation)).unwrap_or_default();
+        let mut info = info(&group, topics_losing_order(view, &group, topics));
         let own = contradictions
             .iter()
             .filter(|found| (found.group.id, found.group.incarnation) == (group.id, group.incarnation));
-        info.contradicting_filters = own.map(contradicting).collect();
+        info.contradicting_filters = own.map(filter_conflict).collect();
         info
     });
     Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: groups.collect() })
 }
 
-/// Topics of which each group life has a position.
-fn received(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
+/// Returns the ids of the topics in which each consumer group has an offset, keyed by group id and
+/// incarnation.
+fn consumed_topics(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
     let keys = view.shared().deliveries.lock().keys();
     let mut topics: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
     for key in keys {
@@ -74,15 +77,15 @@ fn received(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
     topics
 }
 
-fn unordered(view: &StateView, group: &SubscriptionGroup, topics: BTreeSet<u32>) -> Vec<String> {
+fn topics_losing_order(view: &StateView, group: &SubscriptionGroup, topics: BTreeSet<u32>) -> Vec<String> {
     let shared = view.shared();
     let catalog = shared.catalog.read();
     let topics = topics.into_iter().filter_map(|id| catalog.topic_by_id(id));
-    let losing = topics.filter(|topic| loses_order(topic, group));
-    losing.map(|topic| names::resource_key(&topic.namespace, &topic.name)).collect()
+    let unordered = topics.filter(|topic| loses_order(topic, group));
+    unordered.map(|topic| names::resource_key(&topic.namespace, &topic.name)).collect()
 }
 
-fn contradicting(found: &Contradiction) -> ContradictingFilters {
+fn filter_conflict(found: &Contradiction) -> ContradictingFilters {
     let client = |(client_id, filter): &(String, String)| ClientFilter {
         client_id: client_id.clone(),
         filter: filter.clone(),
@@ -114,27 +117,20 @@ fn info(group: &SubscriptionGroup, unordered_fifo_topics: Vec<String>) -> Subscr
     }
 }
 
-/// Moves a group's positions; on the leader.
 async fn reset_offset(
     group: &BrokerGroup,
     request: &ResetOffsetRequest,
     deadline: Instant,
-) -> Result<ResetOffsetResponse, Error> {
+) -> Result<ResetOffsetResponse> {
     validate::topic(&resource(&request.namespace, &request.topic))?;
     validate::group(&resource(&request.namespace, &request.subscription_group))?;
     let to = match request.to {
         Some(To::StoreTime(time)) => ResetTo::StoredAt(time),
         Some(To::Offset(offset)) if request.queue.is_some() => ResetTo::Offset(offset),
         Some(To::Offset(_)) => {
-            return Err(
-                InvalidRequest::BadRequest("an offset is one of a queue: name the queue".into()).into()
-            );
+            return Err(BadRequest("resetting to an offset requires a queue".into()).into());
         }
-        None => {
-            return Err(
-                InvalidRequest::BadRequest("neither a store time nor an offset is given".into()).into()
-            );
-        }
+        None => return Err(BadRequest("a store time or an offset to reset to is required".into()).into()),
     };
     let subscription = Subscription {
         namespace: &request.namespace,

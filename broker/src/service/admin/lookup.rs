@@ -1,7 +1,7 @@
-//! Messages by key, by id, and by place in the log: what the index finds, compared with what is asked for.
+//! Finds messages by key, message id or physical offset, verifying each index hit against the query.
 //!
-//! What always holds: everything that was applied before the call is looked at; a message is shown only if its queue has
-//! it, and once.
+//! Invariants: the search covers everything applied before the request. A message is returned only if it is
+//! in its queue, and at most once.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,21 +13,18 @@ use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{MessageItem, Place, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
-use super::queues::record;
+use super::queues::queue_record;
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::group::consume::read::read_one;
-use crate::model::BrokerError;
-use crate::model::{Error, InvalidRequest, RequestContext, Result};
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::state::{Shared, Topic};
 
-/// Messages of an answer when the call names no number, and at most.
-const MAX: usize = 32;
-const MAX_MAX: usize = 64;
-/// Bytes of records in one answer, unless the first one alone is longer.
+const DEFAULT_PAGE_SIZE: usize = 32;
+const MAX_PAGE_SIZE: usize = 64;
+/// Maximum record bytes in a response, unless the first record alone is larger.
 const BYTES_MAX: usize = 3 << 20;
-/// Longest key or id.
-const KEY_MAX: usize = 16 << 10;
+const KEY_BYTES_MAX: usize = 16 << 10;
 
 impl AdminService {
     /// Finds messages by key, message id or physical offset.
@@ -41,22 +38,21 @@ impl AdminService {
     }
 }
 
-/// What this member has of the messages that are asked for.
 async fn find(
     group: &BrokerGroup,
     request: &FindMessagesRequest,
     deadline: Instant,
-) -> Result<FindMessagesResponse, Error> {
+) -> Result<FindMessagesResponse> {
     let view = group.open()?.view.clone();
     let applied_index = view.applied().index.0;
     let shared = view.shared();
-    let look = Look::of(&shared, request)?;
-    let reading = tokio::task::spawn_blocking(move || look.run(&shared, deadline)).await;
+    let query = Query::new(&shared, request)?;
+    let reading = tokio::task::spawn_blocking(move || query.run(&shared, deadline)).await;
     let found = reading.map_err(BrokerError::from)?;
     let Found { messages, more, .. } = found.map_err(|error| match error {
         BrokerError::Storage(StoreError::NotIndexed { from, to, .. }) => {
             let value = to.0.saturating_sub(from.0);
-            BrokerError::Busy { what: "bytes of the log that are not in the index yet", value, limit: 0 }
+            BrokerError::Busy { what: "message index lag in bytes", value, limit: 0 }
         }
         other => other,
     })?;
@@ -64,8 +60,7 @@ async fn find(
     Ok(FindMessagesResponse { result: Some(ok(false)), node_id, applied_index, messages, more })
 }
 
-/// What is looked for.
-struct Look {
+struct Query {
     by: By,
     topic: Option<Arc<Topic>>,
     begin_ms: u64,
@@ -80,21 +75,17 @@ struct Found {
     more: bool,
 }
 
-impl Look {
-    fn of(shared: &Shared, request: &FindMessagesRequest) -> Result<Self, Error> {
-        let bad = |problem: String| Error::from(InvalidRequest::BadRequest(problem));
-        let by =
-            request.by.clone().ok_or_else(|| bad("neither key, message id nor log offset".to_owned()))?;
-        let max = match request.max as usize {
-            0 => MAX,
-            max if max <= MAX_MAX => max,
-            max => return Err(bad(format!("max {max}; the limit is {MAX_MAX}"))),
-        };
+impl Query {
+    fn new(shared: &Shared, request: &FindMessagesRequest) -> Result<Self> {
+        let missing = || InvalidRequest::BadRequest("a key, message id or log offset is required".into());
+        let by = request.by.clone().ok_or_else(missing)?;
+        let max = InvalidRequest::check_page_size("max", request.max, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
         let topic = match &by {
             By::LogOffset(_) => None,
             By::Key(key) | By::MessageId(key) => {
-                if key.is_empty() || key.len() > KEY_MAX {
-                    return Err(bad(format!("a key of {} bytes; allowed are 1 to {KEY_MAX}", key.len())));
+                if key.is_empty() || key.len() > KEY_BYTES_MAX {
+                    let message = format!("key must be 1 to {KEY_BYTES_MAX} bytes, got {}", key.len());
+                    return Err(InvalidRequest::BadRequest(message).into());
                 }
                 let topic = shared.catalog.read().topic(&request.namespace, &request.topic);
                 let unknown = || BrokerError::UnknownTopic { topic: request.topic.clone() };
@@ -113,34 +104,32 @@ impl Look {
                 if offset < shared.index.applied()
                     && let Some(item) = shared.log.item_at(offset)?
                 {
-                    self.look_at(shared, offset, &item, &mut found)?;
+                    self.collect_match(shared, offset, &item, &mut found)?;
                 }
             }
             (By::Key(key) | By::MessageId(key), Some(topic)) => {
                 let second = |ms: u64| u32::try_from(ms / 1_000).unwrap_or(u32::MAX);
                 let seconds = (second(self.begin_ms), second(self.end_ms));
-                let mut failed = None;
+                let mut failure = None;
                 let mut visit = |offset| {
                     let item = match shared.log.read_item(offset) {
-                        // Given up meanwhile.
+                        // The segment was purged after the index lookup.
                         Err(_) if offset < shared.log.physical_start() => return Ok(true),
                         item => item?,
                     };
-                    let more = self.look_at(shared, offset, &item, &mut found);
-                    let late = Instant::now() > deadline;
-                    if late {
-                        failed = Some(BrokerError::Unknown {
-                            reason: "the deadline passed while messages were compared",
-                        });
+                    let more = self.collect_match(shared, offset, &item, &mut found);
+                    let timed_out = Instant::now() > deadline;
+                    if timed_out {
+                        failure = Some(BrokerError::Unknown { reason: "the message lookup timed out" });
                     }
-                    Ok(!late
+                    Ok(!timed_out
                         && more.unwrap_or_else(|error| {
-                            failed = Some(error);
+                            failure = Some(error);
                             false
                         }))
                 };
                 shared.index.find(key_hash(topic.id, key), seconds, deadline, &mut visit)?;
-                if let Some(error) = failed {
+                if let Some(error) = failure {
                     return Err(error);
                 }
             }
@@ -149,46 +138,44 @@ impl Look {
         Ok(found)
     }
 
-    /// Takes the message if it is one that is looked for; says whether to go on.
-    fn look_at(
+    /// Adds the item to `found` if it matches. Returns whether to continue the search.
+    fn collect_match(
         &self,
         shared: &Shared,
         offset: LogOffset,
         item: &ItemRead,
         found: &mut Found,
     ) -> Result<bool, BrokerError> {
-        let damaged = |error: &dyn std::fmt::Display| BrokerError::Internal {
-            detail: format!("stored record: {error}"),
-        };
         let queue = match item.kind {
             command::MESSAGE => {
-                let message = MessageItem::parse(&item.body, item.flags).map_err(|error| damaged(&error))?;
-                let record = Record::parse(&message.record).map_err(|error| damaged(&error))?;
+                let message =
+                    MessageItem::parse(&item.body, item.flags).map_err(BrokerError::malformed_record)?;
+                let record = Record::parse(&message.record).map_err(BrokerError::malformed_record)?;
                 QueueId::new(message.trailer.topic_id, message.trailer.incarnation, record.queue_id)
             }
             command::PLACE => {
-                let pointer = Place::parse(&item.body).map_err(|error| damaged(&error))?;
+                let pointer = Place::parse(&item.body).map_err(BrokerError::malformed_record)?;
                 QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue)
             }
             _ => return Ok(true),
         };
         let Some(stored) = read_one(&shared.records, offset)? else { return Ok(true) };
         let encoded = stored.properties()?;
-        let properties = Properties::parse(&encoded).map_err(|error| damaged(&error))?;
+        let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;
         let QueueId { topic_id, incarnation, .. } = queue;
         let topic = match &self.topic {
             Some(topic) => Some(Arc::clone(topic)),
             None => shared.catalog.read().topic_by_id(topic_id),
         };
         let topic = topic.filter(|topic| (topic.id, topic.incarnation) == (topic_id, incarnation));
-        let wanted = match &self.by {
+        let matches = match &self.by {
             By::LogOffset(_) => true,
             By::Key(key) => properties.keys().contains(key),
             By::MessageId(id) => properties.get(name::UNIQ_KEY) == Some(id.as_str()),
         };
-        let in_time = (self.begin_ms..=self.end_ms).contains(&item.store_time);
-        let Some(topic) = topic.filter(|_| wanted && in_time) else { return Ok(true) };
-        let Some(QueueOffset(position)) = shared.queues.find(queue, offset)? else { return Ok(true) };
+        let in_range = (self.begin_ms..=self.end_ms).contains(&item.store_time);
+        let Some(topic) = topic.filter(|_| matches && in_range) else { return Ok(true) };
+        let Some(QueueOffset(queue_offset)) = shared.queues.find(queue, offset)? else { return Ok(true) };
         if found.messages.len() >= self.max
             || (found.bytes > 0 && found.bytes + stored.record.len() > BYTES_MAX)
         {
@@ -200,7 +187,7 @@ impl Look {
             namespace: topic.namespace.clone(),
             topic: topic.name.clone(),
             queue: queue.queue,
-            record: Some(record(&stored, offset, position, false)?),
+            record: Some(queue_record(&stored, offset, queue_offset, false)?),
         });
         Ok(true)
     }

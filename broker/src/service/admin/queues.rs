@@ -1,7 +1,7 @@
-//! Queues read by position: what a member holds, whoever consumes it.
+//! Reads a member's queues by offset, independently of any consumer group.
 //!
-//! What always holds: the applied index is read before the queue's range, so that everything up to it is in the
-//! answer; nothing above the published end of a queue is shown.
+//! Invariants: the applied index is read before the queue's range, so the response includes everything up to
+//! that index. Nothing past the published end of a queue is returned.
 
 use std::sync::Arc;
 
@@ -16,13 +16,11 @@ use super::{AdminService, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{self, Stored};
-use crate::model::BrokerError;
-use crate::model::{Error, InvalidRequest, RequestContext, Result};
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::state::{StateView, Topic};
 
-/// Records of one answer, at most.
 const RECORDS_MAX: usize = 1_000;
-/// Bytes of records in one answer, unless the first one alone is longer.
+/// Maximum record bytes in a response, unless the first record alone is larger.
 const BYTES_MAX: u64 = 3 << 20;
 
 impl AdminService {
@@ -47,51 +45,49 @@ impl AdminService {
     }
 }
 
-/// What this member has of one queue.
-async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<ReadQueueResponse, Error> {
+async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<ReadQueueResponse> {
     let view = &group.open()?.view;
-    let topic = known(view, &request.namespace, &request.topic)?;
+    let topic = find_topic(view, &request.namespace, &request.topic)?;
     if request.queue >= topic.queues {
-        let problem = format!("queue {} of topic {:?}: it has {}", request.queue, topic.name, topic.queues);
-        return Err(InvalidRequest::BadRequest(problem).into());
+        let Topic { name, queues, .. } = &*topic;
+        let message = format!("queue {} does not exist: topic {name:?} has {queues} queues", request.queue);
+        return Err(InvalidRequest::BadRequest(message).into());
     }
     let applied_index = view.applied().index.0;
     let id = QueueId::new(topic.id, topic.incarnation, request.queue);
-    let wanted = match request.max {
+    let limit = match request.max {
         0 => RECORDS_MAX,
         max => RECORDS_MAX.min(max as usize),
     };
-    let (run, stored) = records(view, id, request.from, wanted).await?;
-    let records = stored.into_iter().zip(&run.units).zip(run.first..);
-    let records = records.map(|((stored, unit), offset)| record(&stored, unit.offset, offset, request.raw));
+    let (page, stored) = read_records(view, id, request.from, limit).await?;
+    let records = stored.into_iter().zip(&page.units).zip(page.first..);
+    let records =
+        records.map(|((stored, unit), offset)| queue_record(&stored, unit.offset, offset, request.raw));
     Ok(ReadQueueResponse {
         result: Some(ok(false)),
         node_id: group.raft.node_id(),
         applied_index,
         topic_id: topic.id,
         incarnation: topic.incarnation,
-        min_offset: run.min,
-        max_offset: run.max,
+        min_offset: page.min,
+        max_offset: page.max,
         records: records.collect::<Result<_, _>>()?,
     })
 }
 
-/// First and next positions of all queues of a topic here, and when their last messages were stored.
-async fn queue_offsets(
-    group: &BrokerGroup,
-    request: &QueueOffsetsRequest,
-) -> Result<QueueOffsetsResponse, Error> {
+/// Returns each queue's offset range and the store time of its last message.
+async fn queue_offsets(group: &BrokerGroup, request: &QueueOffsetsRequest) -> Result<QueueOffsetsResponse> {
     let view = &group.open()?.view;
-    let topic = known(view, &request.namespace, &request.topic)?;
+    let topic = find_topic(view, &request.namespace, &request.topic)?;
     let applied_index = view.applied().index.0;
     let mut info = topic_info(&topic);
     let mut last_store_times = Vec::with_capacity(topic.queues as usize);
     for queue in 0..topic.queues {
         let id = QueueId::new(topic.id, topic.incarnation, queue);
         let (_, next) = view.queue_range(id);
-        let (run, stored) = records(view, id, next.saturating_sub(1), 1).await?;
+        let (page, stored) = read_records(view, id, next.saturating_sub(1), 1).await?;
         last_store_times.push(stored.first().map_or(0, |stored| stored.store_time));
-        info.queue_info.push(QueueInfo { queue, min_offset: run.min, max_offset: run.max });
+        info.queue_info.push(QueueInfo { queue, min_offset: page.min, max_offset: page.max });
     }
     Ok(QueueOffsetsResponse {
         result: Some(ok(false)),
@@ -102,67 +98,61 @@ async fn queue_offsets(
     })
 }
 
-fn known(view: &StateView, namespace: &str, name: &str) -> Result<Arc<Topic>, BrokerError> {
-    let topic = view.topic(namespace, name);
-    topic.ok_or_else(|| BrokerError::UnknownTopic { topic: name.to_owned() })
+fn find_topic(view: &StateView, namespace: &str, name: &str) -> Result<Arc<Topic>, BrokerError> {
+    view.topic(namespace, name).ok_or_else(|| BrokerError::UnknownTopic { topic: name.to_owned() })
 }
 
-/// Units that lie together, and the range of their queue when they were read.
+/// Consecutive ConsumeQueue units, with the queue's range at the time of the read.
 #[derive(Debug, PartialEq)]
-struct Run {
+struct Page {
     min: u64,
     max: u64,
     first: u64,
     units: Vec<Unit>,
 }
 
-/// Units with their records. When the log is given up in between, what is left is looked at.
-async fn records(
+/// Reads units and their records. Retries from the new minimum offset if the log is purged in between.
+async fn read_records(
     view: &StateView,
     id: QueueId,
     from: u64,
-    wanted: usize,
-) -> Result<(Run, Vec<Stored>), BrokerError> {
+    limit: usize,
+) -> Result<(Page, Vec<Stored>), BrokerError> {
     loop {
-        let run = units(view, id, from, wanted).await?;
-        let places = run.units.iter().map(|unit| unit.offset).collect();
-        let stored = read::read(&view.shared().records, places).await?;
+        let queues = view.shared().queues.clone();
+        let page = tokio::task::spawn_blocking(move || read_units(&queues, id, from, limit)).await??;
+        let offsets = page.units.iter().map(|unit| unit.offset).collect();
+        let stored = read::read(&view.shared().records, offsets).await?;
         if let Some(stored) = stored.into_iter().collect::<Option<Vec<_>>>() {
-            return Ok((run, stored));
+            return Ok((page, stored));
         }
-        // Queues give up before files do.
-        if view.queue_range(id).0 == run.min {
-            let detail = format!("queue {} begins below the log", id.queue);
+        // Queues are trimmed before segments are purged, so the minimum offset must have advanced.
+        if view.queue_range(id).0 == page.min {
+            let detail = format!("queue {} refers to a purged part of the log", id.queue);
             return Err(BrokerError::Internal { detail });
         }
     }
 }
 
-async fn units(view: &StateView, id: QueueId, from: u64, wanted: usize) -> Result<Run, BrokerError> {
-    let queues = view.shared().queues.clone();
-    let reading = tokio::task::spawn_blocking(move || run(&queues, id, from, wanted)).await;
-    Ok(reading??)
-}
-
-fn run(queues: &QueueTable, id: QueueId, from: u64, wanted: usize) -> Result<Run, StoreError> {
+fn read_units(queues: &QueueTable, id: QueueId, from: u64, limit: usize) -> Result<Page, StoreError> {
     loop {
         let (min, max) = queues.range(id);
         let first = from.max(min.0);
-        let below_end = usize::try_from(max.0.saturating_sub(first)).unwrap_or(usize::MAX);
-        let read = match below_end.min(wanted) {
+        let available = usize::try_from(max.0.saturating_sub(first)).unwrap_or(usize::MAX);
+        let read = match available.min(limit) {
             0 => Ok(Vec::new()),
-            wanted => queues.read(id, QueueOffset(first), wanted),
+            limit => queues.read(id, QueueOffset(first), limit),
         };
         match read {
-            // The queue's first position moved up in between: its new range is looked at.
+            // The minimum offset advanced concurrently; retry with the new range.
             Err(StoreError::BelowMinimum { minimum, .. }) if minimum > min => {}
-            read => return Ok(Run { min: min.0, max: max.0, first, units: fitting(read?) }),
+            read => return Ok(Page { min: min.0, max: max.0, first, units: limit_bytes(read?) }),
         }
     }
 }
 
-/// The first units whose records fit into one answer; at least one.
-fn fitting(mut units: Vec<Unit>) -> Vec<Unit> {
+/// Keeps the leading units whose records fit in one response, but at least one.
+fn limit_bytes(mut units: Vec<Unit>) -> Vec<Unit> {
     let mut bytes = 0;
     let fit = units.iter().take_while(|unit| {
         bytes += u64::from(unit.size);
@@ -173,22 +163,20 @@ fn fitting(mut units: Vec<Unit>) -> Vec<Unit> {
     units
 }
 
-/// A stored message at `place` in the log, which is position `offset` of its queue.
-pub(super) fn record(
+/// Converts the message stored at physical offset `log_offset` and queue offset `offset`.
+pub(super) fn queue_record(
     stored: &Stored,
-    place: LogOffset,
+    log_offset: LogOffset,
     offset: u64,
     raw: bool,
 ) -> Result<QueueRecord, BrokerError> {
-    let damaged =
-        |error: &dyn std::fmt::Display| BrokerError::Internal { detail: format!("stored record: {error}") };
-    let parsed = Record::parse(&stored.record).map_err(|error| damaged(&error))?;
+    let parsed = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
     let encoded = stored.properties()?;
-    let properties = Properties::parse(&encoded).map_err(|error| damaged(&error))?;
+    let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;
     let message_id = properties.get(name::UNIQ_KEY).unwrap_or_default().to_owned();
     let mut found = QueueRecord {
         offset,
-        log_offset: place.0,
+        log_offset: log_offset.0,
         record_offset: stored.target.0,
         store_time: stored.store_time,
         message_id,
@@ -196,7 +184,8 @@ pub(super) fn record(
     };
     if raw {
         let mut record = stored.record.to_vec();
-        fill_positions(&mut record, offset, place.0, stored.store_time).map_err(|error| damaged(&error))?;
+        fill_positions(&mut record, offset, log_offset.0, stored.store_time)
+            .map_err(BrokerError::malformed_record)?;
         found.record = record.into();
     } else {
         found.body = stored.record.slice_ref(parsed.body);
@@ -215,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_bounded_in_bytes_but_never_without_progress() {
-        assert_eq!(fitting(vec![unit(1 << 20); 5]).len(), 3);
-        assert_eq!(fitting(vec![unit(4 << 20); 2]).len(), 1);
-        assert_eq!(fitting(Vec::new()).len(), 0);
+    fn response_is_bounded_in_bytes_but_includes_at_least_one_record() {
+        assert_eq!(limit_bytes(vec![unit(1 << 20); 5]).len(), 3);
+        assert_eq!(limit_bytes(vec![unit(4 << 20); 2]).len(), 1);
+        assert_eq!(limit_bytes(Vec::new()).len(), 0);
     }
 }

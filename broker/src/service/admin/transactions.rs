@@ -1,4 +1,4 @@
-//! Transactions that were given up, for administrators.
+//! Lists expired transactions.
 
 use mq_protocol::cluster::{GivenUp, ListGivenUpRequest, ListGivenUpResponse};
 use mq_protocol::message::properties::{Properties, name};
@@ -6,19 +6,17 @@ use mq_protocol::message::properties::{Properties, name};
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::group::consume::read::read_one;
-use crate::model::BrokerError;
-use crate::model::{Error, InvalidRequest, RequestContext, Result};
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::service::traced;
 use crate::state::Shared;
 use crate::state::schedule::Entry;
 use crate::state::transactions::HalfMessage;
 
-/// Transactions of an answer when the call names no number, and at most.
-const MAX: usize = 32;
-const MAX_MAX: usize = 64;
+const DEFAULT_PAGE_SIZE: usize = 32;
+const MAX_PAGE_SIZE: usize = 64;
 
 impl AdminService {
-    /// Lists the expired transactions that this member knows.
+    /// Lists the expired transactions known to this member.
     pub async fn list_given_up(
         &self,
         cx: &RequestContext,
@@ -28,34 +26,26 @@ impl AdminService {
     }
 }
 
-/// The oldest of those that this member knows as given up and whose messages the log still has.
-async fn list(group: &BrokerGroup, request: &ListGivenUpRequest) -> Result<ListGivenUpResponse, Error> {
-    let max = match request.max as usize {
-        0 => MAX,
-        max if max <= MAX_MAX => max,
-        max => return Err(InvalidRequest::BadRequest(format!("max {max}; the limit is {MAX_MAX}")).into()),
-    };
+/// Returns the oldest expired transactions whose half messages are still in the log.
+async fn list(group: &BrokerGroup, request: &ListGivenUpRequest) -> Result<ListGivenUpResponse> {
+    let max = InvalidRequest::check_page_size("max", request.max, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
     let shared = group.open()?.view.shared();
     let total = shared.expired.len();
     let reading = tokio::task::spawn_blocking(move || -> Result<Vec<GivenUp>, BrokerError> {
         let (entries, _) = shared.expired.scan_page(&[], (max, usize::MAX), |_| true)?;
-        let listed = entries.iter().map(|entry| given_up(&shared, entry)).collect::<Result<Vec<_>, _>>()?;
-        Ok(listed.into_iter().flatten().collect())
+        entries.iter().filter_map(|entry| transaction_info(&shared, entry).transpose()).collect()
     });
-    let listed = reading.await;
-    let transactions = listed.map_err(BrokerError::from)??;
+    let transactions = reading.await.map_err(BrokerError::from)??;
     Ok(ListGivenUpResponse { result: Some(ok(false)), transactions, total })
 }
 
-fn given_up(shared: &Shared, entry: &Entry) -> Result<Option<GivenUp>, BrokerError> {
-    let damaged = |error: &dyn std::fmt::Display| BrokerError::Internal {
-        detail: format!("a transaction that was given up: {error}"),
-    };
-    let half = HalfMessage::decode(&entry.value).ok_or_else(|| damaged(&"another shape"))?;
+fn transaction_info(shared: &Shared, entry: &Entry) -> Result<Option<GivenUp>, BrokerError> {
+    let half = HalfMessage::decode(&entry.value)
+        .ok_or_else(|| BrokerError::malformed_record("invalid expired transaction entry"))?;
     let offset = half.target.unit.offset;
     let Some(stored) = read_one(&shared.records, offset)? else { return Ok(None) };
     let encoded = stored.properties()?;
-    let properties = Properties::parse(&encoded).map_err(|error| damaged(&error))?;
+    let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;
     let topic = shared.catalog.read().topic_by_id(half.target.queue.topic_id);
     let (namespace, topic) =
         topic.map_or_else(Default::default, |topic| (topic.namespace.clone(), topic.name.clone()));

@@ -1,5 +1,7 @@
-//! Who is connected: soft state from heartbeats, settings and receives. It is never replicated and may vanish at any time;
-//! no call depends on it. It serves metrics and administrators, and says for whom deliveries are renewed.
+//! Tracks connected clients from their heartbeats, settings and receives.
+//!
+//! This is soft state: it is not replicated, may be lost at any time, and no request depends on it. It feeds
+//! metrics and admin listings, and determines whose deliveries are renewed.
 
 pub mod producers;
 
@@ -13,24 +15,24 @@ use rustc_hash::FxHashMap;
 
 use crate::model::{ClientType, FilterExpression, RequestContext, Resource};
 
-/// A client is forgotten this long after its last sign of life (heartbeats come every 10 to 30 s).
+/// The inactivity after which a client is dropped. Clients send a heartbeat every 10 to 30 s.
 const EXPIRY: Duration = Duration::from_secs(90);
-/// Bytes that are kept of a client's topics and their filters.
-const USES_BYTES_MAX: usize = 2 << 10;
+/// Maximum bytes of topic names and filters kept per client.
+const TOPICS_BYTES_MAX: usize = 2 << 10;
 
-/// A topic that a client reads from, or sends to.
+/// A topic that a client consumes from or sends to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicUse {
     /// `namespace%name`.
     pub topic: String,
-    /// What it wants of it; empty for producers.
+    /// The filter expression; empty for producers.
     pub expression: String,
-    /// Whether that is a condition on the properties, not a list of tags.
+    /// Whether the expression is an SQL condition rather than a list of tags.
     pub sql: bool,
 }
 
 impl TopicUse {
-    /// A topic with the filter of a subscription, if there is one.
+    /// Creates an entry for a topic and the subscription's filter, if any.
     pub fn new(topic: &Resource, filter: FilterExpression) -> Self {
         Self {
             topic: resource_key(&topic.namespace, &topic.name),
@@ -44,24 +46,24 @@ impl TopicUse {
     }
 }
 
-/// What is known of one client.
+/// The state of one client.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// Text of the `x-mq-language` header.
+    /// The `x-mq-language` header.
     pub language: String,
-    /// Text of the `x-mq-client-version` header.
+    /// The `x-mq-client-version` header.
     pub version: String,
-    /// `apache.rocketmq.v2.ClientType`, as the client wrote it.
+    /// The `apache.rocketmq.v2.ClientType` that the client sent.
     pub client_type: i32,
-    /// Subscription group of a consumer as `namespace%name`; empty for producers.
+    /// The consumer group as `namespace%name`; empty for producers.
     pub group: String,
-    /// Node that holds the client's connection when it is another one.
+    /// The node that holds the client's connection, unless it is this one.
     pub node: Option<String>,
-    /// Topics, as far as they are kept.
-    pub uses: Vec<TopicUse>,
-    /// How many are not kept.
-    pub left_out: u32,
-    /// Whether it said by heartbeat or settings that it is there; else only its receives are known.
+    /// The client's topics, up to a size limit.
+    pub topics: Vec<TopicUse>,
+    /// The number of topics dropped because of that limit.
+    pub omitted_topics: u32,
+    /// Whether the client has sent a heartbeat or settings, rather than only receives.
     announced: bool,
     peer: Option<SocketAddr>,
     connection: Connection,
@@ -69,20 +71,19 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client as its call shows it.
+    /// Describes the client that sent a request.
     pub fn new(cx: &RequestContext, client_type: i32, group: &Resource) -> Self {
         Self {
             language: cx.client.language.clone(),
             version: cx.client.version.clone(),
             client_type,
-            group: if group.name.is_empty() {
-                String::new()
-            } else {
-                resource_key(&group.namespace, &group.name)
+            group: match group.name.is_empty() {
+                true => String::new(),
+                false => resource_key(&group.namespace, &group.name),
             },
             node: cx.forwarded_by().map(str::to_owned),
-            uses: Vec::new(),
-            left_out: 0,
+            topics: Vec::new(),
+            omitted_topics: 0,
             announced: true,
             peer: cx.client.address.filter(|_| cx.forwarded_by().is_none()),
             connection: cx.client.connection.clone(),
@@ -90,7 +91,7 @@ impl Client {
         }
     }
 
-    /// True for the client types that receive messages.
+    /// Returns whether the client receives messages.
     pub fn is_consumer(&self) -> bool {
         use ClientType as T;
         matches!(
@@ -103,66 +104,66 @@ impl Client {
         )
     }
 
-    /// Where its connection comes from, if it ends at this node.
+    /// Returns the client's address if it is connected to this node.
     pub fn peer(&self) -> Option<SocketAddr> {
         self.peer
     }
 
-    /// How long ago it gave a sign of life.
-    pub fn silent(&self) -> Duration {
+    /// Returns the time since the client's last activity.
+    pub fn idle_time(&self) -> Duration {
         self.seen.elapsed()
     }
 
-    /// Whether its connection stands, as far as this node can tell.
+    /// Returns whether the connection is open. A connection to another node is assumed to be.
     fn connected(&self) -> bool {
         self.node.is_some() || self.connection.is_open()
     }
 
-    fn take_uses(&mut self, uses: impl IntoIterator<Item = TopicUse>) {
-        (self.uses, self.left_out) = (Vec::new(), 0);
+    fn set_topics(&mut self, topics: impl IntoIterator<Item = TopicUse>) {
+        (self.topics, self.omitted_topics) = (Vec::new(), 0);
         let mut bytes = 0;
-        for one in uses {
-            bytes += one.bytes();
-            match bytes <= USES_BYTES_MAX {
-                true => self.uses.push(one),
-                false => self.left_out += 1,
+        for entry in topics {
+            bytes += entry.bytes();
+            match bytes <= TOPICS_BYTES_MAX {
+                true => self.topics.push(entry),
+                false => self.omitted_topics += 1,
             }
         }
     }
 
-    fn add_use(&mut self, one: TopicUse) {
-        if let Some(known) = self.uses.iter_mut().find(|known| known.topic == one.topic) {
-            if *known != one && one.bytes() <= USES_BYTES_MAX {
-                *known = one;
+    fn add_topic(&mut self, entry: TopicUse) {
+        if let Some(known) = self.topics.iter_mut().find(|known| known.topic == entry.topic) {
+            if *known != entry && entry.bytes() <= TOPICS_BYTES_MAX {
+                *known = entry;
             }
             return;
         }
-        let bytes: usize = self.uses.iter().map(TopicUse::bytes).sum();
-        if bytes + one.bytes() <= USES_BYTES_MAX {
-            self.uses.push(one);
+        let bytes: usize = self.topics.iter().map(TopicUse::bytes).sum();
+        if bytes + entry.bytes() <= TOPICS_BYTES_MAX {
+            self.topics.push(entry);
         }
     }
 }
 
-/// Which clients are asked for.
+/// Selects the clients to list.
 #[derive(Debug, Clone, Copy)]
-pub enum Wanted<'a> {
-    /// Consumers of a subscription group.
+pub enum ClientSelector<'a> {
+    /// Consumers of a consumer group.
     Group(&'a str),
     /// Producers that announced a topic.
     Topic(&'a str),
 }
 
-impl Wanted<'_> {
-    fn covers(self, client: &Client) -> bool {
+impl ClientSelector<'_> {
+    fn matches(self, client: &Client) -> bool {
         match self {
             Self::Group(group) => client.is_consumer() && client.group == group,
-            Self::Topic(topic) => !client.is_consumer() && client.uses.iter().any(|one| one.topic == topic),
+            Self::Topic(topic) => !client.is_consumer() && client.topics.iter().any(|t| t.topic == topic),
         }
     }
 }
 
-/// The clients seen lately. Bounded: beyond the limit new ones are served, but not remembered.
+/// A bounded table of recently active clients. Clients beyond the limit are served but not tracked.
 #[derive(Debug)]
 pub struct Clients {
     limit: usize,
@@ -170,45 +171,46 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// An empty table for at most `limit` clients.
+    /// Creates an empty table for at most `limit` clients.
     pub fn new(limit: usize) -> Self {
         Self { limit, known: Mutex::new(FxHashMap::default()) }
     }
 
-    /// Notes a sign of life. A client that comes back with the same id replaces its former entry; its topics stay.
+    /// Records a heartbeat. A client with a known id replaces its entry but keeps its topics.
     pub fn seen(&self, id: &str, client: Client) {
-        self.enter(id, client, |_| {});
+        self.upsert(id, client, |_| {});
     }
 
-    /// The same of one that says which topics it uses: these and no others.
-    pub fn announced(&self, id: &str, client: Client, uses: impl IntoIterator<Item = TopicUse>) {
-        self.enter(id, client, |client| client.take_uses(uses));
+    /// Records a client's settings, replacing its topics.
+    pub fn announced(&self, id: &str, client: Client, topics: impl IntoIterator<Item = TopicUse>) {
+        self.upsert(id, client, |client| client.set_topics(topics));
     }
 
-    /// The same of one of which only a receive is known; what it announced, if it did, stays.
-    pub fn received(&self, id: &str, mut client: Client, one: TopicUse) {
+    /// Records a receive and adds its topic, keeping the client's announced settings.
+    pub fn received(&self, id: &str, mut client: Client, entry: TopicUse) {
         client.announced = false;
-        self.enter(id, client, |client| client.add_use(one));
+        self.upsert(id, client, |client| client.add_topic(entry));
     }
 
-    fn enter(&self, id: &str, mut client: Client, change: impl FnOnce(&mut Client)) {
+    fn upsert(&self, id: &str, mut client: Client, update: impl FnOnce(&mut Client)) {
         let mut known = self.known.lock();
-        if let Some(before) = known.get_mut(id) {
-            if client.node.is_some() && before.node.is_none() && before.connection.is_open() {
-                // Connected to several nodes: what it says here is worth more than what another one tells.
-                before.seen = client.seen;
-                before.announced |= client.announced;
+        if let Some(existing) = known.get_mut(id) {
+            if client.node.is_some() && existing.node.is_none() && existing.connection.is_open() {
+                // The client is connected to several nodes. Prefer its direct requests to forwarded ones.
+                existing.seen = client.seen;
+                existing.announced |= client.announced;
                 return;
             }
-            if before.group == client.group {
-                if !client.announced && before.announced {
-                    client.client_type = before.client_type;
+            if existing.group == client.group {
+                if !client.announced && existing.announced {
+                    client.client_type = existing.client_type;
                 }
-                (client.uses, client.left_out) = (std::mem::take(&mut before.uses), before.left_out);
+                (client.topics, client.omitted_topics) =
+                    (std::mem::take(&mut existing.topics), existing.omitted_topics);
             }
-            client.announced |= before.announced;
-            change(&mut client);
-            *before = client;
+            client.announced |= existing.announced;
+            update(&mut client);
+            *existing = client;
             return;
         }
         if known.len() >= self.limit {
@@ -218,28 +220,28 @@ impl Clients {
                 return;
             }
         }
-        change(&mut client);
+        update(&mut client);
         known.insert(id.to_owned(), client);
     }
 
-    /// Notes that a known client called.
+    /// Records activity of a known client.
     pub fn touch(&self, id: &str) {
         if let Some(client) = self.known.lock().get_mut(id) {
             client.seen = Instant::now();
         }
     }
 
-    /// Whether a client that announced itself gave a sign of life lately.
+    /// Returns whether the client has announced itself and was active in the last `within`.
     pub fn seen_within(&self, id: &str, within: Duration) -> bool {
         self.known.lock().get(id).is_some_and(|client| client.announced && client.seen.elapsed() < within)
     }
 
-    /// Forgets a client that said goodbye.
+    /// Removes a client that has terminated.
     pub fn remove(&self, id: &str) -> Option<Client> {
         self.known.lock().remove(id)
     }
 
-    /// Drops what has expired and calls `each` for the rest.
+    /// Drops expired clients and calls `each` for the rest.
     pub fn visit(&self, mut each: impl FnMut(&str, &Client)) {
         let now = Instant::now();
         let mut known = self.known.lock();
@@ -249,15 +251,21 @@ impl Clients {
         }
     }
 
-    /// Clients whose connections stand, in the order of their ids behind `after`; and whether there are more than `limit`.
-    pub fn connected(&self, wanted: Wanted<'_>, after: &str, limit: usize) -> (Vec<(String, Client)>, bool) {
+    /// Returns up to `limit` connected clients with ids above `after`, ordered by id, and whether there are
+    /// more.
+    pub fn connected(
+        &self,
+        selector: ClientSelector<'_>,
+        after: &str,
+        limit: usize,
+    ) -> (Vec<(String, Client)>, bool) {
         let mut found = Vec::new();
         self.visit(|id, client| {
-            if id > after && client.connected() && wanted.covers(client) {
+            if id > after && client.connected() && selector.matches(client) {
                 found.push((id.to_owned(), client.clone()));
             }
         });
-        found.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let more = found.len() > limit;
         found.truncate(limit);
         (found, more)
@@ -271,7 +279,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::model::{ClientInfo, resource};
 
-    /// A call over a connection that lasts as long as `connected`.
+    /// Returns a request context whose connection is open until `connected` is dropped.
     pub(crate) fn context(connected: &Arc<tokio::sync::Notify>) -> RequestContext {
         RequestContext::new(
             ClientInfo { connection: Connection::new(connected), ..ClientInfo::default() },
@@ -279,58 +287,63 @@ pub(crate) mod tests {
         )
     }
 
-    fn one(topic: &str, expression: &str) -> TopicUse {
+    fn topic_use(topic: &str, expression: &str) -> TopicUse {
         TopicUse { topic: topic.into(), expression: expression.into(), sql: false }
     }
 
-    /// RB-52
     #[test]
-    fn the_table_is_bounded_and_a_returning_client_counts_once() {
+    fn table_is_bounded_and_counts_a_returning_client_once() {
         let clients = Clients::new(2);
         let connected = Arc::default();
         for id in ["a", "b", "a", "c"] {
             let producer =
                 Client::new(&context(&connected), ClientType::Producer as i32, &Resource::default());
-            clients.announced(id, producer, [one("t", "")]);
+            clients.announced(id, producer, [topic_use("t", "")]);
         }
         let mut ids = Vec::new();
         clients.visit(|id, _| ids.push(id.to_owned()));
         ids.sort();
         assert_eq!(ids, ["a", "b"]);
-        let (shown, more) = clients.connected(Wanted::Topic("t"), "", 1);
-        assert_eq!((shown.len(), shown[0].0.as_str(), more), (1, "a", true));
-        let (shown, more) = clients.connected(Wanted::Topic("t"), "a", 1);
-        assert_eq!((shown.len(), shown[0].0.as_str(), more), (1, "b", false));
-        assert!(clients.connected(Wanted::Topic("u"), "", 9).0.is_empty());
+        let (listed, more) = clients.connected(ClientSelector::Topic("t"), "", 1);
+        assert_eq!((listed.len(), listed[0].0.as_str(), more), (1, "a", true));
+        let (listed, more) = clients.connected(ClientSelector::Topic("t"), "a", 1);
+        assert_eq!((listed.len(), listed[0].0.as_str(), more), (1, "b", false));
+        assert!(clients.connected(ClientSelector::Topic("u"), "", 9).0.is_empty());
         assert!(clients.remove("a").is_some() && clients.remove("a").is_none());
         drop(connected);
-        assert!(clients.connected(Wanted::Topic("t"), "", 9).0.is_empty(), "its connection is closed");
+        assert!(
+            clients.connected(ClientSelector::Topic("t"), "", 9).0.is_empty(),
+            "its connection is closed"
+        );
     }
 
     #[test]
-    fn what_a_client_announced_stays_when_it_receives() {
+    fn receive_preserves_announced_settings() {
         let (clients, connected) = (Clients::new(9), Arc::default());
-        let of = |client_type: ClientType| {
+        let consumer = |client_type: ClientType| {
             Client::new(&context(&connected), client_type as i32, &resource("", "g"))
         };
-        let shown = || clients.connected(Wanted::Group("g"), "", 9).0.remove(0).1;
-        clients.received("c", of(ClientType::SimpleConsumer), one("t", "a"));
+        let listed = || clients.connected(ClientSelector::Group("g"), "", 9).0.remove(0).1;
+        clients.received("c", consumer(ClientType::SimpleConsumer), topic_use("t", "a"));
         assert!(
             !clients.seen_within("c", EXPIRY),
-            "nothing is renewed for one that never said that it is there"
+            "deliveries are not renewed for a client that never announced itself"
         );
-        clients.received("c", of(ClientType::SimpleConsumer), one("t", "b"));
-        clients.received("c", of(ClientType::SimpleConsumer), one("u", "*"));
-        assert_eq!(shown().uses, [one("t", "b"), one("u", "*")]);
-        clients.announced("c", of(ClientType::PushConsumer), [one("v", "c")]);
-        clients.received("c", of(ClientType::SimpleConsumer), one("v", "c"));
-        clients.seen("c", of(ClientType::PushConsumer));
-        let client = shown();
-        assert_eq!((client.client_type, client.uses), (ClientType::PushConsumer as i32, vec![one("v", "c")]));
+        clients.received("c", consumer(ClientType::SimpleConsumer), topic_use("t", "b"));
+        clients.received("c", consumer(ClientType::SimpleConsumer), topic_use("u", "*"));
+        assert_eq!(listed().topics, [topic_use("t", "b"), topic_use("u", "*")]);
+        clients.announced("c", consumer(ClientType::PushConsumer), [topic_use("v", "c")]);
+        clients.received("c", consumer(ClientType::SimpleConsumer), topic_use("v", "c"));
+        clients.seen("c", consumer(ClientType::PushConsumer));
+        let client = listed();
+        assert_eq!(
+            (client.client_type, client.topics),
+            (ClientType::PushConsumer as i32, vec![topic_use("v", "c")])
+        );
         assert!(clients.seen_within("c", EXPIRY));
-        let many = (0..100).map(|number| one(&format!("topic-{number:02}"), &"x".repeat(92)));
-        clients.announced("c", of(ClientType::PushConsumer), many);
-        let client = shown();
-        assert_eq!((client.uses.len(), client.left_out), (20, 80), "2,048 bytes at 100 each");
+        let many = (0..100).map(|number| topic_use(&format!("topic-{number:02}"), &"x".repeat(92)));
+        clients.announced("c", consumer(ClientType::PushConsumer), many);
+        let client = listed();
+        assert_eq!((client.topics.len(), client.omitted_topics), (20, 80), "2,048 bytes at 100 each");
     }
 }
