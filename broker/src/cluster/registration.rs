@@ -1,6 +1,7 @@
-//! The leader of a broker group reports itself and its topics to the name servers (D14): everything after an
-//! election and when asked to, else what changed, else a sign of life each second. A report that a newer one
-//! overtook changes nothing there; reporting goes on when this node leads again.
+//! Registers a broker group and its topics with the name servers.
+//!
+//! The leader sends a full report after an election or on request, an incremental report when topics change,
+//! and otherwise a heartbeat every second. The name servers ignore a report that a newer one has superseded.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,35 +20,32 @@ use crate::cluster::routes::NameServers;
 use crate::group::BrokerGroup;
 use crate::state::{ChangedTopics, StateView, Topic};
 
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
-/// After a failed report.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// All name servers together have this long for one report.
-const REPORT_MAX: Duration = Duration::from_secs(3);
-/// Topics in one part of a full report.
-const PART: usize = 1_000;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// The timeout for one report, across all name servers.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const TOPICS_PER_PART: usize = 1_000;
 
-/// What the name servers were told, in this term.
+/// The state that the name servers have received in this term.
 #[derive(Debug, Default)]
-struct Told {
+struct Reported {
     term: Term,
-    /// Log index of the view they have; `None` = nothing of this term yet.
+    /// The log index of their view; `None` before the first report of the term.
     index: Option<u64>,
     /// The index of a view that was ahead of this log. That view stays wrong when the log grows past it.
     foreign_index: Option<u64>,
 }
 
-/// Outcome of one round.
+/// The outcome of one reporting round.
 #[derive(Debug, PartialEq, Eq)]
 enum Round {
     Done,
-    /// Nobody answered, or with an error: again soon.
+    /// No name server responded, or the failure is transient. Retried after a backoff.
     Failed,
-    /// The name servers did not accept the report, for this reason.
     Rejected(String),
 }
 
-/// Reports until stopped.
+/// Reports whenever this node is the leader, until `stop` is cancelled.
 pub async fn run(
     cluster: String,
     group: Arc<BrokerGroup>,
@@ -73,7 +71,7 @@ struct Reporter {
 impl Reporter {
     async fn run(&self) {
         let mut leadership = self.group.leadership();
-        let mut told = Told::default();
+        let mut reported = Reported::default();
         loop {
             if !self.group.leads() {
                 self.group.registration.clear();
@@ -82,51 +80,51 @@ impl Reporter {
                 return;
             };
             let Ok(open) = self.group.open() else {
-                tokio::time::sleep(RETRY_AFTER).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
                 continue;
             };
-            if told.term != now.term {
-                told = Told { term: now.term, ..Told::default() };
+            if reported.term != now.term {
+                reported = Reported { term: now.term, ..Reported::default() };
             }
             let view = open.view.clone();
             let mut changed = view.topics_changed();
             changed.borrow_and_update();
-            let pause = match self.round(&mut told, &view).await {
+            let delay = match self.round(&mut reported, &view).await {
                 Round::Done => {
                     if self.group.registration.clear() {
                         tracing::info!(group = self.group.name, "registration accepted again");
                     }
-                    KEEP_ALIVE_EVERY
+                    HEARTBEAT_INTERVAL
                 }
-                Round::Failed => RETRY_AFTER,
+                Round::Failed => RETRY_BACKOFF,
                 Round::Rejected(reason) => {
-                    // A deposed leader is rightly rejected.
-                    let leads = self.group.barrier(Instant::now() + KEEP_ALIVE_EVERY).await.is_ok()
+                    // Rejection is expected for a deposed leader, so confirm leadership first.
+                    let leads = self.group.barrier(Instant::now() + HEARTBEAT_INTERVAL).await.is_ok()
                         && self.group.leads();
                     if leads && self.group.registration.fail(&reason) {
                         tracing::warn!(group = self.group.name, reason, "registration rejected");
                     }
-                    KEEP_ALIVE_EVERY
+                    HEARTBEAT_INTERVAL
                 }
             };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 _ = leadership.changed() => {}
-                _ = changed.changed(), if pause == KEEP_ALIVE_EVERY => {}
+                _ = changed.changed(), if delay == HEARTBEAT_INTERVAL => {}
             }
         }
     }
 
-    /// Tells the name servers what they do not have yet.
-    async fn round(&self, told: &mut Told, view: &StateView) -> Round {
+    /// Sends a heartbeat, an incremental report or a full report, whichever the name servers need.
+    async fn round(&self, reported: &mut Reported, view: &StateView) -> Round {
         let status = self.group.raft.status();
-        let present = view.topics_index();
-        let base = |index: u64| self.base(&status, told.term, view.applied().index.0.max(index));
-        let changed = told
+        let current_index = view.topics_index();
+        let base = |index: u64| self.base(&status, reported.term, view.applied().index.0.max(index));
+        let changed = reported
             .index
-            .filter(|told| *told != present)
-            .map(|told| (told, view.topics_changed_since(told).filter(fits)));
-        let (index, outcome) = match (told.index, changed) {
+            .filter(|reported| *reported != current_index)
+            .map(|reported| (reported, view.topics_changed_since(reported).filter(fits_one_part)));
+        let (index, outcome) = match (reported.index, changed) {
             (Some(index), None) => (index, self.report(base(index)).await),
             (_, Some((from, Some(changed)))) => {
                 let index = changed.index;
@@ -138,22 +136,22 @@ impl Reporter {
                 (index, self.full(&|| base(index), index, &topics).await)
             }
         };
-        let Some(answer) = outcome else { return Round::Failed };
-        if let Some(result) = answer.result.filter(|result| result.code != v2::Code::Ok as i32) {
+        let Some(response) = outcome else { return Round::Failed };
+        if let Some(result) = response.result.filter(|result| result.code != v2::Code::Ok as i32) {
             let transient = result.code == v2::Code::ProxyTimeout as i32;
             return if transient { Round::Failed } else { Round::Rejected(result.message) };
         }
-        if answer.resync {
-            (told.index, told.foreign_index) = (None, None);
+        if response.resync {
+            (reported.index, reported.foreign_index) = (None, None);
             return Round::Failed;
         }
-        if !answer.stale {
-            told.index = Some(index);
+        if !response.stale {
+            reported.index = Some(index);
         }
-        if answer.stored_index > view.applied().index.0.max(index) {
-            told.foreign_index = Some(answer.stored_index);
+        if response.stored_index > view.applied().index.0.max(index) {
+            reported.foreign_index = Some(response.stored_index);
         }
-        if answer.stale || told.foreign_index == Some(answer.stored_index) {
+        if response.stale || reported.foreign_index == Some(response.stored_index) {
             return Round::Rejected(format!(
                 "the name servers hold a newer state of this group; if its brokers were restored from a backup, \
                  run `mqadmin forgetBrokerGroup -b {}`",
@@ -184,21 +182,21 @@ impl Reporter {
         topics: &[Arc<Topic>],
     ) -> Option<ReportResponse> {
         let infos: Vec<_> = topics.iter().map(|topic| topic_info(topic)).collect();
-        let of = u32::try_from(infos.len().div_ceil(PART).max(1)).unwrap_or(u32::MAX);
-        let mut answer = None;
-        for part in 0..of {
-            let from = part as usize * PART;
-            let topics = infos[from..infos.len().min(from + PART)].to_vec();
-            let full = FullReport { to, part, of, topics };
-            let part_answer = self.report(ReportRequest { full: Some(full), ..base() }).await?;
-            let go_on = !part_answer.stale
-                && part_answer.result.as_ref().is_none_or(|result| result.code == v2::Code::Ok as i32);
-            answer = Some(part_answer);
-            if !go_on {
+        let parts = u32::try_from(infos.len().div_ceil(TOPICS_PER_PART).max(1)).unwrap_or(u32::MAX);
+        let mut response = None;
+        for part in 0..parts {
+            let from = part as usize * TOPICS_PER_PART;
+            let topics = infos[from..infos.len().min(from + TOPICS_PER_PART)].to_vec();
+            let full = FullReport { to, part, of: parts, topics };
+            let part_response = self.report(ReportRequest { full: Some(full), ..base() }).await?;
+            let accepted = !part_response.stale
+                && part_response.result.as_ref().is_none_or(|result| result.code == v2::Code::Ok as i32);
+            response = Some(part_response);
+            if !accepted {
                 break;
             }
         }
-        answer
+        response
     }
 
     async fn report(&self, request: ReportRequest) -> Option<ReportResponse> {
@@ -206,22 +204,22 @@ impl Reporter {
             let request = request.clone();
             async move { client.report(request).await }
         };
-        self.servers.ask(Instant::now() + REPORT_MAX, send).await
+        self.servers.request(Instant::now() + REPORT_TIMEOUT, send).await
     }
 }
 
-/// More than that goes in the parts of a full report.
-fn fits(changed: &ChangedTopics) -> bool {
-    changed.present.len() + changed.deleted.len() <= PART
+/// Returns whether the changes fit in an incremental report; larger ones need a full report.
+fn fits_one_part(changed: &ChangedTopics) -> bool {
+    changed.present.len() + changed.deleted.len() <= TOPICS_PER_PART
 }
 
 fn increment(from: u64, changed: ChangedTopics) -> IncrementReport {
-    let ChangedTopics { index: to, present, deleted: gone } = changed;
-    let removed = gone.into_iter().map(|(namespace, name)| TopicName { namespace, name }).collect();
+    let ChangedTopics { index: to, present, deleted } = changed;
+    let removed = deleted.into_iter().map(|(namespace, name)| TopicName { namespace, name }).collect();
     IncrementReport { from, to, changed: present.iter().map(|topic| topic_info(topic)).collect(), removed }
 }
 
-/// A topic as reports and listings show it, without its queues' ranges.
+/// Converts a topic for reports and listings, without the offset ranges of its queues.
 pub fn topic_info(topic: &Topic) -> TopicInfo {
     TopicInfo {
         namespace: topic.namespace.clone(),
@@ -240,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_increment_names_what_there_is_and_what_is_gone() {
+    fn increment_lists_changed_and_deleted_topics() {
         let topic = Arc::new(Topic {
             namespace: "ns".to_owned(),
             name: "wider".to_owned(),
@@ -250,13 +248,13 @@ mod tests {
             permission: 6,
             message_type: 1,
         });
-        let gone = vec![("ns".to_owned(), "gone".to_owned())];
-        let made = increment(5, ChangedTopics { index: 9, present: vec![topic], deleted: gone });
-        assert_eq!((made.from, made.to), (5, 9));
+        let deleted = vec![("ns".to_owned(), "gone".to_owned())];
+        let report = increment(5, ChangedTopics { index: 9, present: vec![topic], deleted });
+        assert_eq!((report.from, report.to), (5, 9));
         assert_eq!(
-            made.changed.iter().map(|topic| (topic.name.as_str(), topic.queues)).collect::<Vec<_>>(),
+            report.changed.iter().map(|topic| (topic.name.as_str(), topic.queues)).collect::<Vec<_>>(),
             [("wider", 16)]
         );
-        assert_eq!(made.removed.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["gone"]);
+        assert_eq!(report.removed.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["gone"]);
     }
 }

@@ -1,6 +1,8 @@
-//! Routes of other broker groups, as the name servers tell them. Refreshed in the background and kept while no name
-//! server answers: running clients do not notice their absence. Routes of this process's own groups come from here only
-//! while their members here are behind or stopped.
+//! Caches the routes of other broker groups, fetched from the name servers.
+//!
+//! The cache is refreshed in the background and kept during a name server outage, so running clients are
+//! unaffected. It serves routes of this process's own groups only while the local member is lagging or
+//! stopped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,38 +26,38 @@ use crate::cluster::forward::Forwarder;
 use crate::group::outage::Outage;
 use crate::model::{ErrorCode, Resource};
 
-const REFRESH_EVERY: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The refresh interval while no name server responds.
-const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// After a call that failed at a remote leader the refresh comes at once, but not more often than this.
-const REFRESH_PAUSE: Duration = Duration::from_millis(200);
-/// One name server has this long to answer before the next one is asked.
-const ASK_MAX: Duration = Duration::from_millis(700);
-const PAGE: u32 = 1_000;
-/// One page of routes has this long.
-const LIST_MAX: Duration = Duration::from_secs(2);
-/// Topics that are remembered; a cluster with more is answered by its name servers.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before a refresh triggered by a failed request to a remote leader; it limits their rate.
+const MIN_REFRESH_DELAY: Duration = Duration::from_millis(200);
+/// The time that one name server has to respond before the next is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
+const PAGE_SIZE: u32 = 1_000;
+/// The timeout for one page of routes.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum cached topics; the rest are looked up on the name servers.
 const TOPICS_MAX: usize = 200_000;
 
-/// What a name server says, with its verdict.
-pub trait Answer {
-    /// The verdict in the answer.
+/// A response from a name server.
+pub trait RegistryResponse {
+    /// Returns the response status.
     fn result(&self) -> Option<&AdminResult>;
 
-    /// The name servers that there are, where the answer tells.
+    /// Returns the addresses of all name servers, if the response lists them.
     fn name_servers(&self) -> &[String] {
         &[]
     }
 
-    /// The one asked has no contact to a majority: another one may have.
-    fn is_cut_off(&self) -> bool {
+    /// Returns whether the name server has lost contact with its quorum; another one may not have.
+    fn has_no_quorum(&self) -> bool {
         self.result().is_some_and(|result| result.code == ErrorCode::HaNotAvailable as i32)
     }
 }
 
-macro_rules! answers {
-    ($($answer:ty $(, $name_servers:ident)?;)*) => {$(
-        impl Answer for $answer {
+macro_rules! impl_registry_response {
+    ($($response:ty $(, $name_servers:ident)?;)*) => {$(
+        impl RegistryResponse for $response {
             fn result(&self) -> Option<&AdminResult> {
                 self.result.as_ref()
             }
@@ -67,72 +69,84 @@ macro_rules! answers {
     )*};
 }
 
-answers! {
+impl_registry_response! {
     ReportResponse, name_servers;
     GetClusterResponse, name_servers;
     GetTopicRouteResponse;
     ListTopicRoutesResponse;
 }
 
-/// The name servers, asked one after the other from the one that answered last. Those of the settings are how the others
-/// are found: each answer names them all, so that they may be added and replaced while this process runs.
+/// A name server client that fails over in order, starting with the server that responded last. The
+/// configured addresses are seeds: responses list all name servers, so they can be added and replaced at
+/// runtime.
 #[derive(Debug)]
 pub struct NameServers {
     addresses: Addresses,
-    good: Mutex<usize>,
+    preferred: Mutex<usize>,
     forward: Arc<Forwarder>,
 }
 
 impl NameServers {
-    /// `addresses` may be empty: then nobody is asked.
+    /// Creates a client. With no `addresses`, it sends no requests.
     pub fn new(addresses: Vec<String>, forward: Arc<Forwarder>) -> Self {
-        Self { addresses: Addresses::new(addresses), good: Mutex::new(0), forward }
+        Self { addresses: Addresses::new(addresses), preferred: Mutex::new(0), forward }
     }
 
-    /// True when there are none.
+    /// Returns whether no name server is configured.
     pub fn is_empty(&self) -> bool {
         self.addresses.is_empty()
     }
 
-    /// Asks until one answers or `deadline` passes; `None` when none did. One that is cut off from the others has no
-    /// answer: its empty one must not replace what is known here.
-    pub async fn ask<T, F>(&self, deadline: Instant, call: impl Fn(RegistryClient<Channel>) -> F) -> Option<T>
-    where
-        T: Answer,
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        self.try_ask(deadline, call).await.ok()
-    }
-
-    /// As [`Self::ask`]; the error says what went wrong at each address.
-    async fn try_ask<T, F>(
+    /// Tries each name server until one responds or `deadline` passes. A server without a quorum counts as
+    /// failed, because its empty response must not replace cached data.
+    pub async fn request<T, F>(
         &self,
         deadline: Instant,
-        call: impl Fn(RegistryClient<Channel>) -> F,
-    ) -> Result<T, String>
+        send: impl Fn(RegistryClient<Channel>) -> F,
+    ) -> Option<T>
     where
-        T: Answer,
+        T: RegistryResponse,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let first = *self.good.lock();
+        self.try_request(deadline, send).await.ok()
+    }
+
+    /// Fetches the cluster's broker groups. The error lists the failure at each address.
+    pub(super) async fn get_cluster(&self, timeout: Duration) -> Result<GetClusterResponse, String> {
+        let send = |mut client: RegistryClient<Channel>| async move {
+            client.get_cluster(GetClusterRequest {}).await
+        };
+        self.try_request(Instant::now() + timeout, send).await
+    }
+
+    async fn try_request<T, F>(
+        &self,
+        deadline: Instant,
+        send: impl Fn(RegistryClient<Channel>) -> F,
+    ) -> Result<T, String>
+    where
+        T: RegistryResponse,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let first = *self.preferred.lock();
         let addresses = self.addresses.all();
         let mut errors = Vec::new();
         for step in 0..addresses.len() {
-            let at = (first + step) % addresses.len();
-            let address = &addresses[at];
+            let index = (first + step) % addresses.len();
+            let address = &addresses[index];
             let Ok(channel) = self.forward.channel(address) else {
                 errors.push(format!("{address} (invalid address)"));
                 continue;
             };
             let client = RegistryClient::new(channel)
                 .max_decoding_message_size(crate::cluster::forward::MESSAGE_BYTES_MAX);
-            let until = deadline.min(Instant::now() + ASK_MAX);
-            let error = match tokio::time::timeout_at(until.into(), call(client)).await {
-                Ok(Ok(answer)) if answer.get_ref().is_cut_off() => "no quorum".to_owned(),
-                Ok(Ok(answer)) => {
-                    *self.good.lock() = at;
-                    self.addresses.learn(answer.get_ref().name_servers());
-                    return Ok(answer.into_inner());
+            let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+            let error = match tokio::time::timeout_at(attempt_deadline.into(), send(client)).await {
+                Ok(Ok(response)) if response.get_ref().has_no_quorum() => "no quorum".to_owned(),
+                Ok(Ok(response)) => {
+                    *self.preferred.lock() = index;
+                    self.addresses.learn(response.get_ref().name_servers());
+                    return Ok(response.into_inner());
                 }
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
                     "not a name server's API port".to_owned()
@@ -149,21 +163,21 @@ impl NameServers {
     }
 }
 
-/// Whether a broker group takes part in this process and is current there.
-pub type Own = Box<dyn Fn(&str) -> bool + Send + Sync>;
+/// Returns whether a broker group has a running, caught-up member in this process.
+pub type IsLocal = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// What is known of other broker groups.
+/// The cached routes and leaders of other broker groups.
 pub struct Routes {
     servers: Arc<NameServers>,
-    own: Own,
-    /// With the groups of this process: which of them take part here changes without a change of the routes.
+    is_local: IsLocal,
+    /// Includes local groups, because `is_local` can change without a route change.
     topics: Mutex<FxHashMap<(String, String), Vec<TopicRouteGroup>>>,
-    /// Up to which change of the name servers `topics` shows all routes; 0 = not at all.
-    shown: Mutex<u64>,
+    /// The name servers' routes index up to which `topics` is complete; 0 if it is not.
+    synced_index: Mutex<u64>,
     leaders: Mutex<FxHashMap<String, watch::Sender<Leadership>>>,
-    wanted: Notify,
+    refresh_requested: Notify,
     outage: Outage,
-    /// Cancelled when the first refresh has ended, with or without an answer.
+    /// Cancelled when the first refresh has ended, successfully or not.
     first_refresh: CancellationToken,
 }
 
@@ -174,67 +188,68 @@ impl std::fmt::Debug for Routes {
 }
 
 impl Routes {
-    /// `own` are the broker groups of this process; those that take part here are not asked for elsewhere.
-    pub fn new(servers: Arc<NameServers>, own: Own) -> Self {
+    /// Creates an empty cache. Groups for which `is_local` holds are excluded from lookups.
+    pub fn new(servers: Arc<NameServers>, is_local: IsLocal) -> Self {
         Self {
             servers,
-            own,
+            is_local,
             topics: Mutex::new(FxHashMap::default()),
-            shown: Mutex::new(0),
+            synced_index: Mutex::new(0),
             leaders: Mutex::new(FxHashMap::default()),
-            wanted: Notify::new(),
+            refresh_requested: Notify::new(),
             outage: Outage::default(),
             first_refresh: CancellationToken::new(),
         }
     }
 
-    /// Where other groups serve a topic, as far as known here.
+    /// Returns the cached routes of a topic on other groups.
     pub fn cached(&self, topic: &Resource) -> Vec<TopicRouteGroup> {
         let key = (topic.namespace.clone(), topic.name.clone());
         let groups = self.topics.lock().get(&key).cloned();
-        self.of_others(groups.unwrap_or_default())
+        self.remote_only(groups.unwrap_or_default())
     }
 
-    /// Whether the routes of a broker group that does not take part here are known.
+    /// Returns whether the cache holds the routes of a remote broker group.
     pub fn shows(&self, group: &str) -> bool {
-        let shown = *self.shown.lock();
-        shown > 0 && self.leaders.lock().contains_key(group)
+        let synced_index = *self.synced_index.lock();
+        synced_index > 0 && self.leaders.lock().contains_key(group)
     }
 
-    /// Whether there are name servers, which may know more than is known here.
+    /// Returns whether name servers are configured, in which case a cache miss is not conclusive.
     pub fn may_learn(&self) -> bool {
         !self.servers.is_empty()
     }
 
-    /// Why no name server can be reached; `None` if one can, or none is configured.
+    /// Returns the reason why no name server is reachable; `None` if one is, or none is configured.
     pub fn name_server_error(&self) -> Option<String> {
         self.outage.reason()
     }
 
-    /// Waits until the name servers were asked once, which has a deadline: before that every topic seems to be here only.
+    /// Waits for the first refresh, which has a timeout. Until then every topic appears to be local only.
     pub async fn asked_once(&self) {
         if self.may_learn() {
             self.first_refresh.cancelled().await;
         }
     }
 
-    /// The same, asked of the name servers.
+    /// Fetches and caches the routes of a topic on other groups.
     pub async fn look_up(&self, topic: &Resource, deadline: Instant) -> Vec<TopicRouteGroup> {
         let request = GetTopicRouteRequest {
             namespace: topic.namespace.clone(),
             name: topic.name.clone(),
             linearizable: false,
         };
-        let ask = |mut client: RegistryClient<Channel>| {
+        let send = |mut client: RegistryClient<Channel>| {
             let request = request.clone();
             async move { client.get_topic_route(request).await }
         };
-        let Some(route) = self.servers.ask(deadline, ask).await.and_then(|answer| answer.route) else {
+        let Some(route) = self.servers.request(deadline, send).await.and_then(|response| response.route)
+        else {
             return Vec::new();
         };
-        let groups = self.of_others(route.groups.clone());
+        let groups = self.remote_only(route.groups.clone());
         if !groups.is_empty() {
-            self.wanted.notify_one();
+            self.refresh_requested.notify_one();
             let key = (topic.namespace.clone(), topic.name.clone());
             let mut topics = self.topics.lock();
             if topics.len() < TOPICS_MAX {
@@ -244,95 +259,93 @@ impl Routes {
         groups
     }
 
-    /// Who leads another broker group; `None` when no such group is known.
+    /// Subscribes to the leadership of another broker group. Returns `None` if the group is unknown.
     pub fn leadership(&self, group: &str) -> Option<watch::Receiver<Leadership>> {
         self.leaders.lock().get(group).map(watch::Sender::subscribe)
     }
 
-    /// The other broker groups that have a leader, each with its API address.
+    /// Returns the name and the leader's API address of each other broker group that has a leader.
     pub fn leaders(&self) -> Vec<(String, String)> {
         let address =
             |leadership: &watch::Sender<Leadership>| Some(leadership.borrow().leader.clone()?.api_address);
         self.leaders
             .lock()
             .iter()
-            .filter(|(name, _)| !(self.own)(name))
+            .filter(|(name, _)| !(self.is_local)(name))
             .filter_map(|(name, leadership)| Some((name.clone(), address(leadership)?)))
             .collect()
     }
 
-    /// Asks for a refresh soon: a call to another group failed.
+    /// Requests an early refresh, after a request to another group has failed.
     pub fn refresh_soon(&self) {
-        self.wanted.notify_one();
+        self.refresh_requested.notify_one();
     }
 
-    /// Refreshes until stopped.
+    /// Refreshes the cache until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         if self.servers.is_empty() {
             return;
         }
         loop {
-            let pause = match self.refresh().await {
+            let delay = match self.refresh().await {
                 Ok(()) => {
                     if self.outage.clear() {
                         tracing::info!("name servers are reachable again");
                     }
-                    REFRESH_EVERY
+                    REFRESH_INTERVAL
                 }
                 Err(reason) => {
                     if self.outage.fail(&reason) {
                         tracing::warn!(reason, "name servers are unreachable");
                     }
-                    RETRY_EVERY
+                    RETRY_INTERVAL
                 }
             };
             self.first_refresh.cancel();
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(pause) => {}
-                () = self.wanted.notified() => tokio::time::sleep(REFRESH_PAUSE).await,
+                () = tokio::time::sleep(delay) => {}
+                () = self.refresh_requested.notified() => tokio::time::sleep(MIN_REFRESH_DELAY).await,
             }
         }
     }
 
     async fn refresh(&self) -> Result<(), String> {
-        let ask = |mut client: RegistryClient<Channel>| async move {
-            client.get_cluster(GetClusterRequest {}).await
-        };
-        let cluster = self.servers.try_ask(Instant::now() + LIST_MAX, ask).await?;
+        let cluster = self.servers.get_cluster(LIST_TIMEOUT).await?;
         let several = cluster.groups.len() > 1;
-        let others: Vec<_> =
-            cluster.groups.into_iter().filter(|group| !(self.own)(&group.broker_group)).collect();
-        self.note_leaders(&others);
-        if others.is_empty() || !several {
-            // No group but ours, or no choice between groups: nothing to remember, and no topics to fetch.
+        let remote: Vec<_> =
+            cluster.groups.into_iter().filter(|group| !(self.is_local)(&group.broker_group)).collect();
+        self.update_leaders(&remote);
+        if remote.is_empty() || !several {
+            // With only local groups, or a single group, there is no routing choice and nothing to cache.
             self.topics.lock().clear();
-            *self.shown.lock() = 0;
+            *self.synced_index.lock() = 0;
             return Ok(());
         }
         self.refresh_topics().await;
         Ok(())
     }
 
-    /// Asks for the routes that changed since the last time, page by page. What changes between two pages is behind the
-    /// first page's index, and so in the next round.
+    /// Fetches the routes that changed since the last refresh, page by page. A change between two pages has a
+    /// higher index than the first page, so the next refresh picks it up.
     async fn refresh_topics(&self) {
-        let before = *self.shown.lock();
+        let changed_after = *self.synced_index.lock();
         let mut start_after = String::new();
         let mut routes = Vec::new();
         let mut first: Option<(u64, bool)> = None;
         loop {
-            let ask = |mut client: RegistryClient<Channel>| {
+            let send = |mut client: RegistryClient<Channel>| {
                 let start_after = start_after.clone();
-                let request = ListTopicRoutesRequest { start_after, limit: PAGE, changed_after: before };
+                let request = ListTopicRoutesRequest { start_after, limit: PAGE_SIZE, changed_after };
                 async move { client.list_topic_routes(request).await }
             };
-            let deadline = Instant::now() + LIST_MAX;
-            let Some(page) = self.servers.ask(deadline, ask).await else { return };
+            let deadline = Instant::now() + LIST_TIMEOUT;
+            let Some(page) = self.servers.request(deadline, send).await else { return };
             let (_, partial) = *first.get_or_insert((page.routes_index, page.partial));
             if partial != page.partial {
-                // Another one answered, or everything changed meanwhile: from the beginning, next time.
-                *self.shown.lock() = 0;
+                // Another name server responded, or all routes changed meanwhile. Do a full refresh next
+                // time.
+                *self.synced_index.lock() = 0;
                 return;
             }
             let last = page.routes.last().and_then(|route| route.topic.as_ref());
@@ -343,12 +356,12 @@ impl Routes {
             }
         }
         let Some((index, partial)) = first else { return };
-        self.take_over(routes, partial);
-        let mut shown = self.shown.lock();
-        *shown = if partial { before.max(index) } else { index };
+        self.apply_routes(routes, partial);
+        let mut synced_index = self.synced_index.lock();
+        *synced_index = if partial { changed_after.max(index) } else { index };
     }
 
-    fn take_over(&self, routes: Vec<TopicRoute>, partial: bool) {
+    fn apply_routes(&self, routes: Vec<TopicRoute>, partial: bool) {
         let mut topics = self.topics.lock();
         if !partial {
             topics.clear();
@@ -364,11 +377,11 @@ impl Routes {
         }
     }
 
-    fn of_others(&self, groups: Vec<TopicRouteGroup>) -> Vec<TopicRouteGroup> {
-        groups.into_iter().filter(|group| !(self.own)(&group.broker_group)).collect()
+    fn remote_only(&self, groups: Vec<TopicRouteGroup>) -> Vec<TopicRouteGroup> {
+        groups.into_iter().filter(|group| !(self.is_local)(&group.broker_group)).collect()
     }
 
-    fn note_leaders(&self, groups: &[BrokerGroupInfo]) {
+    fn update_leaders(&self, groups: &[BrokerGroupInfo]) {
         let mut leaders = self.leaders.lock();
         leaders.retain(|name, _| groups.iter().any(|group| group.broker_group == *name));
         for group in groups {
@@ -382,9 +395,9 @@ impl Routes {
             let now = Leadership { term: Term(group.term), leader, me: false, ready: false };
             let known =
                 leaders.entry(group.broker_group.clone()).or_insert_with(|| watch::Sender::new(now.clone()));
-            known.send_if_modified(|before| {
-                let changed = *before != now;
-                *before = now;
+            known.send_if_modified(|previous| {
+                let changed = *previous != now;
+                *previous = now;
                 changed
             });
         }
@@ -397,54 +410,58 @@ mod tests {
 
     use super::*;
 
-    fn verdict(code: ErrorCode) -> GetClusterResponse {
+    fn response_with(code: ErrorCode) -> GetClusterResponse {
         let result = Some(AdminResult { code: code as i32, ..AdminResult::default() });
         GetClusterResponse { result, ..GetClusterResponse::default() }
     }
 
-    /// Asks two name servers, of which the first is cut off; the calls never leave this process.
-    async fn ask(second: ErrorCode) -> (Option<GetClusterResponse>, usize) {
+    /// Queries two name servers, the first without a quorum. No request leaves the process.
+    async fn request(second: ErrorCode) -> (Option<GetClusterResponse>, usize) {
         let addresses = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
         let servers = NameServers::new(addresses, Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
-        let asked = AtomicUsize::new(0);
-        let call = |_| {
-            let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
+        let attempts = AtomicUsize::new(0);
+        let send = |_| {
+            let first = attempts.fetch_add(1, Ordering::Relaxed) == 0;
             async move {
-                Ok(tonic::Response::new(verdict(if first { ErrorCode::HaNotAvailable } else { second })))
+                Ok(tonic::Response::new(response_with(if first {
+                    ErrorCode::HaNotAvailable
+                } else {
+                    second
+                })))
             }
         };
-        let answer = servers.ask(Instant::now() + Duration::from_secs(5), call).await;
-        (answer, asked.load(Ordering::Relaxed))
+        let response = servers.request(Instant::now() + Duration::from_secs(5), send).await;
+        (response, attempts.load(Ordering::Relaxed))
     }
 
     #[tokio::test]
-    async fn name_servers_that_answers_name_are_asked_when_the_configured_ones_are_gone() {
+    async fn fails_over_to_discovered_name_servers() {
         let addresses = vec!["127.0.0.1:1".to_owned()];
         let servers = NameServers::new(addresses, Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
         let named = |names: &[&str]| GetClusterResponse {
             name_servers: names.iter().map(|name| (*name).to_owned()).collect(),
-            ..verdict(ErrorCode::Ok)
+            ..response_with(ErrorCode::Ok)
         };
         let first = named(&["127.0.0.1:1", "127.0.0.1:2"]);
-        let answers = |answer: GetClusterResponse| {
-            move |_| std::future::ready(Ok(tonic::Response::new(answer.clone())))
+        let respond = |response: GetClusterResponse| {
+            move |_| std::future::ready(Ok(tonic::Response::new(response.clone())))
         };
         let deadline = Instant::now() + Duration::from_secs(5);
-        assert_eq!(servers.ask(deadline, answers(first.clone())).await, Some(first));
-        let asked = AtomicUsize::new(0);
-        let second_answers = |_| {
-            let gone = asked.fetch_add(1, Ordering::Relaxed) == 0;
-            let answer =
-                if gone { Err(tonic::Status::unavailable("gone")) } else { Ok(named(&["127.0.0.1:2"])) };
-            std::future::ready(answer.map(tonic::Response::new))
+        assert_eq!(servers.request(deadline, respond(first.clone())).await, Some(first));
+        let attempts = AtomicUsize::new(0);
+        let second_responds = |_| {
+            let down = attempts.fetch_add(1, Ordering::Relaxed) == 0;
+            let response =
+                if down { Err(tonic::Status::unavailable("gone")) } else { Ok(named(&["127.0.0.1:2"])) };
+            std::future::ready(response.map(tonic::Response::new))
         };
-        assert!(servers.ask(deadline, second_answers).await.is_some(), "the learned one");
+        assert!(servers.request(deadline, second_responds).await.is_some(), "the discovered server responds");
         let known = servers.addresses.all();
         assert_eq!(*known, ["127.0.0.1:1", "127.0.0.1:2"]);
     }
 
     #[test]
-    fn changes_of_routes_are_laid_over_what_is_known() {
+    fn partial_updates_merge_and_full_updates_replace() {
         let servers = NameServers::new(Vec::new(), Arc::new(Forwarder::new("n1".to_owned(), Duration::ZERO)));
         let routes = Routes::new(Arc::new(servers), Box::new(|name| name == "own"));
         let route = |name: &str, groups: &[&str]| TopicRoute {
@@ -458,18 +475,21 @@ mod tests {
             let topic = Resource { name: name.into(), ..Resource::default() };
             routes.cached(&topic).len()
         };
-        routes.take_over(vec![route("a", &["x", "own"]), route("b", &["x"]), route("mine", &["own"])], false);
+        routes.apply_routes(
+            vec![route("a", &["x", "own"]), route("b", &["x"]), route("mine", &["own"])],
+            false,
+        );
         assert_eq!([known("a"), known("b"), known("mine")], [1, 1, 0]);
-        routes.take_over(vec![route("b", &[]), route("c", &["x", "y"])], true);
+        routes.apply_routes(vec![route("b", &[]), route("c", &["x", "y"])], true);
         assert_eq!([known("a"), known("b"), known("c")], [1, 0, 2]);
-        routes.take_over(vec![route("c", &["x"])], false);
-        assert_eq!([known("a"), known("c")], [0, 1], "everything is everything");
+        routes.apply_routes(vec![route("c", &["x"])], false);
+        assert_eq!([known("a"), known("c")], [0, 1], "a full update replaces the cache");
     }
 
     #[tokio::test]
-    async fn a_name_server_that_is_cut_off_has_no_answer() {
-        let (answer, asked) = ask(ErrorCode::Ok).await;
-        assert_eq!((answer, asked), (Some(verdict(ErrorCode::Ok)), 2));
-        assert_eq!(ask(ErrorCode::HaNotAvailable).await, (None, 2));
+    async fn skips_name_servers_without_quorum() {
+        let (response, attempts) = request(ErrorCode::Ok).await;
+        assert_eq!((response, attempts), (Some(response_with(ErrorCode::Ok)), 2));
+        assert_eq!(request(ErrorCode::HaNotAvailable).await, (None, 2));
     }
 }

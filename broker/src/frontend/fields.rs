@@ -1,13 +1,13 @@
-//! Counts the fields of a request while it comes in. Decoded, an empty message of two bytes takes hundreds; a request of a few MiB
-//! made of them would take gigabytes before anybody could look at it.
+//! Limits the number of protobuf fields in a request while it streams in. An empty message takes two bytes on
+//! the wire but hundreds once decoded, so a few MiB of them would take gigabytes before validation.
 //!
 //! ```text
 //! gRPC    compressed 1 | length 4 big-endian | message          repeated
 //! message key varint (number << 3 | wire type), value           repeated
-//!         wire type 0 = varint, 1 = 8 bytes, 2 = length varint and bytes, 3 and 4 = ends of a group, 5 = 4 bytes
+//!         wire type 0 = varint, 1 = 8 bytes, 2 = length varint and bytes, 3 and 4 = group markers, 5 = 4 bytes
 //! ```
-//! What always holds: no field is passed on that was not counted, but for the first one beyond a limit. What is inside of a
-//! field is looked at when the protocol says that it is a message (`mq_protocol::shape`).
+//! Invariant: no field reaches the decoder uncounted, except the first one beyond a limit. A field's contents
+//! are scanned only if the schema (`mq_protocol::shape`) declares it a message.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,22 +17,21 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use mq_protocol::shape::{self, Shape};
 use tonic::Status;
 
-/// Fields of a request, not counting those of messages inside of it. Requests name at most 1,024 messages or deliveries.
+/// Maximum top-level fields. A request carries at most 1,024 messages or deliveries.
 const FIELDS_MAX: usize = 4_096;
-/// Fields of all the messages inside of it: 1,024 messages with 128 properties each (three fields: the entry, its key, its value)
-/// and 32 others. Decoded, each takes up to about 100 bytes more than on the wire.
-const INNER_FIELDS_MAX: usize = 1_024 * (3 * 128 + 32);
-/// Messages inside of messages; the protocol has fewer levels.
-const LEVELS_MAX: usize = 16;
+/// Maximum fields of all nested messages: 1,024 messages, each with 128 properties (entry, key and value) and
+/// 32 other fields. A decoded field takes up to about 100 bytes more than on the wire.
+const NESTED_FIELDS_MAX: usize = 1_024 * (3 * 128 + 32);
+/// Maximum nesting depth that is scanned; the protocol's messages are shallower.
+const DEPTH_MAX: usize = 16;
 
-/// A request's body, whose messages are counted.
+/// A request body that fails once a message exceeds the field limits.
 pub(super) struct Counted {
     body: Incoming,
     counter: Counter,
 }
 
 impl Counted {
-    /// The body of a call with this path.
     pub(super) fn new(path: &str, body: Incoming) -> Self {
         Self { body, counter: Counter::new(shape::of_request(path)) }
     }
@@ -51,15 +50,14 @@ impl Body for Counted {
             Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(Box::new(error))))),
             None => return Poll::Ready(None),
         };
-        let counted = frame.data_ref().is_none_or(|data| self.counter.take(data));
-        Poll::Ready(Some(match counted {
-            true => Ok(frame),
-            false => {
-                let text =
-                    format!("more than {FIELDS_MAX} fields, or {INNER_FIELDS_MAX} with those inside of them");
-                Err(Status::invalid_argument(text))
-            }
-        }))
+        let within_limits = frame.data_ref().is_none_or(|data| self.counter.feed(data));
+        if !within_limits {
+            let message = format!(
+                "request exceeds the limit of {FIELDS_MAX} fields or {NESTED_FIELDS_MAX} nested fields"
+            );
+            return Poll::Ready(Some(Err(Status::invalid_argument(message))));
+        }
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -71,40 +69,40 @@ impl Body for Counted {
     }
 }
 
-/// Where in the stream the next byte stands.
+/// The element that the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum At {
-    /// So many bytes of a gRPC prefix were seen.
+enum State {
+    /// The gRPC prefix, with the number of bytes consumed.
     Prefix(u32),
     Key,
     Varint,
     Length,
-    /// Bytes of a value that are still to come.
+    /// A value, with the number of bytes remaining.
     Value(u64),
-    /// What follows is no message: decoding it ends there.
-    Nonsense,
+    /// The rest of a malformed message; the decoder fails here.
+    Malformed,
 }
 
-/// A message that is being read.
+/// A message being scanned.
 #[derive(Clone, Copy, Debug)]
 struct Level {
-    /// Bytes that are still to come, not counting those of the message inside of it that is read now.
-    left: u64,
+    /// Bytes remaining, excluding those of the nested message being scanned.
+    remaining: u64,
     shape: Option<&'static Shape>,
 }
 
 #[derive(Debug)]
 struct Counter {
     request: Option<&'static Shape>,
-    at: At,
-    /// From the request to the innermost message; empty in a prefix.
+    state: State,
+    /// The stack of open messages, outermost first; empty within a prefix.
     levels: Vec<Level>,
-    /// The message that a field holds, between its key and its length.
-    inside: Option<&'static Shape>,
+    /// The schema of the current field if it is a message; valid between its key and its length.
+    nested: Option<&'static Shape>,
     length: u32,
     fields: usize,
-    inner_fields: usize,
-    /// The varint that is being read, and how far.
+    nested_fields: usize,
+    /// The partial varint; `shift` is the number of bits read.
     varint: u64,
     shift: u32,
 }
@@ -113,34 +111,34 @@ impl Counter {
     fn new(request: Option<&'static Shape>) -> Self {
         Self {
             request,
-            at: At::Prefix(0),
+            state: State::Prefix(0),
             levels: Vec::new(),
-            inside: None,
+            nested: None,
             length: 0,
             fields: 0,
-            inner_fields: 0,
+            nested_fields: 0,
             varint: 0,
             shift: 0,
         }
     }
 
-    /// False when a message has too many fields.
-    fn take(&mut self, mut bytes: &[u8]) -> bool {
+    /// Scans the next bytes. Returns false if a message has too many fields.
+    fn feed(&mut self, mut bytes: &[u8]) -> bool {
         while let Some((&byte, rest)) = bytes.split_first() {
-            let At::Prefix(seen) = self.at else {
+            let State::Prefix(seen) = self.state else {
                 let Some(level) = self.levels.last_mut() else { return true };
-                let step = match self.at {
-                    At::Value(value) => value.min(level.left),
-                    At::Nonsense => level.left,
+                let step = match self.state {
+                    State::Value(value) => value.min(level.remaining),
+                    State::Malformed => level.remaining,
                     _ => 1,
                 };
                 let step = step.min(bytes.len() as u64);
-                level.left -= step;
+                level.remaining -= step;
                 bytes = &bytes[step as usize..];
                 if !self.step(byte, step) {
                     return false;
                 }
-                self.leave();
+                self.pop_finished();
                 continue;
             };
             bytes = rest;
@@ -151,37 +149,39 @@ impl Counter {
 
     fn prefix(&mut self, seen: u32, byte: u8) {
         self.length = if seen == 0 { 0 } else { self.length << 8 | u32::from(byte) };
-        self.at = At::Prefix(seen + 1);
+        self.state = State::Prefix(seen + 1);
         if seen == 4 {
-            (self.fields, self.inner_fields, self.varint, self.shift) = (0, 0, 0, 0);
-            self.levels.push(Level { left: self.length.into(), shape: self.request });
-            self.at = At::Key;
-            self.leave();
+            (self.fields, self.nested_fields, self.varint, self.shift) = (0, 0, 0, 0);
+            self.levels.push(Level { remaining: self.length.into(), shape: self.request });
+            self.state = State::Key;
+            self.pop_finished();
         }
     }
 
-    /// Messages that are read to their ends.
-    fn leave(&mut self) {
-        while self.levels.last().is_some_and(|level| level.left == 0) {
+    /// Closes the messages that have been read completely.
+    fn pop_finished(&mut self) {
+        while self.levels.last().is_some_and(|level| level.remaining == 0) {
             self.levels.pop();
-            // One that ends within a field cannot be decoded; what follows it is counted all the same.
-            (self.at, self.varint, self.shift) = (At::Key, 0, 0);
+            // A message that ends within a field cannot be decoded, but the following fields still count.
+            (self.state, self.varint, self.shift) = (State::Key, 0, 0);
         }
         if self.levels.is_empty() {
-            self.at = At::Prefix(0);
+            self.state = State::Prefix(0);
         }
     }
 
-    /// `byte` is the next one; of a value, `step` bytes are passed over.
+    /// Consumes `byte`, or skips `step` bytes of a value. Returns false if a limit is exceeded.
     fn step(&mut self, byte: u8, step: u64) -> bool {
-        match self.at {
-            At::Prefix(_) | At::Nonsense => {}
-            At::Value(value) => self.at = if value == step { At::Key } else { At::Value(value - step) },
-            At::Varint if byte < 0x80 => self.at = At::Key,
-            At::Varint => {}
-            At::Key | At::Length => {
+        match self.state {
+            State::Prefix(_) | State::Malformed => {}
+            State::Value(value) => {
+                self.state = if value == step { State::Key } else { State::Value(value - step) }
+            }
+            State::Varint if byte < 0x80 => self.state = State::Key,
+            State::Varint => {}
+            State::Key | State::Length => {
                 if self.shift > 63 {
-                    self.at = At::Nonsense;
+                    self.state = State::Malformed;
                     return true;
                 }
                 self.varint |= u64::from(byte & 0x7F) << self.shift;
@@ -189,8 +189,8 @@ impl Counter {
                 if byte < 0x80 {
                     let number = std::mem::take(&mut self.varint);
                     self.shift = 0;
-                    match self.at {
-                        At::Length => self.enter(number),
+                    match self.state {
+                        State::Length => self.on_length(number),
                         _ => return self.key(number),
                     }
                 }
@@ -202,36 +202,36 @@ impl Counter {
     fn key(&mut self, number: u64) -> bool {
         match self.levels.len() {
             1 => self.fields += 1,
-            _ => self.inner_fields += 1,
+            _ => self.nested_fields += 1,
         }
-        self.at = match number & 7 {
-            0 => At::Varint,
-            1 => At::Value(8),
-            2 => At::Length,
-            // What a group holds is counted like what stands beside it.
-            3 | 4 => At::Key,
-            5 => At::Value(4),
-            _ => At::Nonsense,
+        self.state = match number & 7 {
+            0 => State::Varint,
+            1 => State::Value(8),
+            2 => State::Length,
+            // A group's fields count as fields of the enclosing message.
+            3 | 4 => State::Key,
+            5 => State::Value(4),
+            _ => State::Malformed,
         };
         let shape = self.levels.last().and_then(|level| level.shape);
-        self.inside = shape.and_then(|shape| shape.message(number >> 3));
-        self.fields <= FIELDS_MAX && self.inner_fields <= INNER_FIELDS_MAX
+        self.nested = shape.and_then(|shape| shape.message(number >> 3));
+        self.fields <= FIELDS_MAX && self.nested_fields <= NESTED_FIELDS_MAX
     }
 
-    /// The length of a value is read.
-    fn enter(&mut self, length: u64) {
-        self.at = if length == 0 { At::Key } else { At::Value(length) };
-        let deep = self.levels.len() >= LEVELS_MAX;
-        let (Some(inside), Some(level)) =
-            (self.inside.filter(|_| !deep && length > 0), self.levels.last_mut())
+    /// Starts a length-delimited value, and descends into it if it is a message.
+    fn on_length(&mut self, length: u64) {
+        self.state = if length == 0 { State::Key } else { State::Value(length) };
+        let too_deep = self.levels.len() >= DEPTH_MAX;
+        let (Some(nested), Some(level)) =
+            (self.nested.filter(|_| !too_deep && length > 0), self.levels.last_mut())
         else {
             return;
         };
-        // Beyond its own message nothing can be decoded.
-        let length = length.min(level.left);
-        level.left -= length;
-        self.levels.push(Level { left: length, shape: Some(inside) });
-        self.at = At::Key;
+        // A nested message cannot extend past its parent.
+        let length = length.min(level.remaining);
+        level.remaining -= length;
+        self.levels.push(Level { remaining: length, shape: Some(nested) });
+        self.state = State::Key;
     }
 }
 
@@ -250,30 +250,32 @@ mod tests {
         framed
     }
 
-    fn of_send() -> Counter {
+    fn send_counter() -> Counter {
         Counter::new(shape::of_request("/apache.rocketmq.v2.MessagingService/SendMessage"))
     }
 
-    fn sends(count: usize) -> Vec<u8> {
+    fn send_request(count: usize) -> Vec<u8> {
         let message = v2::Message { body: "body".into(), ..Default::default() };
         framed(&v2::SendMessageRequest { messages: vec![message; count] }.encode_to_vec())
     }
 
     #[test]
-    fn messages_up_to_the_limit_pass_one_after_the_other() {
-        let mut counter = of_send();
+    fn limit_applies_to_each_message_of_a_stream() {
+        let mut counter = send_counter();
         for _ in 0..3 {
             assert!(
-                counter.take(&sends(FIELDS_MAX)) && counter.take(&framed(&[])) && counter.take(&sends(1))
+                counter.feed(&send_request(FIELDS_MAX))
+                    && counter.feed(&framed(&[]))
+                    && counter.feed(&send_request(1))
             );
         }
-        assert!(!counter.take(&sends(FIELDS_MAX + 1)));
+        assert!(!counter.feed(&send_request(FIELDS_MAX + 1)));
     }
 
     #[test]
-    fn nothing_hides_fields_from_the_count() {
+    fn fields_after_any_wire_type_are_counted() {
         let empty = [0x0A, 0].repeat(FIELDS_MAX);
-        for before in [
+        for prefix in [
             &[0x0B][..],
             &[0x0B, 0x0C],
             &[0x80, 0x01, 0x01],
@@ -281,11 +283,11 @@ mod tests {
             &[0x0D, 0, 0, 0, 0],
             &[0x12, 3, 0x0A, 0, 0],
         ] {
-            let message = [before, &empty].concat();
-            assert!(!Counter::new(None).take(&framed(&message)), "{before:?}");
+            let message = [prefix, &empty].concat();
+            assert!(!Counter::new(None).feed(&framed(&message)), "{prefix:?}");
         }
-        let inside = [&[0x12][..], &[0x80, 0x40], &empty[..8_192]].concat();
-        assert!(Counter::new(None).take(&framed(&inside)), "bytes of a value are no fields");
+        let nested = [&[0x12][..], &[0x80, 0x40], &empty[..8_192]].concat();
+        assert!(Counter::new(None).feed(&framed(&nested)), "the bytes of a value are not fields");
     }
 
     fn with_keys(keys: usize) -> Vec<u8> {
@@ -295,34 +297,33 @@ mod tests {
     }
 
     #[test]
-    fn fields_inside_of_messages_are_counted_together() {
-        // Each message: its system properties, the keys, and an enumeration or number that is not written when it is 0.
-        let room = INNER_FIELDS_MAX / 2 - 1;
-        assert!(of_send().take(&with_keys(room)));
-        assert!(!of_send().take(&with_keys(room + 1)));
-        // An entry of a map, whose key is one byte.
+    fn nested_fields_share_one_limit() {
+        // Each message has one field for its system properties and one per key; zero values are not encoded.
+        let max_keys = NESTED_FIELDS_MAX / 2 - 1;
+        assert!(send_counter().feed(&with_keys(max_keys)));
+        assert!(!send_counter().feed(&with_keys(max_keys + 1)));
+        // A map entry with a one-byte key.
         let property = [0x12, 3, 0x0A, 1, b'k'];
-        let inside = |count: usize| {
+        let nested = |count: usize| {
             let message = v2::Message { body: property.repeat(count).into(), ..Default::default() };
             v2::SendMessageRequest { messages: vec![message] }.encode_to_vec()
         };
         assert!(
-            of_send().take(&framed(&inside(INNER_FIELDS_MAX))),
-            "a body is no message, whatever it holds"
+            send_counter().feed(&framed(&nested(NESTED_FIELDS_MAX))),
+            "a body is opaque even if it looks like a message"
         );
-        let mut message = property.repeat(INNER_FIELDS_MAX / 2);
+        let mut message = property.repeat(NESTED_FIELDS_MAX / 2);
         let mut request = vec![0x0A];
         prost::encoding::encode_varint(message.len() as u64, &mut request);
         request.append(&mut message);
-        let mut counter = of_send();
-        assert!(counter.take(&framed(&request)));
-        assert_eq!((counter.fields, counter.inner_fields), (1, INNER_FIELDS_MAX));
-        // A length that promises more than there is hides nothing.
-        let hidden = [&[0x0A, 0xFF, 0xFF, 0xFF, 0x7F][..], &[0x1A, 0].repeat(INNER_FIELDS_MAX + 1)].concat();
-        assert!(!of_send().take(&framed(&hidden)));
+        let mut counter = send_counter();
+        assert!(counter.feed(&framed(&request)));
+        assert_eq!((counter.fields, counter.nested_fields), (1, NESTED_FIELDS_MAX));
+        // A length beyond the end of the request does not hide fields.
+        let hidden = [&[0x0A, 0xFF, 0xFF, 0xFF, 0x7F][..], &[0x1A, 0].repeat(NESTED_FIELDS_MAX + 1)].concat();
+        assert!(!send_counter().feed(&framed(&hidden)));
     }
 
-    /// What is decoded of a request that passes takes little more memory than the request itself.
     #[test]
     fn largest_official_batches_pass() {
         let properties = (0..20).map(|number| (format!("key-{number}"), "value".to_owned())).collect();
@@ -345,19 +346,19 @@ mod tests {
             body: "body".into(),
         };
         let batch = v2::SendMessageRequest { messages: vec![message; 1_024] };
-        assert!(of_send().take(&framed(&batch.encode_to_vec())));
+        assert!(send_counter().feed(&framed(&batch.encode_to_vec())));
     }
 
     proptest! {
         #[test]
-        fn the_count_does_not_depend_on_how_bytes_come(
-            message in prop::collection::vec(any::<u8>(), 0..200), cut in 0usize..205, count in 0usize..4,
+        fn count_is_independent_of_chunking(
+            message in prop::collection::vec(any::<u8>(), 0..200), split in 0usize..205, count in 0usize..4,
         ) {
-            let stream = [framed(&message), sends(count), sends(FIELDS_MAX + count)].concat();
-            let at = cut.min(stream.len());
-            let (mut whole, mut parts) = (of_send(), of_send());
-            prop_assert_eq!(whole.take(&stream), parts.take(&stream[..at]) && parts.take(&stream[at..]));
-            prop_assert_eq!((whole.fields, whole.inner_fields), (parts.fields, parts.inner_fields));
+            let stream = [framed(&message), send_request(count), send_request(FIELDS_MAX + count)].concat();
+            let split = split.min(stream.len());
+            let (mut whole, mut parts) = (send_counter(), send_counter());
+            prop_assert_eq!(whole.feed(&stream), parts.feed(&stream[..split]) && parts.feed(&stream[split..]));
+            prop_assert_eq!((whole.fields, whole.nested_fields), (parts.fields, parts.nested_fields));
         }
     }
 }
