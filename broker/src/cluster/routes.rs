@@ -210,13 +210,13 @@ impl Routes {
     }
 
     /// Returns whether the cache holds the routes of a remote broker group.
-    pub fn shows(&self, group: &str) -> bool {
+    pub fn has_routes_for(&self, group: &str) -> bool {
         let synced_index = *self.synced_index.lock();
         synced_index > 0 && self.leaders.lock().contains_key(group)
     }
 
     /// Returns whether name servers are configured, in which case a cache miss is not conclusive.
-    pub fn may_learn(&self) -> bool {
+    pub fn has_name_servers(&self) -> bool {
         !self.servers.is_empty()
     }
 
@@ -226,8 +226,8 @@ impl Routes {
     }
 
     /// Waits for the first refresh, which has a timeout. Until then every topic appears to be local only.
-    pub async fn asked_once(&self) {
-        if self.may_learn() {
+    pub async fn wait_for_first_refresh(&self) {
+        if self.has_name_servers() {
             self.first_refresh.cancelled().await;
         }
     }

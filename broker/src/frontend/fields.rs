@@ -26,18 +26,18 @@ const NESTED_FIELDS_MAX: usize = 1_024 * (3 * 128 + 32);
 const DEPTH_MAX: usize = 16;
 
 /// A request body that fails once a message exceeds the field limits.
-pub(super) struct Counted {
+pub(super) struct FieldLimitedBody {
     body: Incoming,
     counter: Counter,
 }
 
-impl Counted {
+impl FieldLimitedBody {
     pub(super) fn new(path: &str, body: Incoming) -> Self {
         Self { body, counter: Counter::new(shape::of_request(path)) }
     }
 }
 
-impl Body for Counted {
+impl Body for FieldLimitedBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -18,7 +18,7 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
 use self::admin::AdminFrontend;
-use self::fields::Counted;
+use self::fields::FieldLimitedBody;
 use self::forwarded::ForwardedFrontend;
 use self::grpc::GrpcFrontend;
 use self::pending::PendingResponses;
@@ -52,7 +52,7 @@ pub(crate) fn serve(bound: Bound, routes: Routes, connections_max: u32, security
     let (limits, routes) = (Limits::new(bound.port(), connections_max), routes.prepare());
     bound.serve_with(limits, security, move |request: http::Request<_>| {
         let (head, body) = request.into_parts();
-        let body = Counted::new(head.uri.path(), body);
+        let body = FieldLimitedBody::new(head.uri.path(), body);
         routes.clone().call(http::Request::from_parts(head, body))
     })
 }

@@ -179,7 +179,7 @@ impl BrokerError {
             Code::UnknownGroup => Self::UnknownGroup { group: name() },
             Code::Exists => Self::Exists { name: name() },
             Code::Rejected => Self::Unknown { reason: "the message was no longer available for delivery" },
-            Code::HandleExpired => Self::InvalidHandle { reason: HANDLE_OVER },
+            Code::HandleExpired => Self::InvalidHandle { reason: HANDLE_EXPIRED },
             Code::OlderEpoch => Self::OlderEpoch,
             Code::BelowFloor => Self::BelowFloor,
             Code::SequenceTooFar => Self::SequenceTooFar,
@@ -196,7 +196,7 @@ impl BrokerError {
 }
 
 /// The reason given for a receipt handle that the state machine rejected.
-pub(crate) const HANDLE_OVER: &str = "it was replaced or its invisible duration has expired";
+pub(crate) const HANDLE_EXPIRED: &str = "it was replaced or its invisible duration has expired";
 
 impl From<tokio::task::JoinError> for BrokerError {
     fn from(error: tokio::task::JoinError) -> Self {

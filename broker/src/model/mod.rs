@@ -10,7 +10,7 @@ mod status;
 
 pub use context::{ClientInfo, Forwarding, Principal, RequestContext};
 pub use error::BrokerError;
-pub(crate) use error::HANDLE_OVER;
+pub(crate) use error::HANDLE_EXPIRED;
 pub use invalid::InvalidRequest;
 pub(crate) use message::{content_type, property};
 pub use mq_protocol::forward::{

@@ -32,7 +32,8 @@ impl BrokerService {
                 ListSubscriptionGroupsRequest { group, namespace: namespace.clone(), name: name.clone() };
             forwarder.try_send(&cx, &address, &request, LOOKUP_TIMEOUT).await
         };
-        let mut all_responded = tokio::time::timeout(LOOKUP_TIMEOUT, routes.asked_once()).await.is_ok();
+        let mut all_responded =
+            tokio::time::timeout(LOOKUP_TIMEOUT, routes.wait_for_first_refresh()).await.is_ok();
         let mut leaders = BTreeMap::from_iter(routes.leaders());
         // Local followers may lag behind their leaders.
         for group in groups.serving().filter(|group| !group.leads()) {

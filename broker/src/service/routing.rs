@@ -67,7 +67,7 @@ impl ClusterView {
         if let Some(leadership) = self.routes.leadership(name) {
             return Ok(Target::Remote(leadership));
         }
-        if !self.groups.expects(name) && !self.routes.may_learn() {
+        if !self.groups.expects(name) && !self.routes.has_name_servers() {
             return Err(InvalidRequest::UnknownBrokerGroup(name.to_owned()).into());
         }
         // The group is starting or has stopped here, or the route cache does not have it yet.

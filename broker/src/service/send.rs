@@ -65,14 +65,15 @@ impl BrokerService {
     /// Returns the broker groups that have the topic, each with whether the topic is writable there.
     async fn broker_groups(&self, cx: &RequestContext, topic: &Resource) -> Result<BTreeMap<String, bool>> {
         let ClusterView { groups, routes, .. } = &*self.cluster;
-        if tokio::time::timeout_at(cx.respond_by().into(), routes.asked_once()).await.is_err() {
+        if tokio::time::timeout_at(cx.respond_by().into(), routes.wait_for_first_refresh()).await.is_err() {
             return Err(BrokerError::NotLeader { leader: None }.into());
         }
         let writable = |route: Route| (route.broker_group, route.permission & WRITE != 0);
         let mut found: BTreeMap<_, _> =
             routes.cached(topic).into_iter().filter_map(remote_route).map(writable).collect();
         // A group that has stopped here keeps its share of the sends, by its last state until the route cache has it.
-        for group in groups.iter().filter(|group| !group.has_stopped() || !routes.shows(&group.name)) {
+        for group in groups.iter().filter(|group| !group.has_stopped() || !routes.has_routes_for(&group.name))
+        {
             let known = group.topic(&topic.namespace, &topic.name);
             found.extend(known.map(|known| (group.name.clone(), known.writable())));
         }

@@ -16,7 +16,7 @@ use mq_store::{QueueId, Term};
 use prost::Message;
 
 use super::{Consumer, GONE_INVISIBLE};
-use crate::model::{BrokerError, HANDLE_OVER};
+use crate::model::{BrokerError, HANDLE_EXPIRED};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{SubscriptionGroup, Topic};
 
@@ -220,7 +220,7 @@ fn ack_outcome(result: &ItemResult, place: usize) -> Result<(), BrokerError> {
     }
     match result.ack.as_ref().and_then(|ack| ack.codes.get(place)) {
         Some(&code) if code == Code::Ok as u32 => Ok(()),
-        Some(_) => Err(BrokerError::InvalidHandle { reason: HANDLE_OVER }),
+        Some(_) => Err(BrokerError::InvalidHandle { reason: HANDLE_EXPIRED }),
         None => Err(BrokerError::Internal { detail: "an ack without an answer".to_owned() }),
     }
 }

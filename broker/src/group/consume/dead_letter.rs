@@ -17,7 +17,7 @@ use mq_store::{QueueOffset, StoreError, Term, Unit};
 use super::ack::item;
 use super::read::{self, Stored};
 use super::{Consumer, Subscription};
-use crate::model::{BrokerError, HANDLE_OVER};
+use crate::model::{BrokerError, HANDLE_EXPIRED};
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason, dead_letter_topic};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{READ, StateView, SubscriptionGroup, Topic, WRITE};
@@ -47,7 +47,7 @@ impl Consumer {
             group: GroupRef { id: handle.group_id, incarnation: handle.group_incarnation },
             queue: mq_store::QueueId::new(handle.topic_id, handle.incarnation, handle.queue),
         };
-        let over = || BrokerError::InvalidHandle { reason: HANDLE_OVER };
+        let over = || BrokerError::InvalidHandle { reason: HANDLE_EXPIRED };
         let attempts = match self.held(key, &handle) {
             Held::Unknown => {
                 // A leader that was deposed may not have heard of the delivery.

@@ -35,7 +35,7 @@ impl AdminService {
             let started =
                 groups.iter().filter(|group| request.group.is_empty() || group.name == request.group);
             let started = started.map(|group| GroupStatus {
-                uses_name_servers: routes.may_learn(),
+                uses_name_servers: routes.has_name_servers(),
                 name_server_error: routes.name_server_error().unwrap_or_default(),
                 registration_error: group.registration.reason().unwrap_or_default(),
                 ..group.raft.status().into_wire()
