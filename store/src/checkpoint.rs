@@ -36,14 +36,14 @@ use parking_lot::Mutex;
 
 use crate::commit_log::{CommitLog, Covered};
 use crate::consume_queue::QueueTable;
-use crate::fs::{FileSystem, OpenMode, create_dir_durably};
+use crate::fs::{FileSystem, OpenMode, create_dir_durably, remove_path, write_file};
 use crate::group_files::VoteRecord;
 use crate::state::{State, applied, membership};
 use crate::{EntryId, StoreError};
 
 pub(crate) use directory::{checkpoint_dir_name, discard, is_record, record_file, split_at};
 use directory::{
-    corrupt_state_error, list, load_checkpoint, path_of, recorded, remove, remove_leftovers, with_tmp,
+    corrupt_state_error, list, load_checkpoint, path_of, read_record, remove_leftovers, with_tmp,
 };
 use list::FileList;
 pub use list::QueueRange;
@@ -72,7 +72,7 @@ pub enum Backend {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Recorded {
+struct CheckpointInfo {
     applied: EntryId,
     record: CheckpointRecord,
 }
@@ -80,7 +80,7 @@ struct Recorded {
 /// A valid checkpoint on disk.
 #[derive(Clone, Debug)]
 struct Retained {
-    newest: Recorded,
+    newest: CheckpointInfo,
     membership: Vec<u8>,
     list: Arc<FileList>,
 }
@@ -95,7 +95,7 @@ pub struct StateStore {
     kept: Mutex<Vec<Retained>>,
     pins: Arc<Pins>,
     /// The newest readable record, even from a corrupt checkpoint. The log and vote must not be older.
-    newest_recorded: Option<Recorded>,
+    newest_recorded: Option<CheckpointInfo>,
     /// Why the newest checkpoint was not used.
     corruption: Option<StoreError>,
 }
@@ -117,12 +117,12 @@ impl StateStore {
         remove_leftovers(fs.as_ref(), dir)?;
         let (mut newest_recorded, mut corruption, mut kept) = (None, None, Vec::new());
         for path in list(fs.as_ref(), dir)?.iter().rev() {
-            if let Ok(newest) = recorded(fs.as_ref(), path) {
+            if let Ok(newest) = read_record(fs.as_ref(), path) {
                 newest_recorded.get_or_insert(newest);
             }
             // The older checkpoint's files are verified only if it is needed.
             match load_checkpoint(fs.as_ref(), path, kept.is_empty()) {
-                Ok(one) => kept.insert(0, one),
+                Ok(checkpoint) => kept.insert(0, checkpoint),
                 Err(error) => {
                     tracing::error!(checkpoint = %path.display(), %error, "skipping corrupt checkpoint");
                     corruption.get_or_insert(corrupt_state_error(path, error));
@@ -155,7 +155,7 @@ impl StateStore {
             return Ok(None);
         }
         let Some(newest) = list(fs, dir)?.pop() else { return Ok(None) };
-        if let Ok(Recorded { applied, record }) = recorded(fs, &newest) {
+        if let Ok(CheckpointInfo { applied, record }) = read_record(fs, &newest) {
             return Ok(Some(Covered { last: applied, end: Some((record.log_end, record.chain)) }));
         }
         let name = newest.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -211,8 +211,8 @@ impl StateStore {
         let Retained { newest, membership, list } = kept.last()?;
         let directory = Path::new(self.dir.file_name()?);
         let checkpoint = path_of(directory, newest.applied);
-        let held = self.pins.acquire(newest.applied.index);
-        Some(CheckpointPin::new(newest.applied, newest.record, membership.clone(), list, &checkpoint, held))
+        let guard = self.pins.acquire(newest.applied.index);
+        Some(CheckpointPin::new(newest.applied, newest.record, membership.clone(), list, &checkpoint, guard))
     }
 
     /// Rejects a log or vote older than the newest checkpoint record, and a gap between the state and the
@@ -276,13 +276,11 @@ impl StateStore {
         }
         fs.create_dir_all(&tmp)?;
         self.state.checkpoint(&tmp.join(STATE))?;
-        let file = fs.open(&tmp.join(RECORD), OpenMode::CreateNew)?;
-        file.write_at(&[std::io::IoSlice::new(&record.encode(applied))], 0)?;
-        file.sync_all()?;
+        write_file(fs, &tmp.join(RECORD), OpenMode::CreateNew, &record.encode(applied))?;
         fs.sync_dir(&tmp)?;
         let queues = queues.into().map(QueueTable::ranges).unwrap_or_default();
         let membership = self.membership()?.unwrap_or_default();
-        Ok(Some(PendingCheckpoint { newest: Recorded { applied, record }, membership, path, queues }))
+        Ok(Some(PendingCheckpoint { newest: CheckpointInfo { applied, record }, membership, path, queues }))
     }
 
     fn path_of(&self, applied: EntryId) -> PathBuf {
@@ -290,19 +288,18 @@ impl StateStore {
     }
 
     /// Adds a checkpoint, forgets obsolete ones and returns the file lists of those retained.
-    fn keep(&self, new: Retained) -> Vec<Arc<FileList>> {
+    fn retain(&self, new: Retained) -> Vec<Arc<FileList>> {
         let mut kept = self.kept.lock();
         kept.push(new);
         let excess = kept.len().saturating_sub(KEPT);
         let mut at = 0;
-        kept.retain(|one| {
+        kept.retain(|checkpoint| {
             at += 1;
-            at > excess || self.pins.held(one.newest.applied.index)
+            at > excess || self.pins.is_pinned(checkpoint.newest.applied.index)
         });
         kept.iter().map(|kept| Arc::clone(&kept.list)).collect()
     }
 
-    /// Removes every checkpoint that is not kept.
     fn remove_older(&self) -> Result<(), StoreError> {
         let kept: Vec<PathBuf> =
             self.kept.lock().iter().map(|kept| self.path_of(kept.newest.applied)).collect();
@@ -315,7 +312,7 @@ impl StateStore {
     fn remove_checkpoint(&self, path: &Path) -> Result<(), StoreError> {
         let tmp = with_tmp(path);
         self.fs.rename(path, &tmp)?;
-        remove(self.fs.as_ref(), &tmp)
+        remove_path(self.fs.as_ref(), &tmp)
     }
 }
 
@@ -323,7 +320,7 @@ impl StateStore {
 #[derive(Debug)]
 #[must_use = "the checkpoint is not valid until `finish` is called"]
 pub struct PendingCheckpoint {
-    newest: Recorded,
+    newest: CheckpointInfo,
     membership: Vec<u8>,
     path: PathBuf,
     queues: Vec<QueueRange>,
@@ -341,14 +338,12 @@ impl PendingCheckpoint {
         let (queues, fs, tmp) = (queues.into(), store.fs.as_ref(), with_tmp(&path));
         let known = store.kept.lock().last().map(|kept| Arc::clone(&kept.list));
         let list = FileList::from_dir(fs, &tmp.join(STATE), ranges, known.as_deref())?;
-        let file = fs.open(&tmp.join(FILES), OpenMode::CreateNew)?;
-        file.write_at(&[std::io::IoSlice::new(&list.encode(newest.applied))], 0)?;
-        file.sync_all()?;
+        write_file(fs, &tmp.join(FILES), OpenMode::CreateNew, &list.encode(newest.applied))?;
         fs.sync_dir(&tmp)?;
         queues.map_or(Ok(()), QueueTable::sync)?;
         fs.rename(&tmp, &path)?;
         fs.sync_dir(&store.dir)?;
-        let lists = store.keep(Retained { newest, membership, list: Arc::new(list) });
+        let lists = store.retain(Retained { newest, membership, list: Arc::new(list) });
         store.remove_older()?;
         queues.map_or(Ok(()), |queues| {
             queues.delete_unneeded_files(lists.iter().map(|list| list.queues.as_slice()))

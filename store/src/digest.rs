@@ -67,7 +67,7 @@ pub enum DigestError {
 
 type Outcome = Result<DigestReport, DigestError>;
 
-/// First and next position of queues.
+/// The first and next offset of each queue.
 pub type QueueRanges = BTreeMap<QueueId, (QueueOffset, QueueOffset)>;
 
 /// The data to digest.
@@ -87,7 +87,7 @@ pub struct DigestSource {
     pub queues: Option<(QueueTable, QueueRanges)>,
 }
 
-/// The digests of the last marks; a mark that is still being computed has none yet.
+/// The digests of the most recent marks.
 #[derive(Debug, Default)]
 pub struct Digests {
     reports: Mutex<VecDeque<(u64, Option<Outcome>)>>,
@@ -125,14 +125,14 @@ impl Digests {
             tracing::warn!(?marks, limit = KEPT, "skipping digests: too many concurrent computations");
             return;
         }
-        self.await_reports(marks);
+        self.register_pending(marks);
         // Units that are missing now lower the count. Only those that disappear later make the mark outdated.
         if let Some((queues, ranges)) = &mut source.queues {
             for (queue, (_, next)) in ranges {
                 *next = queues.range(*queue).1.min(*next);
             }
         }
-        let (digests, awaited, marks) = (Arc::clone(self), marks, marks.to_vec());
+        let (digests, pending, marks) = (Arc::clone(self), marks, marks.to_vec());
         let (opened, is_open) = sync_channel(1);
         let compute = move || {
             let DigestSource { index, state, families, log, log_range, queues } = source;
@@ -161,13 +161,13 @@ impl Digests {
             Ok(_) => drop(is_open.recv()),
             Err(error) => {
                 self.computing.fetch_sub(1, Ordering::AcqRel);
-                self.forget(awaited);
+                self.forget(pending);
                 tracing::warn!(%error, "failed to spawn digest thread");
             }
         }
     }
 
-    fn await_reports(&self, marks: &[u64]) {
+    fn register_pending(&self, marks: &[u64]) {
         let mut reports = self.reports.lock();
         for &mark in marks {
             reports.retain(|(found, _)| *found != mark);

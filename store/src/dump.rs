@@ -64,7 +64,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A line without fields.
+    /// Creates a line without fields.
     #[must_use]
     pub fn new(what: &'static str) -> Self {
         Self { what, fields: Vec::new() }
@@ -97,9 +97,9 @@ pub struct Wanted {
     pub frames: bool,
     /// Rows of the state.
     pub state: bool,
-    /// First frame: at or after this log offset.
+    /// Start at the first frame at or after this offset.
     pub from: LogOffset,
-    /// Frames at most.
+    /// Maximum number of frames.
     pub max: u64,
 }
 
@@ -129,7 +129,11 @@ pub fn dump(
 }
 
 fn corruption(error: &StoreError) -> Line {
-    Line::new("damage").with("problem", error.to_string())
+    problem(error.to_string())
+}
+
+fn problem(description: String) -> Line {
+    Line::new("damage").with("problem", description)
 }
 
 fn identity(
@@ -156,16 +160,13 @@ fn identity(
                 .with("purged", meta.purged.map_or_else(|| "nothing".to_owned(), |id| id.to_string()));
             emit(line)?;
             if let Some(intent) = meta.intent {
-                emit(Line::new("damage").with("problem", format!("an unfinished change: {intent:?}")))?;
+                emit(problem(format!("an unfinished change: {intent:?}")))?;
             }
             if let Some(lost) = meta.lost_tail {
-                emit(
-                    Line::new("damage")
-                        .with("problem", format!("entries up to {} were truncated by recovery", lost.upto)),
-                )?;
+                emit(problem(format!("entries up to {} were truncated by recovery", lost.upto)))?;
             }
             for range in meta.damage {
-                emit(Line::new("damage").with("problem", format!("recorded in raft/meta: {range:?}")))?;
+                emit(problem(format!("recorded in raft/meta: {range:?}")))?;
             }
         }
     }
@@ -173,13 +174,8 @@ fn identity(
         Err(error) => emit(corruption(&error)),
         Ok(None) => Ok(()),
         Ok(Some(vote)) => {
-            let committed = if vote.committed { "yes" } else { "no" };
-            emit(
-                Line::new("vote")
-                    .with("term", vote.term)
-                    .with("node", vote.node)
-                    .with("committed", committed),
-            )
+            let line = Line::new("vote").with("term", vote.term).with("node", vote.node);
+            emit(line.with("committed", if vote.committed { "yes" } else { "no" }))
         }
     }
 }
@@ -199,8 +195,8 @@ fn log(
         .filter_map(|name| Some((name.parse().ok().filter(|_| name.len() == 20)?, name)))
         .collect();
     segments.sort_unstable();
-    for (which, (base, name)) in segments.iter().enumerate() {
-        if segments.get(which + 1).is_some_and(|(next, _)| LogOffset(*next) <= wanted.from) {
+    for (index, (base, name)) in segments.iter().enumerate() {
+        if segments.get(index + 1).is_some_and(|(next, _)| LogOffset(*next) <= wanted.from) {
             continue;
         }
         let path = directory.join(name);
@@ -232,8 +228,8 @@ fn log(
                 }
             };
             if chain.is_some_and(|chain| chain != header.prev_crc) {
-                let problem = format!("the frame continues {:08x}, not the one before", header.prev_crc);
-                emit(Line::new("damage").with("problem", problem).with("offset", at.0))?;
+                let description = format!("the frame continues {:08x}, not the one before", header.prev_crc);
+                emit(problem(description).with("offset", at.0))?;
             }
             chain = Some(header.head_crc);
             if at >= wanted.from {

@@ -16,7 +16,7 @@ pub enum StoreError {
     /// A system call failed. A failed write or sync is fatal for the process and never retried.
     #[error("{op} {}: {source}", path.display())]
     Io {
-        /// The call, e.g. `fdatasync`.
+        /// The operation, e.g. `fdatasync`.
         op: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -103,19 +103,19 @@ pub enum StoreError {
     /// The entry is purged, truncated or not yet appended.
     #[error("entry {index} is not in the log, which holds [{first}, {end})")]
     Missing {
-        /// The entry asked for.
+        /// The requested entry.
         index: LogIndex,
-        /// First index that is held.
+        /// First index in the log.
         first: LogIndex,
-        /// Index after the last one that is held.
+        /// Index after the last entry.
         end: LogIndex,
     },
     /// An appended entry does not follow the last one. Nothing was appended.
     #[error("cannot append entry {found}: the next index is {expected}")]
     NotNext {
-        /// The index that has to come next.
+        /// The next index of the log.
         expected: LogIndex,
-        /// The index that came.
+        /// The index of the rejected entry.
         found: LogIndex,
     },
     /// A value is above its limit. Nothing was changed.
@@ -175,6 +175,10 @@ impl StoreError {
     #[must_use]
     pub fn corrupt(path: &Path, offset: u64, expected: impl Into<String>, found: impl Into<String>) -> Self {
         Self::Corrupt { path: path.to_path_buf(), offset, expected: expected.into(), found: found.into() }
+    }
+
+    pub(crate) fn limit(what: &'static str, value: u64, limit: u64) -> Self {
+        Self::Limit { what, value, limit }
     }
 
     /// Returns whether the file system is full, or the quota is used up.

@@ -31,22 +31,21 @@ const MIN_SAMPLE_BYTES: u64 = 256 << 10;
 const HEADER_BUFFER_BYTES: usize = 256 << 10;
 
 /// An append waiting for the batch with its last frame to be flushed.
-struct Waiting {
+struct Waiter {
     last: EntryId,
     epoch: u64,
     bytes: u64,
     done: FlushCallback,
 }
 
-/// Frames that go to the disk together: one segment, contiguous.
+/// Contiguous frames of one segment that are written and synced together.
 #[derive(Default)]
 struct Batch {
     frames: Vec<QueuedFrame>,
     bytes: u64,
-    waiting: Vec<Waiting>,
+    waiting: Vec<Waiter>,
 }
 
-/// The writer of one log.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     sealer: Sealer,
@@ -57,9 +56,9 @@ pub(crate) struct Writer {
     batch_budget: u64,
     open: Option<Segment>,
     batch: Batch,
-    /// Headers of a batch, each with the padding of the frame before it in front.
+    /// The batch's headers, each preceded by the previous frame's padding.
     headers: Vec<u8>,
-    /// Taken from the queue, not yet done.
+    /// Jobs taken from the queue but not yet processed.
     taken: VecDeque<Job>,
     /// When the current job was queued.
     current: Option<Instant>,
@@ -115,12 +114,17 @@ impl Writer {
             self.current = Some(queued_at);
             match work {
                 Work::Append { frames, last, epoch, bytes } => {
-                    self.add_to_batch(frames, Waiting { last, epoch, bytes, done })?;
+                    self.add_to_batch(frames, Waiter { last, epoch, bytes, done })?;
                 }
                 other => {
                     // Flush earlier appends first to preserve order.
                     if let Err(error) = self.flush().and_then(|()| self.execute(&other)) {
-                        self.batch.waiting.push(Waiting::only(done));
+                        self.batch.waiting.push(Waiter {
+                            last: EntryId::default(),
+                            epoch: 0,
+                            bytes: 0,
+                            done,
+                        });
                         return Err(error);
                     }
                     done(Ok(()));
@@ -133,7 +137,7 @@ impl Writer {
     }
 
     /// Adds frames to the batch, flushing it where the segment ends or the limit is reached.
-    fn add_to_batch(&mut self, frames: Vec<QueuedFrame>, waiting: Waiting) -> Result<()> {
+    fn add_to_batch(&mut self, frames: Vec<QueuedFrame>, waiting: Waiter) -> Result<()> {
         let size = self.shared.config.segment_size;
         let mut frames = frames.into_iter();
         let mut result = Ok(());
@@ -153,7 +157,7 @@ impl Writer {
         result
     }
 
-    /// Returns a slow disk gets short batches.
+    /// Returns the batch size limit in bytes, which is lower on a slow disk.
     fn batch_limit(&self) -> u64 {
         self.batch_budget.max(MIN_BATCH_LIMIT).min(self.shared.config.write_batch_bytes as u64)
     }
@@ -218,8 +222,8 @@ impl Writer {
         let mut parts = Vec::with_capacity(2 * frames.len() + 1);
         let mut rest = &self.headers[..];
         for (frame, pad) in frames.iter().zip(&pads) {
-            let (head, behind) = rest.split_at(pad + FRAME_HEADER_LEN);
-            rest = behind;
+            let (head, remaining) = rest.split_at(pad + FRAME_HEADER_LEN);
+            rest = remaining;
             parts.push(IoSlice::new(head));
             if !frame.body.is_empty() {
                 parts.push(IoSlice::new(&frame.body));
@@ -345,12 +349,6 @@ impl Drop for Writer {
         if std::thread::panicking() {
             self.end(StoreError::Stopped);
         }
-    }
-}
-
-impl Waiting {
-    fn only(done: FlushCallback) -> Self {
-        Self { last: EntryId::default(), epoch: 0, bytes: 0, done }
     }
 }
 

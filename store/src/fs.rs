@@ -38,10 +38,10 @@ pub enum OpenMode {
     Create,
 }
 
-/// An open file. Positions are always explicit, so that a handle can be shared.
+/// An open file. All I/O is positional, so a handle can be shared.
 pub trait File: Send + Sync + Debug {
-    /// Writes all of `parts` one after the other from `offset` on, extending the file where needed. Partial writes and
-    /// the system's limit on the number of parts are handled inside. On an error any part may have been written.
+    /// Writes all of `parts` at `offset`, extending the file if needed. On error, any part may have been
+    /// written.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()>;
 
     /// Reads until `buf` is full or the file ends; returns the number of bytes read.
@@ -54,16 +54,16 @@ pub trait File: Send + Sync + Debug {
         Err(crate::StoreError::io("preadv2", self.path(), std::io::ErrorKind::Unsupported.into()))
     }
 
-    /// fdatasync: on return all bytes written before, and the file's length, survive a power cut.
+    /// Makes all earlier writes and the file's length durable (fdatasync).
     fn sync_data(&self) -> Result<()>;
 
-    /// fsync: like [`File::sync_data`], with all metadata of the file. Not its name: see [`FileSystem::sync_dir`].
+    /// Like [`File::sync_data`], including all metadata (fsync). The name needs [`FileSystem::sync_dir`].
     fn sync_all(&self) -> Result<()>;
 
     /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> Result<u64>;
 
     /// Returns whether the file has no bytes.
@@ -86,7 +86,7 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Creates a directory and its missing ancestors. They are durable after `sync_dir` on each parent.
     fn create_dir_all(&self, path: &Path) -> Result<()>;
 
-    /// Names in the directory, sorted.
+    /// Returns the sorted names in a directory.
     fn read_dir(&self, path: &Path) -> Result<Vec<String>>;
 
     /// Renames, replacing a file of the new name.
@@ -104,13 +104,13 @@ pub trait FileSystem: Send + Sync + Debug {
     /// Copies a file's bytes to a new file, replacing one of that name. Not synced.
     fn copy(&self, from: &Path, to: &Path) -> Result<()>;
 
-    /// fsync of a directory: creations, renames and removals in it so far survive a power cut.
+    /// Makes earlier creations, renames and deletions in a directory durable.
     fn sync_dir(&self, path: &Path) -> Result<()>;
 
     /// Returns whether a file or directory of that name exists.
     fn exists(&self, path: &Path) -> Result<bool>;
 
-    /// Length of a file; a directory has none, which is an error.
+    /// Returns the length of a file. Fails for a directory.
     fn len(&self, path: &Path) -> Result<u64>;
 
     /// Creates the file if needed and takes the system's exclusive lock on it, without waiting;
@@ -142,6 +142,21 @@ pub fn create_dir_durably(fs: &dyn FileSystem, path: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Writes and syncs a whole file, but not its directory entry. [`OpenMode::Create`] replaces old contents.
+pub(crate) fn write_file(fs: &dyn FileSystem, path: &Path, mode: OpenMode, bytes: &[u8]) -> Result<()> {
+    let file = fs.open(path, mode)?;
+    if mode == OpenMode::Create {
+        file.set_len(0)?;
+    }
+    file.write_at(&[IoSlice::new(bytes)], 0)?;
+    file.sync_all()
+}
+
+/// Deletes a directory tree or a file.
+pub(crate) fn remove_path(fs: &dyn FileSystem, path: &Path) -> Result<()> {
+    if fs.read_dir(path).is_ok() { fs.remove_dir_all(path) } else { fs.remove_file(path) }
 }
 
 /// Returns the parent directory, or `.` for a bare name.

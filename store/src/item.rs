@@ -14,7 +14,7 @@
 //! Invariants: an item is 8-byte aligned and zero-padded. Its CRC excludes its position, so it is computed
 //! only once.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::StoreError;
 use crate::commit_log::FRAME_HEADER_LEN;
@@ -27,7 +27,7 @@ const POSITION_AT: usize = 8;
 
 const _: () = assert!(ITEM_HEADER_LEN.is_multiple_of(8));
 
-/// The next multiple of 8.
+/// Rounds up to a multiple of 8.
 #[must_use]
 pub const fn padded(len: usize) -> usize {
     (len + 7) & !7
@@ -41,7 +41,7 @@ pub struct EncodedItem {
 }
 
 impl EncodedItem {
-    /// Encodes an item whose body is `parts` one after the other.
+    /// Encodes an item whose body is the concatenation of `parts`.
     ///
     /// # Panics
     /// If the body has 4 GiB or more; a frame's limit is far below that and is checked before.
@@ -72,25 +72,25 @@ impl EncodedItem {
         self.bytes.len()
     }
 
-    /// Never true: an item has a header.
+    /// Returns false, since every item has a header.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Kind of the item.
+    /// Returns the item's kind.
     #[must_use]
     pub fn kind(&self) -> u8 {
         self.bytes[12]
     }
 
-    /// Flags of the item.
+    /// Returns the item's flags.
     #[must_use]
     pub fn flags(&self) -> u8 {
         self.bytes[13]
     }
 
-    /// Version of the kind's body.
+    /// Returns the version of the body's format.
     #[must_use]
     pub fn version(&self) -> u16 {
         u16::from_le_bytes([self.bytes[14], self.bytes[15]])
@@ -118,7 +118,6 @@ pub struct ItemView {
     pub body: Bytes,
 }
 
-/// The fields of an item's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ItemHeader {
     pub(crate) len: u32,
@@ -132,25 +131,19 @@ pub(crate) struct ItemHeader {
 impl ItemHeader {
     /// Decodes the fields without validating them.
     pub(crate) fn decode(bytes: &[u8; ITEM_HEADER_LEN]) -> Self {
-        let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        Self {
-            len: word(0),
-            crc: word(4),
-            position: word(POSITION_AT),
-            kind: bytes[12],
-            flags: bytes[13],
-            version: u16::from_le_bytes([bytes[14], bytes[15]]),
-        }
+        let mut buf = &bytes[..];
+        let [len, crc, position] = [(); 3].map(|()| buf.get_u32_le());
+        Self { len, crc, position, kind: buf.get_u8(), flags: buf.get_u8(), version: buf.get_u16_le() }
     }
 }
 
-/// CRC of the item whose header (crc and position ignored) and unpadded body `bytes` starts with.
+/// Computes the CRC of the item at the start of `bytes`.
 pub(crate) fn item_crc(bytes: &[u8], body_len: usize) -> u32 {
     let crc = crc32c::crc32c(&bytes[0..4]);
     crc32c::crc32c_append(crc, &bytes[12..ITEM_HEADER_LEN + body_len])
 }
 
-/// The items of a frame's body, in order, each with its CRC and position checked.
+/// Iterates over the items of a frame's body, verifying each CRC and position.
 #[must_use]
 pub fn items(frame_body: &Bytes) -> ItemIter {
     ItemIter { body: frame_body.clone(), at: 0 }
@@ -230,13 +223,13 @@ pub struct BodyBuilder {
 }
 
 impl BodyBuilder {
-    /// Nothing gathered yet.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds an item after the others.
+    /// Appends an item.
     pub fn push(&mut self, item: &EncodedItem) {
         let start = self.bytes.len();
         let position = u32::try_from(FRAME_HEADER_LEN + start)
@@ -259,13 +252,13 @@ impl BodyBuilder {
         self.count == 0
     }
 
-    /// Items gathered so far.
+    /// Returns the number of items.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// The body, with its CRC.
+    /// Returns the body with its CRC.
     #[must_use]
     pub fn finish(self) -> FrameBody {
         let body = self.bytes.freeze();
@@ -313,7 +306,7 @@ mod tests {
                 parts.iter().map(|(k, f, v, b)| EncodedItem::new(*k, *f, *v, &[b])).collect();
             let frame = body_of(&encoded);
             let back: Vec<ItemView> =
-                items(&frame.body).collect::<Result<_>>().expect("what was encoded is whole");
+                items(&frame.body).collect::<Result<_>>().expect("valid items");
             prop_assert_eq!(back.len(), parts.len());
             for (view, (kind, flags, version, body)) in back.iter().zip(&parts) {
                 prop_assert_eq!((view.kind, view.flags, view.version), (*kind, *flags, *version));

@@ -5,18 +5,11 @@
 //! sealed segment stores one 8-byte mark per 64 KiB, and lookups scan forward from it. A term change costs 16
 //! bytes.
 
-mod frames;
-mod run;
-
-pub(crate) use self::frames::{Frames, Span};
-use self::run::Run;
-pub(crate) use self::run::{MARK_BYTES, Mark};
 use crate::{EntryId, LogIndex, LogOffset, Term};
 
 /// Maximum segment whose offsets fit into 32 bits.
 pub(crate) const SEGMENT_SIZE_MAX: u64 = 8 << 32;
 
-/// The index of one log.
 #[derive(Debug)]
 pub(crate) struct EntryIndex {
     segment_size: u64,
@@ -67,7 +60,6 @@ impl EntryIndex {
         self.id(LogIndex(self.runs.last()?.next() - 1))
     }
 
-    /// Returns the entry at `index`, if it is there.
     pub(crate) fn id(&self, index: LogIndex) -> Option<EntryId> {
         self.run_of(index)?;
         let after = self.terms.partition_point(|(first, _)| *first <= index.0);
@@ -87,7 +79,7 @@ impl EntryIndex {
         run.end_of((index.0 - run.first) as usize).map(LogOffset)
     }
 
-    /// Returns a place in the same segment at or below the end of the entry; that end itself for the last one of its segment.
+    /// Returns a lower bound of the entry's end within its segment, exact for the segment's last entry.
     pub(crate) fn end_or_below(&self, index: LogIndex) -> Option<LogOffset> {
         let run = &self.runs[self.run_of(index)?];
         Some(LogOffset(if index.0 + 1 == run.next() { run.end } else { run.base }))
@@ -100,7 +92,7 @@ impl EntryIndex {
         Some((self.id(LogIndex(run.first))?, self.id(LogIndex(run.next() - 1))?, LogOffset(run.end)))
     }
 
-    /// Returns where the segments begin whose frames are known, oldest first.
+    /// Returns the base offsets of the indexed segments, oldest first.
     pub(crate) fn bases(&self) -> Vec<LogOffset> {
         self.runs.iter().map(|run| LogOffset(run.base)).collect()
     }
@@ -150,7 +142,7 @@ impl EntryIndex {
         let run = &mut self.runs[at];
         let from = (from.0 - run.first) as u32;
         debug_assert_eq!(from as usize + offsets.len(), run.dense_from as usize, "all that are missing");
-        let mut offsets: Vec<u32> = offsets.iter().map(|place| ((place.0 - run.base) / 8) as u32).collect();
+        let mut offsets: Vec<u32> = offsets.iter().map(|offset| ((offset.0 - run.base) / 8) as u32).collect();
         offsets.append(&mut run.offsets);
         run.offsets = offsets;
         run.marks.retain(|mark| mark.at < from);
@@ -188,8 +180,8 @@ impl EntryIndex {
         }
     }
 
-    /// Returns the frames `[from, to)` as far as they lie in one segment and, where offsets are known, within `max_bytes`, at least
-    /// one.
+    /// Returns a nonempty prefix of `from..to` that is in one segment and, if offsets are known, within
+    /// `max_bytes`.
     pub(crate) fn span(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Option<Span> {
         let run = &self.runs[self.run_of(from)?];
         let at = (from.0 - run.first) as usize;
@@ -206,7 +198,7 @@ impl EntryIndex {
         }
         let start = run.offset(at)?;
         let limit = start.saturating_add(max_bytes);
-        // The ends rise: find how many frames end within the limit.
+        // Binary search for the number of frames that end within the limit.
         let (mut low, mut high) = (at + 1, max_count);
         while low < high {
             let middle = (low + high).div_ceil(2);
@@ -254,12 +246,132 @@ impl EntryIndex {
     }
 }
 
+/// Distance between the offsets retained for a sealed segment.
+pub(crate) const MARK_BYTES: u64 = 64 << 10;
+const MARK_UNITS: u32 = (MARK_BYTES / 8) as u32;
+
+/// A retained offset of a sealed segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark {
+    /// Entries of the segment before this one.
+    pub(crate) at: u32,
+    /// (offset - base) / 8.
+    pub(crate) unit: u32,
+}
+
+/// The consecutive entries of one segment.
+///
+/// Invariants: where `dense_from` is not 0, the first mark is entry 0 and the last one is entry `dense_from - 1`.
+#[derive(Debug)]
+struct Run {
+    first: u64,
+    base: u64,
+    /// Known offsets of the entries below `dense_from`, ascending.
+    marks: Vec<Mark>,
+    /// Entries from this one on are all known.
+    dense_from: u32,
+    /// (offset - base) / 8 of each entry from `dense_from` on.
+    offsets: Vec<u32>,
+    /// Offset after the last entry.
+    end: u64,
+}
+
+impl Run {
+    fn count(&self) -> usize {
+        self.dense_from as usize + self.offsets.len()
+    }
+
+    fn next(&self) -> u64 {
+        self.first + self.count() as u64
+    }
+
+    /// Returns the last entry at or before `at` whose offset is known.
+    fn known(&self, at: usize) -> Mark {
+        match at.checked_sub(self.dense_from as usize).and_then(|dense| self.offsets.get(dense)) {
+            Some(unit) => Mark { at: at as u32, unit: *unit },
+            None => {
+                let index = self.marks.partition_point(|mark| mark.at as usize <= at);
+                self.marks.get(index.wrapping_sub(1)).copied().unwrap_or(Mark { at: 0, unit: 0 })
+            }
+        }
+    }
+
+    /// Returns the offset of the entry, if it is known.
+    fn offset(&self, at: usize) -> Option<u64> {
+        let mark = self.known(at);
+        (mark.at as usize == at && at < self.count()).then(|| self.base + u64::from(mark.unit) * 8)
+    }
+
+    /// Returns the offset after the entry, if it is known.
+    fn end_of(&self, at: usize) -> Option<u64> {
+        if at + 1 == self.count() { Some(self.end) } else { self.offset(at + 1) }
+    }
+
+    /// Returns one mark per [`MARK_UNITS`], including the first and last entry.
+    fn sampled(&self) -> Vec<Mark> {
+        let mut marks: Vec<Mark> = Vec::new();
+        let dense = (self.dense_from..).zip(&self.offsets).map(|(at, unit)| Mark { at, unit: *unit });
+        let last = (self.count() as u32).saturating_sub(1);
+        for mark in self.marks.iter().copied().chain(dense) {
+            let far = marks.last().is_none_or(|kept| mark.unit - kept.unit >= MARK_UNITS);
+            if far || mark.at == last {
+                marks.push(mark);
+            }
+        }
+        marks
+    }
+}
+
+/// The sparse index of a segment: the index and term of every frame, and a sample of offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Frames {
+    pub(crate) base: u64,
+    /// Offset after the last frame.
+    pub(crate) end: u64,
+    /// Index of the first frame, which lies at `base`.
+    pub(crate) first: u64,
+    /// Frames in the segment; at least one.
+    pub(crate) count: u32,
+    /// First index of each term, beginning with that of the first frame.
+    pub(crate) terms: Vec<(u64, Term)>,
+    /// Offsets, ascending; the first and the last frame's are among them.
+    pub(crate) marks: Vec<Mark>,
+}
+
+impl Frames {
+    /// Returns the first id, and the last id with its offset.
+    pub(crate) fn ends(&self) -> (EntryId, (EntryId, LogOffset)) {
+        let term = |at: Option<&(u64, Term)>| at.map_or(Term(0), |(_, term)| *term);
+        let last = self.first + u64::from(self.count).saturating_sub(1);
+        let offset = self.marks.last().map_or(self.base, |mark| self.base + u64::from(mark.unit) * 8);
+        (
+            EntryId { term: term(self.terms.first()), index: LogIndex(self.first) },
+            (EntryId { term: term(self.terms.last()), index: LogIndex(last) }, LogOffset(offset)),
+        )
+    }
+}
+
+/// Consecutive frames of one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    /// Offset of the frame where reading starts.
+    pub(crate) start: LogOffset,
+    /// Frames to skip before the first requested one.
+    pub(crate) skip: u64,
+    /// Where the last frame ends, if all offsets are known; else where the segment's frames end.
+    pub(crate) end: LogOffset,
+    /// Number of frames to return; an upper bound unless `exact`.
+    pub(crate) frames: u64,
+    /// All offsets are known.
+    pub(crate) exact: bool,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     impl EntryIndex {
-        fn place(&self, index: LogIndex) -> Option<(LogOffset, LogOffset)> {
+        fn bounds(&self, index: LogIndex) -> Option<(LogOffset, LogOffset)> {
             Some((self.start(index)?, self.end(index)?))
         }
     }
@@ -280,9 +392,9 @@ mod tests {
         assert_eq!(index.first(), Some(EntryId::new(1, 2)));
         assert_eq!(index.last(), Some(EntryId::new(4, 6)));
         assert_eq!(index.id(LogIndex(4)), Some(EntryId::new(2, 4)));
-        assert_eq!(index.place(LogIndex(3)), Some((LogOffset(400), LogOffset(1000))));
-        assert_eq!(index.place(LogIndex(5)), Some((LogOffset(1104), LogOffset(1200))));
-        assert_eq!((index.place(LogIndex(1)), index.place(LogIndex(7))), (None, None));
+        assert_eq!(index.bounds(LogIndex(3)), Some((LogOffset(400), LogOffset(1000))));
+        assert_eq!(index.bounds(LogIndex(5)), Some((LogOffset(1104), LogOffset(1200))));
+        assert_eq!((index.bounds(LogIndex(1)), index.bounds(LogIndex(7))), (None, None));
     }
 
     #[test]
@@ -318,10 +430,10 @@ mod tests {
             assert_eq!(sparse.id(LogIndex(known)), dense.id(LogIndex(known)));
         }
         for known in [1023, 1024, 2057] {
-            assert_eq!(sparse.place(LogIndex(known)), dense.place(LogIndex(known)), "{known}");
+            assert_eq!(sparse.bounds(LogIndex(known)), dense.bounds(LogIndex(known)), "{known}");
         }
         assert_eq!(sparse.start(LogIndex(0)), Some(LogOffset(0)));
-        assert_eq!(sparse.place(LogIndex(70)), None);
+        assert_eq!(sparse.bounds(LogIndex(70)), None);
         let span = sparse.span(LogIndex(70), LogIndex(2000), 1 << 20).expect("it is held");
         assert_eq!((span.start, span.skip, span.end), (LogOffset(64 << 10), 6, LogOffset(1 << 20)));
         assert_eq!((span.frames, span.exact), (954, false));
@@ -341,7 +453,7 @@ mod tests {
             assert_eq!((LogOffset(from.0 << 10), end), (at, LogOffset(1 << 20)));
             let offsets: Vec<LogOffset> = (from.0..1024).map(|i| LogOffset(i << 10)).collect();
             sparse.insert_offsets(from, &offsets);
-            assert_eq!(sparse.place(LogIndex(1023)), dense.place(LogIndex(1023)));
+            assert_eq!(sparse.bounds(LogIndex(1023)), dense.bounds(LogIndex(1023)));
             for index in [&mut dense, &mut sparse] {
                 index.truncate(Some(LogIndex(keep)));
                 index.push(
@@ -351,7 +463,7 @@ mod tests {
                 );
             }
             for i in [keep, keep + 1] {
-                assert_eq!(sparse.place(LogIndex(i)), dense.place(LogIndex(i)), "{keep} {i}");
+                assert_eq!(sparse.bounds(LogIndex(i)), dense.bounds(LogIndex(i)), "{keep} {i}");
             }
             assert_eq!((sparse.last(), sparse.first()), (dense.last(), dense.first()));
         }
@@ -384,8 +496,8 @@ mod tests {
             let mut cut = index();
             cut.truncate(Some(LogIndex(keep)));
             assert_eq!(cut.last(), index().id(LogIndex(keep)));
-            assert_eq!(cut.place(LogIndex(keep)), index().place(LogIndex(keep)));
-            assert_eq!(cut.place(LogIndex(keep + 1)), None);
+            assert_eq!(cut.bounds(LogIndex(keep)), index().bounds(LogIndex(keep)));
+            assert_eq!(cut.bounds(LogIndex(keep + 1)), None);
         }
         let mut none = index();
         none.truncate(None);

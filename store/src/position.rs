@@ -33,7 +33,7 @@ position!(
     QueueOffset
 );
 
-/// Names one log entry: under one leader per term, equal ids mean equal logs up to here.
+/// Identifies a log entry. With one leader per term, equal ids imply equal logs up to the entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
     /// Term of the leader that proposed the entry.
@@ -43,7 +43,7 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    /// The entry `index` of the leader of `term`.
+    /// Creates an entry id.
     #[must_use]
     pub fn new(term: u64, index: u64) -> Self {
         Self { term: Term(term), index: LogIndex(index) }
@@ -57,6 +57,6 @@ impl fmt::Display for EntryId {
 }
 
 impl LogOffset {
-    /// Every place of a log.
+    /// The range of all offsets.
     pub const ALL: std::ops::Range<Self> = Self(0)..Self(u64::MAX);
 }

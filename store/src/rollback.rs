@@ -56,8 +56,7 @@ impl Rollback {
         // The files of an interrupted truncation or snapshot install are not a log until a start has finished it.
         let meta = files.meta().filter(|meta| meta.intent.is_none()).ok_or(RollbackError::NotCorrupt)?;
         let config = CommitLogConfig::for_group(&meta);
-        let limits = (config.segment_size, config.open_segments);
-        let segments = Segments::open(Arc::clone(&fs), dir.join("commitlog"), limits, meta.physical_start)?;
+        let segments = Segments::open(Arc::clone(&fs), dir.join("commitlog"), &config, meta.physical_start)?;
         let state = dir.join("state");
         let covered = StateStore::covered_log(&*fs, &state)?;
         let offset = commit_log::inspect(&files, &config, &segments, covered)?

@@ -50,8 +50,8 @@ const ALL: [Bug; 12] = [
 ];
 
 impl Bug {
-    /// The bug that a text like `B2` names.
-    fn named(text: &str) -> Option<Self> {
+    /// Parses a value of `MQ_BUG`.
+    fn from_name(text: &str) -> Option<Self> {
         ALL.into_iter().find(|bug| text == format!("B{}", *bug as u8))
     }
 }
@@ -89,7 +89,7 @@ fn enable(text: &str, built_in: bool) -> Result<(), SeededBugError> {
     if !built_in {
         return Err(SeededBugError::NotBuiltIn(text.to_owned()));
     }
-    let bug = Bug::named(text).ok_or_else(|| SeededBugError::Unknown(text.to_owned()))?;
+    let bug = Bug::from_name(text).ok_or_else(|| SeededBugError::Unknown(text.to_owned()))?;
     tracing::error!(?bug, "{text} is built in; stored data may be lost");
     #[cfg(feature = "seeded-bugs")]
     choose(bug);
@@ -105,7 +105,7 @@ mod selection {
     static CHOSEN: AtomicU8 = AtomicU8::new(0);
     static FOLLOWING: AtomicBool = AtomicBool::new(false);
 
-    /// Builds a bug into this process.
+    /// Enables a bug in this process.
     pub fn choose(bug: Bug) {
         CHOSEN.store(bug as u8, Ordering::Relaxed);
     }
@@ -169,6 +169,6 @@ mod tests {
         for text in ["B5", "b2", "", "B2,B3"] {
             assert_eq!(enable(text, true), Err(SeededBugError::Unknown(text.into())));
         }
-        assert_eq!(Bug::named("B28"), Some(Bug::FailedSyncRetried));
+        assert_eq!(Bug::from_name("B28"), Some(Bug::FailedSyncRetried));
     }
 }

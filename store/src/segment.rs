@@ -5,7 +5,7 @@
 //!  commitlog/00000000001073741824    [size, 2 · size)      for size = 1 GiB; files grow as they are written
 //! ```
 //!
-//! Invariants: a segment's file and its name survive a power cut before its first frame is written.
+//! Invariant: a segment's file and directory entry are durable before its first frame is written.
 
 mod lazy_file;
 
@@ -16,45 +16,44 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use crate::LogOffset;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
+use crate::{CommitLogConfig, LogOffset};
 use lazy_file::{LazyFile, OpenSegments};
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// One open segment. Clones share the file.
+/// An open segment. Clones share the file.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
     pub(crate) base: LogOffset,
     pub(crate) file: Arc<dyn File>,
-    wait: Wait,
-}
-
-/// Whether a read may block on the disk.
-#[derive(Clone, Copy, Debug)]
-enum Wait {
-    ForTheDisk,
-    Never,
+    /// Reads fail instead of waiting for the disk.
+    cached_only: bool,
 }
 
 impl Segment {
-    /// The file of the segment that begins at `base`.
     pub(crate) const fn new(base: LogOffset, file: Arc<dyn File>) -> Self {
-        Self { base, file, wait: Wait::ForTheDisk }
+        Self { base, file, cached_only: false }
     }
 
     /// Reads at a physical offset until `buf` is full or the file ends.
     pub(crate) fn read_at(&self, buf: &mut [u8], offset: LogOffset) -> Result<usize> {
-        match self.wait {
-            Wait::ForTheDisk => self.file.read_at(buf, offset.0 - self.base.0),
-            Wait::Never => self.file.read_cached(buf, offset.0 - self.base.0),
-        }
+        let at = offset.0 - self.base.0;
+        if self.cached_only { self.file.read_cached(buf, at) } else { self.file.read_at(buf, at) }
     }
 
-    /// The same segment, with reads that fail instead of waiting for the disk.
+    /// Reads `len` bytes at a physical offset; fewer if the file ends.
+    pub(crate) fn read_vec(&self, offset: LogOffset, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; len as usize];
+        let read = self.read_at(&mut bytes, offset)?;
+        bytes.truncate(read);
+        Ok(bytes)
+    }
+
+    /// Returns a handle whose reads fail instead of waiting for the disk.
     pub(crate) fn cached(self) -> Self {
-        Self { wait: Wait::Never, ..self }
+        Self { cached_only: true, ..self }
     }
 
     /// Overwrites `[from, to)` with zeros and syncs.
@@ -80,19 +79,20 @@ pub(crate) struct Segments {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     size: u64,
-    held: Arc<OpenSegments>,
+    open_files: Arc<OpenSegments>,
     all: RwLock<BTreeMap<u64, Segment>>,
 }
 
 impl Segments {
-    /// Opens every segment in `dir` that begins at or above `start`; about `max_count` files stay open.
+    /// Opens every segment in `dir` that begins at or after `start`, and deletes the earlier ones.
     pub(crate) fn open(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
-        (size, max_count): (u64, usize),
+        config: &CommitLogConfig,
         start: LogOffset,
     ) -> Result<Self> {
-        let (mut all, held) = (BTreeMap::new(), OpenSegments::new(max_count));
+        let (size, open_files) = (config.segment_size, OpenSegments::new(config.open_segments));
+        let mut all = BTreeMap::new();
         for name in fs.read_dir(&dir)? {
             let Some(base) = base_of(&name).filter(|base| base.0 % size == 0) else {
                 tracing::warn!(file = name, dir = %dir.display(), "ignoring file that is not a segment");
@@ -104,23 +104,20 @@ impl Segments {
                 continue;
             }
             let file = fs.open(&dir.join(&name), OpenMode::ReadWrite)?;
-            let file = LazyFile::new(&fs, dir.join(&name), file, &held);
+            let file = LazyFile::new(&fs, dir.join(&name), file, &open_files);
             all.insert(base.0, Segment::new(base, file));
         }
-        Ok(Self { fs, dir, size, held, all: RwLock::new(all) })
+        Ok(Self { fs, dir, size, open_files, all: RwLock::new(all) })
     }
 
-    /// Returns the directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Returns the segment that begins at `base`.
     pub(crate) fn starting_at(&self, base: LogOffset) -> Option<Segment> {
         self.all.read().get(&base.0).cloned()
     }
 
-    /// Returns the segment that `offset` lies in.
     pub(crate) fn containing(&self, offset: LogOffset) -> Option<Segment> {
         self.starting_at(LogOffset(offset.0 - offset.0 % self.size))
     }
@@ -130,17 +127,16 @@ impl Segments {
         self.all.read().values().cloned().collect()
     }
 
-    /// Path of the segment that begins at `base`, whether it exists or not.
     pub(crate) fn path(&self, base: LogOffset) -> PathBuf {
         self.dir.join(format!("{:020}", base.0))
     }
 
-    /// Creates the segment that begins at `base`; it survives a power cut on return.
+    /// Durably creates the segment that begins at `base`.
     pub(crate) fn create(&self, base: LogOffset) -> Result<Segment> {
         let file = self.fs.open(&self.path(base), OpenMode::CreateNew)?;
         file.sync_all()?;
         self.fs.sync_dir(&self.dir)?;
-        let file = LazyFile::new(&self.fs, self.path(base), file, &self.held);
+        let file = LazyFile::new(&self.fs, self.path(base), file, &self.open_files);
         let segment = Segment::new(base, file);
         self.all.write().insert(base.0, segment.clone());
         Ok(segment)
@@ -166,7 +162,6 @@ impl Segments {
         self.sync_dir()
     }
 
-    /// Makes all names durable.
     pub(crate) fn sync_dir(&self) -> Result<()> {
         self.fs.sync_dir(&self.dir)
     }

@@ -29,13 +29,13 @@ const STEP: u64 = 4 << 20;
 const WRITE_BYTES: u64 = 1 << 20;
 /// Zeroing starts at a write rate of the maximum range divided by this, per second: 64 KiB for 64 MiB.
 const BUSY_SHARE: u64 = 1024;
-/// Batches of this size and more gain nothing: the journal's commit is a small part of them, and the disk has to write twice.
+/// Larger batches gain nothing: the journal commit is a small part of their cost, and the disk writes twice.
 const LARGE_BATCH: u64 = 128 << 10;
 
 /// State shared by the writer and the zeroing thread.
 #[derive(Debug, Default)]
 struct State {
-    /// Where the segment begins that all offsets are in.
+    /// Base of the segment that the offsets below refer to.
     base: LogOffset,
     /// The writer has written, or is writing, up to here.
     claimed: LogOffset,
@@ -57,27 +57,37 @@ struct Shared {
     changed: Condvar,
 }
 
-/// The writer's end.
+/// The writer's handle to the zeroing thread.
 #[derive(Debug)]
 pub(crate) struct ZeroAhead {
     shared: Arc<Shared>,
     fs: Arc<dyn FileSystem>,
-    /// Maximum range in front of the writer, bytes; 0 = nothing is zeroed.
-    max_count: u64,
+    /// Maximum bytes zeroed ahead of the writer; 0 disables zeroing.
+    max_bytes: u64,
     segment_size: u64,
     thread: Option<JoinHandle<()>>,
-    /// Since when `bytes` were written, and how many the second before that.
-    since: Instant,
+    /// Start of the one-second window counted in `bytes`; `previous_bytes` is the count of the one before.
+    window_start: Instant,
     bytes: u64,
-    before: u64,
-    /// Mean size of the last batches.
-    batch: u64,
+    previous_bytes: u64,
+    /// Moving average of the batch size.
+    mean_batch: u64,
 }
 
 impl ZeroAhead {
-    pub(crate) fn new(fs: Arc<dyn FileSystem>, max_count: u64, segment_size: u64) -> Self {
-        let (shared, since) = (Arc::default(), Instant::now());
-        Self { shared, fs, max_count, segment_size, thread: None, since, bytes: 0, before: 0, batch: 0 }
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, max_bytes: u64, segment_size: u64) -> Self {
+        let (shared, window_start) = (Arc::default(), Instant::now());
+        Self {
+            shared,
+            fs,
+            max_bytes,
+            segment_size,
+            thread: None,
+            window_start,
+            bytes: 0,
+            previous_bytes: 0,
+            mean_batch: 0,
+        }
     }
 
     /// Claims `[from, to)` for the writer, so that nothing before `to` is zeroed. An error from the zeroing
@@ -103,7 +113,7 @@ impl ZeroAhead {
     pub(crate) fn reset(&self) {
         let mut state = self.shared.state.lock();
         self.cancel(&mut state);
-        // No segment begins there, so that the next claim begins anew.
+        // An impossible base, so that the next claim starts afresh.
         state.base = LogOffset(u64::MAX);
     }
 
@@ -115,7 +125,7 @@ impl ZeroAhead {
         }
     }
 
-    /// Returns the failure that the zeroing thread met.
+    /// Returns the zeroing thread's error, if any.
     pub(crate) fn check(&self) -> Result<()> {
         if self.thread.is_none() {
             return Ok(());
@@ -125,30 +135,30 @@ impl ZeroAhead {
 
     /// Records a write up to `end`, and requests more zeroing if the writer is busy.
     pub(crate) fn wrote(&mut self, segment: &Segment, bytes: u64, end: LogOffset) {
-        if self.max_count == 0 {
+        if self.max_bytes == 0 {
             return;
         }
-        self.count(bytes);
-        let rate = self.before.max(self.bytes);
-        if rate >= (self.max_count / BUSY_SHARE).max(1)
-            && self.batch < LARGE_BATCH
-            && let Err(error) = self.request(segment, end, rate.min(self.max_count))
+        self.record_write(bytes);
+        let rate = self.previous_bytes.max(self.bytes);
+        if rate >= (self.max_bytes / BUSY_SHARE).max(1)
+            && self.mean_batch < LARGE_BATCH
+            && let Err(error) = self.request(segment, end, rate.min(self.max_bytes))
         {
             tracing::warn!(%error, "failed to zero ahead of the log; disabling it");
-            self.max_count = 0;
+            self.max_bytes = 0;
         }
     }
 
-    fn count(&mut self, bytes: u64) {
+    fn record_write(&mut self, bytes: u64) {
         let now = Instant::now();
-        let passed = now.duration_since(self.since);
-        if passed >= Duration::from_secs(1) {
-            // Seconds without a write count as such.
-            self.before = if passed < Duration::from_secs(2) { self.bytes } else { 0 };
-            (self.bytes, self.since) = (0, now);
+        let elapsed = now.duration_since(self.window_start);
+        if elapsed >= Duration::from_secs(1) {
+            // The previous window is empty if a whole second passed without a write.
+            self.previous_bytes = if elapsed < Duration::from_secs(2) { self.bytes } else { 0 };
+            (self.bytes, self.window_start) = (0, now);
         }
         self.bytes += bytes;
-        self.batch = (7 * self.batch + bytes) / 8;
+        self.mean_batch = (7 * self.mean_batch + bytes) / 8;
     }
 
     fn request(&mut self, segment: &Segment, end: LogOffset, target: u64) -> Result<()> {
@@ -186,7 +196,7 @@ impl Drop for ZeroAhead {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that zeroes ahead of the log panicked");
+            tracing::error!("the log zeroing thread panicked");
         }
     }
 }
@@ -206,12 +216,11 @@ fn run(shared: &Shared) {
         }
         state.owned = Some((from, step));
         state.release_requested = false;
-        let result =
-            parking_lot::MutexGuard::unlocked(&mut state, || zero(shared, &*file, base, (from, step)));
+        let result = parking_lot::MutexGuard::unlocked(&mut state, || zero(shared, &*file, base, from..step));
         state.owned = None;
         shared.changed.notify_all();
         let result = result.and_then(|end| {
-            // The range may have been given up meanwhile.
+            // The range may have been cancelled in the meantime.
             if state.base == base {
                 state.ready = state.ready.max(end);
             }
@@ -236,9 +245,9 @@ fn zero(
     shared: &Shared,
     file: &dyn File,
     base: LogOffset,
-    range: (LogOffset, LogOffset),
+    range: std::ops::Range<LogOffset>,
 ) -> Result<LogOffset> {
-    let (mut at, to) = range;
+    let (mut at, to) = (range.start, range.end);
     while at < to {
         let len = (to.0 - at.0).min(WRITE_BYTES);
         let mut parts = vec![IoSlice::new(&ZEROS); (len / ZEROS.len() as u64) as usize];
@@ -265,7 +274,7 @@ mod tests {
         Segment::new(LogOffset(base), OsFileSystem.open(&path, OpenMode::Create).expect("creates a file"))
     }
 
-    /// Writes batches of pseudo-random length through all of the segment, nowhere twice.
+    /// Fills the segment from `from` with batches of pseudo-random length.
     fn write_all(ahead: &mut ZeroAhead, segment: &Segment, from: u64, seed: u64) -> u64 {
         let (mut at, mut state) = (from, seed | 1);
         while at < SIZE {
@@ -295,7 +304,7 @@ mod tests {
             for base in [0, SIZE, 2 * SIZE] {
                 let segment = segment(dir.path(), base);
                 write_all(&mut ahead, &segment, 0, seed);
-                // As after a truncation: from the middle on again.
+                // Simulate a truncation to the middle.
                 ahead.reset();
                 segment
                     .file

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::list::FileList;
 use super::record::CheckpointRecord;
-use super::{FILES, LIVE, PREFIX, RECORD, Recorded, Retained, STATE, TMP};
-use crate::fs::FileSystem;
+use super::{CheckpointInfo, FILES, LIVE, PREFIX, RECORD, Retained, STATE, TMP};
+use crate::fs::{FileSystem, remove_path};
 use crate::state::read_all;
 use crate::{EntryId, LogOffset, StoreError};
 
@@ -20,18 +20,10 @@ pub(super) fn with_tmp(path: &Path) -> PathBuf {
 pub(super) fn remove_leftovers(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     for name in fs.read_dir(dir)? {
         if name == LIVE || name.ends_with(TMP) {
-            remove(fs, &dir.join(name))?;
+            remove_path(fs, &dir.join(name))?;
         }
     }
     Ok(())
-}
-
-/// Deletes a directory tree, or a file at the same path.
-pub(super) fn remove(fs: &dyn FileSystem, path: &Path) -> Result<(), StoreError> {
-    match fs.read_dir(path) {
-        Ok(_) => fs.remove_dir_all(path),
-        Err(_) => fs.remove_file(path),
-    }
 }
 
 pub(super) fn path_of(dir: &Path, applied: EntryId) -> PathBuf {
@@ -61,7 +53,7 @@ pub(super) fn load_checkpoint(
     checkpoint: &Path,
     verify_files: bool,
 ) -> Result<Retained, StoreError> {
-    let newest = recorded(fs, checkpoint)?;
+    let newest = read_record(fs, checkpoint)?;
     let path = checkpoint.join(FILES);
     let list = FileList::decode(&path, &read_all(fs, &path)?, newest.applied)?;
     if verify_files {
@@ -98,18 +90,18 @@ pub(super) fn list(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<PathBuf>, Stor
 }
 
 /// Reads the record and checks that it matches the directory name.
-pub(super) fn recorded(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Recorded, StoreError> {
+pub(super) fn read_record(fs: &dyn FileSystem, checkpoint: &Path) -> Result<CheckpointInfo, StoreError> {
     let path = checkpoint.join(RECORD);
     let bytes = read_all(fs, &path).map_err(|error| match error.is_not_found() {
         true => StoreError::corrupt(&path, 0, "a checkpoint record", "no file"),
         false => error,
     })?;
-    let (recorded, record) = CheckpointRecord::decode(&path, &bytes)?;
-    let name = format!("{PREFIX}{:020}", recorded.index.0);
+    let (applied, record) = CheckpointRecord::decode(&path, &bytes)?;
+    let name = checkpoint_dir_name(applied);
     if checkpoint.file_name().is_none_or(|found| found != name.as_str()) {
         return Err(StoreError::corrupt(&path, 16, format!("the record of {}", checkpoint.display()), name));
     }
-    Ok(Recorded { applied: recorded, record })
+    Ok(CheckpointInfo { applied: applied, record })
 }
 
 /// Returns the last entry of the newest intact checkpoint that ends at or before `offset`, and the later checkpoints,

@@ -4,8 +4,8 @@
 //!  0 "MQCL"
 //!  4 version u16
 //!  6 flags u16            0
-//!  8 applied term u64     C, as in the record beside it
 //!  8 applied term u64     C, as in the checkpoint record
+//! 16 applied index u64
 //! 24 state files u32, queues u32
 //!    state file*          name length u16, name, bytes u64, crc32c u32           sorted by name
 //!    queue*               topic u32, incarnation u32, queue u32, min u64, next u64   sorted by queue
@@ -32,7 +32,6 @@ const READ_BYTES: usize = 1 << 20;
 /// Number of files verified in parallel.
 const READERS: usize = 4;
 
-/// One file of a checkpoint's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StateFile {
     pub name: String,
@@ -128,8 +127,8 @@ impl FileList {
     /// Verifies the names, lengths and checksums of all files in the `state` directory.
     pub fn check(&self, fs: &dyn FileSystem, state: &Path) -> Result<(), StoreError> {
         let names = fs.read_dir(state)?;
-        if let Some(more) = names.iter().find(|name| self.files.iter().all(|file| file.name != **name)) {
-            return Err(StoreError::corrupt(&state.join(more), 0, "no file of that name", "a file"));
+        if let Some(extra) = names.iter().find(|name| self.files.iter().all(|file| file.name != **name)) {
+            return Err(StoreError::corrupt(&state.join(extra), 0, "no file of that name", "a file"));
         }
         let (next, failed) = (AtomicUsize::new(0), Mutex::new(None));
         let read = || {
@@ -165,7 +164,7 @@ impl StateFile {
     }
 }
 
-/// Table and blob files of RocksDB never change once they are written.
+/// Returns whether `name` is a RocksDB table or blob file. These are immutable.
 pub(super) fn is_table(name: &str) -> bool {
     matches!(Path::new(name).extension().and_then(|ext| ext.to_str()), Some("sst" | "blob"))
 }
@@ -221,19 +220,19 @@ mod tests {
         };
         let list = FileList { files: (0..8).map(file).collect(), queues: Vec::new() };
         let started = std::time::Instant::now();
-        list.check(&crate::OsFileSystem, dir.path()).expect("all the same");
+        list.check(&crate::OsFileSystem, dir.path()).expect("intact");
         let took = started.elapsed();
         println!("{} MiB of state compared in {took:?}", (8 * BYTES) >> 20);
         assert!(took < std::time::Duration::from_secs(10), "{took:?}");
         for number in [0, 7] {
             let open = std::fs::File::options().write(true).open(dir.path().join(&list.files[number].name));
-            let open = open.expect("there");
+            let open = open.expect("exists");
             open.write_all_at(&[255], 77).expect("written");
-            let wrong = list.check(&crate::OsFileSystem, dir.path()).expect_err("another byte").to_string();
+            let wrong = list.check(&crate::OsFileSystem, dir.path()).expect_err("corrupt").to_string();
             assert!(wrong.contains(&list.files[number].name), "{wrong}");
             open.write_all_at(&block[77..78], 77).expect("written");
         }
-        list.check(&crate::OsFileSystem, dir.path()).expect("all the same again");
+        list.check(&crate::OsFileSystem, dir.path()).expect("restored");
     }
 
     #[test]

@@ -7,7 +7,9 @@ use super::directory::{list, load_checkpoint};
 use super::record::CheckpointRecord;
 use super::{Backend, STATE};
 use crate::fs::FileSystem;
-use crate::state::{MemoryState, State, applied};
+#[cfg(feature = "rocksdb")]
+use crate::state::RocksState;
+use crate::state::{MEMORY_FILE, MemoryState, State, applied};
 use crate::{EntryId, StoreError};
 
 pub(super) fn open_state(
@@ -22,13 +24,17 @@ pub(super) fn open_state(
         (Backend::Memory, Some(newest)) => {
             Ok(Arc::new(MemoryState::load(fs.clone(), families, &newest.join(STATE))?))
         }
+        #[cfg(feature = "rocksdb")]
         (Backend::Rocks, newest) => open_rocks(fs, dir, families, newest),
+        #[cfg(not(feature = "rocksdb"))]
+        (Backend::Rocks, _) => rocksdb_unavailable(dir),
     }
 }
 
 /// Opens the newest intact checkpoint read-only, and returns the errors of newer ones. RocksDB may write to
 /// `scratch`.
 #[expect(clippy::type_complexity, reason = "path, record and state of one checkpoint")]
+#[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs `scratch`"))]
 pub(crate) fn for_dump(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
@@ -42,12 +48,14 @@ pub(crate) fn for_dump(
     for path in list(fs.as_ref(), dir)?.into_iter().rev() {
         let opened = load_checkpoint(fs.as_ref(), &path, true).and_then(|kept| {
             let directory = path.join(STATE);
-            let state: Arc<dyn State> = if fs.exists(&directory.join(crate::state::MEMORY_FILE))? {
-                Arc::new(MemoryState::load(fs.clone(), families, &directory)?)
-            } else {
-                open_rocks_read_only(fs, &directory, families, scratch)?
+            let state: Result<Arc<dyn State>, _> = match fs.exists(&directory.join(MEMORY_FILE))? {
+                true => Ok(Arc::new(MemoryState::load(fs.clone(), families, &directory)?)),
+                #[cfg(feature = "rocksdb")]
+                false => Ok(Arc::new(RocksState::open_read_only(fs.clone(), families, &directory, scratch)?)),
+                #[cfg(not(feature = "rocksdb"))]
+                false => rocksdb_unavailable(&directory),
             };
-            Ok((kept.newest.record, state))
+            state.map(|state| (kept.newest.record, state))
         });
         match opened {
             Ok((record, state)) => return Ok((Some((path, record, state)), problems)),
@@ -55,28 +63,6 @@ pub(crate) fn for_dump(
         }
     }
     Ok((None, problems))
-}
-
-#[cfg(feature = "rocksdb")]
-fn open_rocks_read_only(
-    fs: &Arc<dyn FileSystem>,
-    directory: &Path,
-    families: &'static [&'static str],
-    scratch: &Path,
-) -> Result<Arc<dyn State>, StoreError> {
-    Ok(Arc::new(crate::state::RocksState::open_read_only(fs.clone(), families, directory, scratch)?))
-}
-
-#[cfg(not(feature = "rocksdb"))]
-fn open_rocks_read_only(
-    _fs: &Arc<dyn FileSystem>,
-    directory: &Path,
-    _families: &'static [&'static str],
-    _scratch: &Path,
-) -> Result<Arc<dyn State>, StoreError> {
-    let error =
-        std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
-    Err(StoreError::io("open", directory, error))
 }
 
 #[cfg(feature = "rocksdb")]
@@ -88,35 +74,21 @@ fn open_rocks(
 ) -> Result<Arc<dyn State>, StoreError> {
     let live = dir.join(super::LIVE);
     fs.create_dir_all(&live)?;
-    if let Some(newest) = newest {
-        clone_dir(fs.as_ref(), &newest.join(STATE), &live)?;
+    if let Some(source) = newest.map(|newest| newest.join(STATE)) {
+        // Table files are immutable and can be shared. RocksDB writes to the others.
+        for name in fs.read_dir(&source)? {
+            let (from, to) = (source.join(&name), live.join(&name));
+            if super::list::is_table(&name) { fs.hard_link(&from, &to) } else { fs.copy(&from, &to) }?;
+        }
     }
-    Ok(Arc::new(crate::state::RocksState::open(fs.clone(), families, &live, newest.is_none())?))
+    Ok(Arc::new(RocksState::open(fs.clone(), families, &live, newest.is_none())?))
 }
 
 #[cfg(not(feature = "rocksdb"))]
-fn open_rocks(
-    _fs: &Arc<dyn FileSystem>,
-    dir: &Path,
-    _families: &'static [&'static str],
-    _newest: Option<&Path>,
-) -> Result<Arc<dyn State>, StoreError> {
+fn rocksdb_unavailable(dir: &Path) -> Result<Arc<dyn State>, StoreError> {
     let error =
         std::io::Error::new(std::io::ErrorKind::Unsupported, "this program was built without RocksDB");
     Err(StoreError::io("open", dir, error))
-}
-
-/// Links table and blob files, which never change, and copies the rest, which the opened RocksDB writes to.
-#[cfg(feature = "rocksdb")]
-fn clone_dir(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), StoreError> {
-    for name in fs.read_dir(from)? {
-        let (from, to) = (from.join(&name), to.join(&name));
-        match Path::new(&name).extension().and_then(|ext| ext.to_str()) {
-            Some("sst" | "blob") => fs.hard_link(&from, &to)?,
-            _ => fs.copy(&from, &to)?,
-        }
-    }
-    Ok(())
 }
 
 /// Checks that the state's applied entry matches the checkpoint record.

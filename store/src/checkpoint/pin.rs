@@ -21,7 +21,7 @@ impl Pins {
         PinGuard { pins: Arc::clone(self), index }
     }
 
-    pub fn held(&self, index: LogIndex) -> bool {
+    pub fn is_pinned(&self, index: LogIndex) -> bool {
         self.0.lock().contains_key(&index)
     }
 }
@@ -97,7 +97,7 @@ impl CheckpointPin {
     /// Returns the files to send to another member: all but the record, which contains this member's vote.
     #[must_use]
     pub fn shipped(&self) -> &[PinnedFile] {
-        // The record is the first one.
+        // The record comes first.
         self.files.get(1..).unwrap_or_default()
     }
 }

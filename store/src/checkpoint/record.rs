@@ -45,13 +45,7 @@ pub struct CheckpointRecord {
 impl CheckpointRecord {
     pub(super) fn encode(&self, applied: EntryId) -> [u8; RECORD_LEN] {
         let vote = self.vote.unwrap_or(VoteRecord { term: 0, node: 0, committed: false });
-        let mut flags = 0;
-        if self.vote.is_some() {
-            flags |= VOTED;
-        }
-        if vote.committed {
-            flags |= COMMITTED;
-        }
+        let flags = if self.vote.is_some() { VOTED } else { 0 } | if vote.committed { COMMITTED } else { 0 };
         let mut bytes = Vec::with_capacity(RECORD_LEN);
         bytes.extend(MAGIC);
         bytes.extend(VERSION.to_le_bytes());
@@ -91,12 +85,10 @@ impl CheckpointRecord {
         match (self.vote, current) {
             (None, _) => Ok(()),
             (Some(recorded), Some(current)) if order(current) >= order(recorded) => Ok(()),
-            (Some(recorded), current) => Err(StoreError::corrupt(
-                path,
-                0,
-                format!("a vote in raft/vote that is not older than {recorded:?}"),
-                format!("{current:?}"),
-            )),
+            (Some(recorded), current) => {
+                let expected = format!("a vote in raft/vote that is not older than {recorded:?}");
+                Err(StoreError::corrupt(path, 0, expected, format!("{current:?}")))
+            }
         }
     }
 
@@ -114,10 +106,8 @@ impl CheckpointRecord {
         let found = log.read(applied.index, next, 0)?;
         let Some(found) = found.first() else { return Err(mismatch("no such entry".to_owned())) };
         if found.entry.term != applied.term || found.head_crc != self.chain {
-            return Err(mismatch(format!(
-                "an entry of term {} with {:08x}",
-                found.entry.term, found.head_crc
-            )));
+            let (term, head_crc) = (found.entry.term, found.head_crc);
+            return Err(mismatch(format!("an entry of term {term} with {head_crc:08x}")));
         }
         Ok(())
     }
@@ -155,7 +145,7 @@ mod tests {
         let vote = |term, committed| Some(VoteRecord { term, node: 1, committed });
         record().check_vote(path, vote(7, true)).expect("the same");
         record().check_vote(path, vote(8, false)).expect("a newer one");
-        record().check_vote(path, vote(7, false)).expect_err("its commitment is forgotten");
+        record().check_vote(path, vote(7, false)).expect_err("no longer committed");
         record().check_vote(path, vote(6, true)).expect_err("older");
         record().check_vote(path, None).expect_err("forgotten");
     }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::frame::{BatchNumber, FrameHeader, frame_len};
-use super::frames::{mark_batch, walk};
+use super::frames::{decode_frames, invalid_frame, mark_batch};
 use super::handle::CommitLog;
 use super::scan::{BLOCK, Scanner};
 use crate::error::Result;
@@ -110,7 +110,7 @@ impl CommitLog {
             to = %range.end(),
             "log corruption detected; the range is unreadable until repaired from another member"
         );
-        shared.files.update_meta(|meta| add(&mut meta.damage, *range))?;
+        shared.files.update_meta(|meta| insert_range(&mut meta.damage, *range))?;
         if let Some(callback) = &*shared.on_corruption.lock() {
             callback(range);
         }
@@ -121,7 +121,7 @@ impl CommitLog {
     fn scan_segment(&self, base: LogOffset) -> Result<Vec<CorruptRange>> {
         let shared = self.shared();
         let size = shared.config.segment_size;
-        let known_range = {
+        let bounds = {
             let tail = shared.tail.lock();
             let flushed = tail.flushed;
             tail.index.segment(base).and_then(|(first, last, end)| {
@@ -132,7 +132,7 @@ impl CommitLog {
                 (flushed? >= first.index).then_some((first.index, end, last, sealed))
             })
         };
-        let Some((first, end, last, sealed)) = known_range else { return Ok(Vec::new()) };
+        let Some((first, end, last, sealed)) = bounds else { return Ok(Vec::new()) };
         let Some(segment) = shared.segments.starting_at(base) else { return Ok(Vec::new()) };
         let chain_end = self.prev_crc_of(crate::LogIndex(last.0 + 1))?;
         let chain = self.prev_crc_of(first)?;
@@ -142,7 +142,9 @@ impl CommitLog {
             return Ok(Vec::new());
         };
         let limit = u64::from(shared.config.frame_limit);
-        let mut found = ranges(&mut scanner, (base, chain), (end, chain_end), limit)?;
+        let segment_start = Boundary { offset: base, chain };
+        let mut found =
+            find_ranges(&mut scanner, segment_start, Boundary { offset: end, chain: chain_end }, limit)?;
         // Include the unused end of a sealed segment: an unreadable block must be overwritten entirely.
         if let Some(range) = found.last_mut().filter(|range| sealed && range.end() == end) {
             range.len = base.0 + size - range.offset.0;
@@ -166,8 +168,8 @@ impl CommitLog {
             if tail.index.first().map(|f| f.index) == Some(index) {
                 return Ok(Some(tail.base.chain));
             }
-            let place = |index| tail.index.start(index);
-            (place(index), before.and_then(place))
+            let offset_of = |index| tail.index.start(index);
+            (offset_of(index), before.and_then(offset_of))
         };
         for (at, own) in [(own, true), (before, false)] {
             let Some(at) = at else { continue };
@@ -179,37 +181,36 @@ impl CommitLog {
     }
 }
 
-/// Returns the corrupt ranges between `start` and `end`, each an offset and the chain value there.
-fn ranges(
+/// A frame boundary and the chain value there.
+#[derive(Clone, Copy)]
+struct Boundary {
+    offset: LogOffset,
+    chain: u32,
+}
+
+/// Returns the corrupt ranges between `at` and `end`.
+fn find_ranges(
     scanner: &mut Scanner<'_>,
-    start: (LogOffset, u32),
-    end: (LogOffset, u32),
+    mut at: Boundary,
+    end: Boundary,
     frame_limit: u64,
 ) -> Result<Vec<CorruptRange>> {
     let mut found = Vec::new();
-    let (mut at, mut chain) = start;
-    while at < end.0 {
-        let good = intact_frame(scanner, at, frame_limit)?.filter(|header| header.prev_crc == chain);
-        if let Some(header) = good {
-            (at, chain) = (header.end(), header.head_crc);
+    while at.offset < end.offset {
+        let Boundary { offset, chain } = at;
+        if let Some(header) = intact_frame(scanner, offset, frame_limit)?.filter(|h| h.prev_crc == chain) {
+            at = Boundary { offset: header.end(), chain: header.head_crc };
             continue;
         }
-        let mut next = LogOffset(at.0 + 8);
-        let mut after = end;
-        while next < end.0 {
+        at = end;
+        for next in (offset.0 + 8..end.offset.0).step_by(8).map(LogOffset) {
             if let Some(header) = intact_frame(scanner, next, frame_limit)? {
-                after = (next, header.prev_crc);
+                at = Boundary { offset: next, chain: header.prev_crc };
                 break;
             }
-            next = LogOffset(next.0 + 8);
         }
-        found.push(CorruptRange {
-            offset: at,
-            len: after.0.0 - at.0,
-            chain_before: chain,
-            chain_after: after.1,
-        });
-        (at, chain) = after;
+        let len = at.offset.0 - offset.0;
+        found.push(CorruptRange { offset, len, chain_before: chain, chain_after: at.chain });
     }
     Ok(found)
 }
@@ -225,13 +226,13 @@ fn intact_frame(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> R
 }
 
 /// Inserts a range in order, merging ranges that touch.
-fn add(list: &mut Vec<CorruptRange>, range: CorruptRange) {
+fn insert_range(list: &mut Vec<CorruptRange>, range: CorruptRange) {
     list.push(range);
     list.sort_by_key(|r| r.offset);
     let mut at = 0;
     while at + 1 < list.len() {
         if list[at].end() >= list[at + 1].offset {
-            join(list, at);
+            merge_with_next(list, at);
         } else {
             at += 1;
         }
@@ -239,15 +240,15 @@ fn add(list: &mut Vec<CorruptRange>, range: CorruptRange) {
     while list.len() > RANGES_MAX {
         let gap = |at: usize| list[at + 1].offset.0 - list[at].end().0;
         let nearest = (0..list.len() - 1).min_by_key(|at| gap(*at)).unwrap_or(0);
-        join(list, nearest);
+        merge_with_next(list, nearest);
     }
 }
 
-fn join(list: &mut Vec<CorruptRange>, at: usize) {
+fn merge_with_next(list: &mut Vec<CorruptRange>, at: usize) {
     let next = list.remove(at + 1);
-    let one = &mut list[at];
-    if next.end() > one.end() {
-        (one.len, one.chain_after) = (next.end().0 - one.offset.0, next.chain_after);
+    let range = &mut list[at];
+    if next.end() > range.end() {
+        (range.len, range.chain_after) = (next.end().0 - range.offset.0, next.chain_after);
     }
 }
 
@@ -286,10 +287,8 @@ pub fn clear_corruption(files: &GroupFiles, range: &CorruptRange) -> Result<()> 
 fn replace(files: &GroupFiles, range: &CorruptRange, bytes: &Bytes) -> Result<()> {
     let meta = files.meta().unwrap_or_default();
     let size = meta.segment_size.max(1);
-    let mismatch = |expected: String, found: String| {
-        StoreError::corrupt("frames of another member".as_ref(), range.offset.0, expected, found)
-    };
-    let frames = walk(bytes, range.offset, range.chain_before, Some(size))?;
+    let mismatch = |expected: String, found: String| invalid_frame(range.offset, expected, found);
+    let frames = decode_frames(bytes, range.offset, range.chain_before, Some(size))?;
     let Some(last) = frames.last() else {
         return Err(mismatch(format!("frames up to {}", range.end()), "nothing".into()));
     };

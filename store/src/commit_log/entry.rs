@@ -15,7 +15,7 @@ pub enum FrameKind {
     Items = 1,
     /// A membership of the Raft group.
     Membership = 2,
-    /// Nothing: a leader's first entry.
+    /// No payload: a leader's first entry.
     Blank = 3,
 }
 
@@ -56,7 +56,7 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// An entry without items and times; computes the body's CRC.
+    /// Creates an entry with zero item count and times, computing the body's CRC.
     #[must_use]
     pub fn new(kind: FrameKind, id: EntryId, body: Bytes) -> Self {
         let body_crc = crc32c::crc32c(&body);
@@ -73,7 +73,7 @@ impl LogEntry {
         }
     }
 
-    /// Term and index.
+    /// Returns the term and index.
     #[must_use]
     pub const fn id(&self) -> EntryId {
         EntryId { term: self.term, index: self.index }
@@ -119,7 +119,7 @@ pub struct ItemRead {
     pub version: u16,
     /// The item's body without padding.
     pub body: Bytes,
-    /// The frame it lies in.
+    /// Offset of the enclosing frame.
     pub frame_offset: LogOffset,
     /// Term of that frame.
     pub term: Term,
@@ -213,6 +213,6 @@ pub struct RecoveryReport {
     pub last: Option<EntryId>,
     /// Bytes of an unfinished write batch that were zeroed after the end.
     pub torn_bytes: u64,
-    /// An open truncation was finished.
+    /// Whether an interrupted truncation was completed.
     pub finished_truncation: bool,
 }

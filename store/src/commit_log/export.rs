@@ -9,6 +9,7 @@ use super::frame::{FrameHeader, NotAFrame};
 use super::frames::{FrameRun, SegmentSummary, clear_marks};
 use super::handle::CommitLog;
 use super::outline::SegmentOutline;
+use super::read::{corruption, not_a_frame};
 use super::scan::Scanner;
 use crate::error::Result;
 use crate::fs::OpenMode;
@@ -54,11 +55,7 @@ impl CommitLog {
         let (start, end) = self.frames_at(from)?;
         let end = end.min(flushed);
         if start >= end {
-            return Err(StoreError::Limit {
-                what: "offset of a flushed frame",
-                value: from.0,
-                limit: flushed.0,
-            });
+            return Err(StoreError::limit("offset of a flushed frame", from.0, flushed.0));
         }
         let epoch = self.shared().tail.lock().epoch;
         let read = self.read_run(start, end, max_bytes);
@@ -70,9 +67,8 @@ impl CommitLog {
         let limit = u64::from(self.shared().config.frame_limit).max(max_bytes as u64);
         let mut want = (end.0 - start.0).min(max_bytes as u64).max(1);
         loop {
-            let mut bytes = vec![0; want as usize];
-            let read = segment.read_at(&mut bytes, start)?;
-            bytes.truncate(read);
+            let mut bytes = segment.read_vec(start, want)?;
+            let read = bytes.len();
             let len = whole_frames(&bytes, start, max_bytes);
             if len == 0 && want < limit.min(end.0 - start.0) {
                 // The first frame alone is longer.
@@ -82,14 +78,14 @@ impl CommitLog {
             bytes.truncate(len);
             if len == 0 {
                 let found = format!("{read} bytes without one");
-                return Err(super::read::corruption(&segment, start, "a whole frame", found));
+                return Err(corruption(&segment, start, "a whole frame", found));
             }
             let prev_crc = FrameHeader::decode(&bytes, start).map_or(0, |header| header.prev_crc);
             clear_marks(&mut bytes);
             let bytes = Bytes::from(bytes);
             super::frames::check_frames(&bytes, start, prev_crc).map_err(|error| match error {
                 StoreError::Corrupt { offset, expected, found, .. } => {
-                    super::read::corruption(&segment, LogOffset(offset), expected, found)
+                    corruption(&segment, LogOffset(offset), expected, found)
                 }
                 other => other,
             })?;
@@ -106,11 +102,8 @@ impl CommitLog {
             return Ok((from, end));
         }
         let next = LogOffset(base.0 + size);
-        tail.index.segment(next).map(|(.., end)| (next, end)).ok_or(StoreError::Limit {
-            what: "offset of a frame",
-            value: from.0,
-            limit: tail.end.0,
-        })
+        let frames = tail.index.segment(next).map(|(.., end)| (next, end));
+        frames.ok_or(StoreError::limit("offset of a frame", from.0, tail.end.0))
     }
 
     /// Returns the end of the last flushed frame.
@@ -134,7 +127,7 @@ impl CommitLog {
         let config = &self.shared().config;
         let summaries = self.map_segments(upto, |base, _, last| {
             let within = base < range.end && range.start.0 < base.0 + config.segment_size;
-            within.then(|| summarise(config, &self.segment_of(base)?, Some(last))).transpose()
+            within.then(|| summarize(config, &self.segment_of(base)?, Some(last))).transpose()
         })?;
         Ok(summaries.into_iter().flatten().collect())
     }
@@ -154,55 +147,51 @@ fn whole_frames(bytes: &[u8], start: LogOffset, max_bytes: usize) -> usize {
 }
 
 /// Verifies and summarizes a segment up to entry `upto`, or to its first unreadable frame for `None`.
-pub(super) fn summarise(
+pub(super) fn summarize(
     config: &CommitLogConfig,
     segment: &Segment,
     upto: Option<LogIndex>,
 ) -> Result<SegmentSummary> {
     let mut scanner = Scanner::new(segment)?;
     let mut at = segment.base;
-    let mut sum: Option<SegmentSummary> = None;
+    let mut summary: Option<SegmentSummary> = None;
     let mut pending: Vec<u8> = Vec::with_capacity(STEP);
     loop {
-        if sum.as_ref().is_some_and(|sum| upto.is_some_and(|upto| sum.outline.last.index >= upto)) {
+        if summary.as_ref().is_some_and(|summary| upto.is_some_and(|upto| summary.outline.last.index >= upto))
+        {
             break;
         }
         let header = match scanner.header(at)? {
             Ok(header) => header,
-            Err(error) if upto.is_some() || sum.is_none() => {
-                return Err(super::read::not_a_frame(segment, at, error));
+            Err(error) if upto.is_some() || summary.is_none() => {
+                return Err(not_a_frame(segment, at, error));
             }
             Err(_) => break,
         };
         let total = header.total_len();
         if total > u64::from(config.frame_limit) {
             let expected = format!("a frame of at most {} bytes", config.frame_limit);
-            return Err(super::read::corruption(segment, at, expected, total.to_string()));
+            return Err(corruption(segment, at, expected, total.to_string()));
         }
         if let Some(before) =
-            sum.as_ref().map(|sum| sum.outline.chain).filter(|chain| *chain != header.prev_crc)
+            summary.as_ref().map(|summary| summary.outline.chain).filter(|chain| *chain != header.prev_crc)
         {
             let expected = format!("prev_crc {before:08x}");
-            return Err(super::read::corruption(segment, at, expected, format!("{:08x}", header.prev_crc)));
+            return Err(corruption(segment, at, expected, format!("{:08x}", header.prev_crc)));
         }
         let Some(frame) = scanner.frame(&header)? else {
-            return Err(super::read::corruption(
-                segment,
-                at,
-                format!("a frame up to {}", header.end()),
-                "less",
-            ));
+            return Err(corruption(segment, at, format!("a frame up to {}", header.end()), "fewer bytes"));
         };
         let body = &frame[super::FRAME_HEADER_LEN..][..header.body_len as usize];
         let crc = crc32c::crc32c(body);
         if crc != header.body_crc && !seeded::has(Bug::ChecksumNotVerified) {
             let expected = format!("body_crc {:08x}", header.body_crc);
-            return Err(super::read::corruption(segment, at, expected, format!("{crc:08x}")));
+            return Err(corruption(segment, at, expected, format!("{crc:08x}")));
         }
         pending.clear();
         pending.extend_from_slice(frame);
         super::frame::clear_batch(&mut pending);
-        let SegmentSummary { outline, digest } = sum.get_or_insert_with(|| {
+        let SegmentSummary { outline, digest } = summary.get_or_insert_with(|| {
             let (base, first, prev_crc) = (segment.base, header.id, header.prev_crc);
             let outline = SegmentOutline { base, first, last: first, end: at, prev_crc, chain: 0 };
             SegmentSummary { outline, digest: 0 }
@@ -211,5 +200,5 @@ pub(super) fn summarise(
         at = header.end();
         (outline.last, outline.chain, outline.end) = (header.id, header.head_crc, at);
     }
-    sum.ok_or_else(|| super::read::corruption(segment, at, "a frame", "nothing"))
+    summary.ok_or_else(|| corruption(segment, at, "a frame", "nothing"))
 }

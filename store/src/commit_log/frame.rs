@@ -20,7 +20,7 @@
 //! Invariants: a frame is 8-byte aligned and never spans segments. Every field except `batch` depends only on
 //! the log's content and is identical on all replicas.
 
-use super::{FrameKind, LogEntry};
+use super::{FrameKind, LogEntry, PlacedEntry};
 use crate::item::padded;
 use crate::{EntryId, LogIndex, LogOffset, Term};
 use bytes::Buf;
@@ -47,7 +47,7 @@ const _: () = assert!(LEASE_TIME_AT + 8 == FRAME_HEADER_LEN);
 const _: () = assert!(FRAME_HEADER_LEN.is_multiple_of(8));
 const _: () = assert!(BATCH_AT + 4 == TERM_AT && PREV_CRC_AT == HEAD_CRC_AT + 4);
 
-/// Bytes of a frame with a body of `body_len` bytes.
+/// Returns the length of a frame, including header and padding.
 pub(crate) const fn frame_len(body_len: usize) -> u64 {
     (FRAME_HEADER_LEN + padded(body_len)) as u64
 }
@@ -95,7 +95,6 @@ impl BatchMark {
     }
 }
 
-/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) kind: FrameKind,
@@ -122,13 +121,21 @@ pub(crate) enum NotAFrame {
     Unreadable { expected: String, found: String },
 }
 
+impl NotAFrame {
+    /// Returns the expected and the actual content, for an error message.
+    pub(crate) fn describe(self) -> (String, String) {
+        match self {
+            Self::Nothing => ("a frame".into(), "nothing".into()),
+            Self::Unreadable { expected, found } => (expected, found),
+        }
+    }
+}
+
 impl FrameHeader {
-    /// Returns the bytes of the whole frame.
     pub(crate) const fn total_len(&self) -> u64 {
         frame_len(self.body_len as usize)
     }
 
-    /// Returns the offset after the frame.
     pub(crate) const fn end(&self) -> LogOffset {
         LogOffset(self.offset.0 + self.total_len())
     }
@@ -146,6 +153,11 @@ impl FrameHeader {
             body,
             body_crc: self.body_crc,
         }
+    }
+
+    pub(crate) fn placed_entry(&self, body: bytes::Bytes) -> PlacedEntry {
+        let Self { offset, prev_crc, head_crc, .. } = *self;
+        PlacedEntry { entry: self.entry(body), offset, prev_crc, head_crc }
     }
 
     /// Decodes a header. It is *readable* if its head_crc is valid and its phys_offset equals `offset`.
@@ -177,11 +189,9 @@ impl FrameHeader {
             return Err(unreadable("a frame kind of 1 to 3", format!("{}", raw[6])));
         };
         let body_len = u32_at(raw, BODY_LEN_AT);
-        if u64::from(u32_at(raw, 0)) != frame_len(body_len as usize) {
-            return Err(unreadable(
-                format!("total_len {}", frame_len(body_len as usize)),
-                format!("{}", u32_at(raw, 0)),
-            ));
+        let (total_len, expected) = (u32_at(raw, 0), frame_len(body_len as usize));
+        if u64::from(total_len) != expected {
+            return Err(unreadable(format!("total_len {expected}"), total_len.to_string()));
         }
         Ok(Self {
             kind,

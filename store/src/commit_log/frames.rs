@@ -4,13 +4,11 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::WRITE_BATCH_MAX;
 use super::entry::PlacedEntry;
-use super::frame::{
-    BatchMark, BatchNumber, FRAME_HEADER_LEN, FrameHeader, NotAFrame, clear_batch, set_batch,
-};
+use super::frame::{BatchMark, BatchNumber, FRAME_HEADER_LEN, FrameHeader, clear_batch, set_batch};
 use super::outline::SegmentOutline;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
@@ -36,19 +34,22 @@ pub struct SegmentSummary {
     pub digest: u32,
 }
 
-/// Builds the error for an invalid received frame.
-fn invalid_frame(at: LogOffset, expected: impl Into<String>, found: impl Into<String>) -> StoreError {
+pub(super) fn invalid_frame(
+    at: LogOffset,
+    expected: impl Into<String>,
+    found: impl Into<String>,
+) -> StoreError {
     StoreError::corrupt("frames of another member".as_ref(), at.0, expected, found)
 }
 
 /// Decodes received frames and verifies headers, bodies, increasing indexes, contiguous offsets from `start`
 /// and the chain from `prev_crc`.
 pub fn check_frames(bytes: &Bytes, start: LogOffset, prev_crc: u32) -> Result<Vec<PlacedEntry>> {
-    walk(bytes, start, prev_crc, None)
+    decode_frames(bytes, start, prev_crc, None)
 }
 
 /// Like [`check_frames`]; with a segment size, runs of several segments may follow each other.
-pub(super) fn walk(
+pub(super) fn decode_frames(
     bytes: &Bytes,
     start: LogOffset,
     prev_crc: u32,
@@ -62,53 +63,33 @@ pub(super) fn walk(
         if let (Err(_), Some(size)) = (&header, segment_size) {
             header = FrameHeader::decode(rest, LogOffset(offset.0.next_multiple_of(size)));
         }
-        let header = header.map_err(|error| match error {
-            NotAFrame::Nothing => invalid_frame(offset, "a frame", "nothing"),
-            NotAFrame::Unreadable { expected, found } => invalid_frame(offset, expected, found),
+        let header = header.map_err(|error| {
+            let (expected, found) = error.describe();
+            invalid_frame(offset, expected, found)
         })?;
-        let (offset_found, len) = (header.offset, header.total_len() as usize);
+        let invalid = |expected: String, found: String| Err(invalid_frame(header.offset, expected, found));
+        let len = header.total_len() as usize;
         if len > rest.len() {
-            return Err(invalid_frame(
-                offset_found,
-                format!("a frame of {len} bytes"),
-                rest.len().to_string(),
-            ));
+            return invalid(format!("a frame of {len} bytes"), rest.len().to_string());
         }
         if header.prev_crc != chain {
-            return Err(invalid_frame(
-                offset_found,
-                format!("prev_crc {chain:08x}"),
-                format!("{:08x}", header.prev_crc),
-            ));
+            return invalid(format!("prev_crc {chain:08x}"), format!("{:08x}", header.prev_crc));
         }
         if let Some(last) = found.last().filter(|last| last.entry.index >= header.id.index) {
-            return Err(invalid_frame(
-                offset_found,
-                format!("an index above {}", last.entry.index),
-                header.id.index.to_string(),
-            ));
+            return invalid(format!("an index above {}", last.entry.index), header.id.index.to_string());
         }
         let body_end = FRAME_HEADER_LEN + header.body_len as usize;
         let body = bytes.slice(at + FRAME_HEADER_LEN..at + body_end);
         let crc = crc32c::crc32c(&body);
         if crc != header.body_crc {
-            return Err(invalid_frame(
-                offset_found,
-                format!("body_crc {:08x}", header.body_crc),
-                format!("{crc:08x}"),
-            ));
+            return invalid(format!("body_crc {:08x}", header.body_crc), format!("{crc:08x}"));
         }
         if rest[body_end..len].iter().any(|b| *b != 0) {
-            return Err(invalid_frame(offset_found, "padding of zeros", "something else"));
+            return invalid("padding of zeros".into(), "nonzero bytes".into());
         }
         at += len;
         (offset, chain) = (header.end(), header.head_crc);
-        found.push(PlacedEntry {
-            entry: header.entry(body),
-            offset: offset_found,
-            prev_crc: header.prev_crc,
-            head_crc: header.head_crc,
-        });
+        found.push(header.placed_entry(body));
     }
     Ok(found)
 }
@@ -127,8 +108,7 @@ pub(super) fn clear_marks(bytes: &mut [u8]) {
     let mut at = 0;
     while at < bytes.len() {
         clear_batch(&mut bytes[at..]);
-        let len = u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        at += len as usize;
+        at += (&bytes[at..]).get_u32_le() as usize;
     }
 }
 
@@ -149,15 +129,8 @@ impl SegmentWriter {
     /// in the file, which are verified again, and truncates the rest.
     pub fn open(fs: &dyn FileSystem, path: &Path, base: LogOffset, prev_crc: u32) -> Result<Self> {
         let file = fs.open(path, OpenMode::Create)?;
-        let mut writer = Self {
-            file,
-            path: path.to_path_buf(),
-            base,
-            end: base,
-            chain: prev_crc,
-            last: None,
-            number: BatchNumber::default(),
-        };
+        let (path, number) = (path.to_path_buf(), BatchNumber::default());
+        let mut writer = Self { file, path, base, end: base, chain: prev_crc, last: None, number };
         writer.resume()?;
         Ok(writer)
     }
@@ -167,11 +140,11 @@ impl SegmentWriter {
         let mut scanner = super::scan::Scanner::new(&segment)?;
         while let Ok(header) = scanner.header(self.end)? {
             let body = scanner.body(&header)?;
-            let whole = header.prev_crc == self.chain
+            let intact = header.prev_crc == self.chain
                 && header.batch.is_some()
                 && header.end() <= LogOffset(scanner.file_end.0)
                 && body.is_some_and(|body| crc32c::crc32c(&body) == header.body_crc);
-            if !whole {
+            if !intact {
                 break;
             }
             (self.end, self.chain, self.last) = (header.end(), header.head_crc, Some(header.id));
@@ -209,11 +182,8 @@ impl SegmentWriter {
         if let (Some(before), Some(first)) = (self.last, frames.first())
             && first.entry.index <= before.index
         {
-            return Err(invalid_frame(
-                self.end,
-                format!("an index above {before}"),
-                first.entry.index.to_string(),
-            ));
+            let found = first.entry.index.to_string();
+            return Err(invalid_frame(self.end, format!("an index above {before}"), found));
         }
         let number = self.number.next();
         let mut marked = bytes.to_vec();

@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     /// Where the oldest segment begins.
     pub(super) physical_start: std::sync::atomic::AtomicU64,
     /// Serializes segment deletion.
-    pub(super) dropping: Mutex<()>,
+    pub(super) deletion_lock: Mutex<()>,
     /// Serializes recording of corrupt ranges.
     pub(super) corruption_lock: Mutex<()>,
     pub(super) on_corruption: Mutex<Option<super::corruption::CorruptionCallback>>,
@@ -58,7 +58,7 @@ impl Handle {
             tracing::error!("the log writer panicked");
         }
         // Wait for a running segment deletion; later ones are rejected. The caller now owns the files.
-        drop(self.shared.dropping.lock());
+        drop(self.shared.deletion_lock.lock());
     }
 }
 
@@ -114,7 +114,7 @@ impl CommitLog {
             work: Condvar::new(),
             watermark: Arc::new(Watermark::new(flushed)),
             physical_start: std::sync::atomic::AtomicU64::new(physical_start),
-            dropping: Mutex::new(()),
+            deletion_lock: Mutex::new(()),
             corruption_lock: Mutex::new(()),
             on_corruption: Mutex::new(None),
             #[cfg(any(test, feature = "testkit"))]
@@ -139,7 +139,7 @@ impl CommitLog {
     /// they are durable. On error nothing is appended and `done` is not called. An empty append acts as a
     /// flush barrier.
     ///
-    /// Returns the write queue is unbounded: callers apply backpressure using [`Self::unflushed_bytes`].
+    /// The write queue is unbounded: callers apply backpressure using [`Self::unflushed_bytes`].
     pub fn append(&self, entries: Vec<AppendEntry>, done: FlushCallback) -> Result<()> {
         let shared = self.shared();
         let mut tail = shared.tail.lock();
@@ -205,11 +205,9 @@ impl CommitLog {
             return Ok(Work::Barrier);
         }
         if tail.checkpointed > kept {
-            return Err(StoreError::Limit {
-                what: "index of the last checkpoint, which truncation must keep,",
-                value: tail.checkpointed.map_or(0, |c| c.0),
-                limit: kept.map_or(0, |k| k.0),
-            });
+            let what = "index of the last checkpoint, which truncation must keep,";
+            let checkpointed = tail.checkpointed.map_or(0, |c| c.0);
+            return Err(StoreError::limit(what, checkpointed, kept.map_or(0, |k| k.0)));
         }
         let kept = kept.filter(|k| tail.index.id(*k).is_some());
         if let Some((from, at, end)) = kept.and_then(|k| tail.index.unknown_from(k)) {
@@ -219,15 +217,12 @@ impl CommitLog {
         let Some((next, first)) = next.and_then(|n| Some((n, tail.index.start(n)?))) else {
             return Ok(Work::Barrier);
         };
-        let first_crcs = match tail.ring.get(next) {
+        let (prev_crc, head_crc) = match tail.ring.get(next) {
             Some(entry) => (entry.prev_crc, entry.head_crc),
-            None => {
-                let header = self.read_header(first)?;
-                (header.prev_crc, header.head_crc)
-            }
+            None => self.read_header(first).map(|header| (header.prev_crc, header.head_crc))?,
         };
         let kept_id = kept.and_then(|k| tail.index.id(k)).or(tail.purged);
-        let cut = tail.truncate(kept, first, first_crcs);
+        let cut = tail.truncate(kept, first, prev_crc, head_crc);
         self.shared().watermark.lower(kept_id, tail.epoch);
         Ok(Work::Truncate { cut, epoch: tail.epoch })
     }
@@ -350,28 +345,18 @@ fn check_group_constants(files: &GroupFiles, config: &CommitLogConfig) -> Result
             meta.chain_start = config.chain_start;
         });
     };
-    let pairs = [
-        ("segment size", config.segment_size, meta.segment_size),
-        ("frame limit", u64::from(config.frame_limit), u64::from(meta.frame_limit)),
-    ];
-    for (what, expected, found) in pairs {
-        if expected != found {
-            return Err(StoreError::Identity {
-                path: files.meta_path(),
-                what,
-                expected: expected.to_string(),
-                found: found.to_string(),
-            });
-        }
+    let mismatch =
+        |what, expected, found| Err(StoreError::Identity { path: files.meta_path(), what, expected, found });
+    if config.segment_size != meta.segment_size {
+        return mismatch("segment size", config.segment_size.to_string(), meta.segment_size.to_string());
+    }
+    if config.frame_limit != meta.frame_limit {
+        return mismatch("frame limit", config.frame_limit.to_string(), meta.frame_limit.to_string());
     }
     // After segments are deleted, the meta record holds the chain value at the new start instead.
     if meta.physical_start == LogOffset(0) && meta.chain_start != config.chain_start {
-        return Err(StoreError::Identity {
-            path: files.meta_path(),
-            what: "chain start",
-            expected: format!("{:08x}", config.chain_start),
-            found: format!("{:08x}", meta.chain_start),
-        });
+        let (expected, found) = (config.chain_start, meta.chain_start);
+        return mismatch("chain start", format!("{expected:08x}"), format!("{found:08x}"));
     }
     Ok(())
 }

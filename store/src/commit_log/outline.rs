@@ -1,7 +1,7 @@
 //! Descriptions of segments derived from frame headers alone.
 
 use super::entry::FrameKind;
-use super::export::summarise;
+use super::export::summarize;
 use super::frame::FrameHeader;
 use super::frames::SegmentSummary;
 use super::handle::CommitLog;
@@ -182,6 +182,6 @@ impl CommitLog {
             }
         }
         let segment = self.segment_of(base)?;
-        summarise(&self.shared().config, &segment, Some(upto)).map(Some)
+        summarize(&self.shared().config, &segment, Some(upto)).map(Some)
     }
 }

@@ -31,10 +31,10 @@ impl CommitLog {
                 return Err(tail.missing(from));
             }
             let to = match tail.ring.first() {
-                Some(hot) if from >= hot => {
+                Some(cached) if from >= cached => {
                     return Ok(tail.ring.range(from, to_exclusive, max_bytes as u64));
                 }
-                Some(hot) => to_exclusive.min(hot),
+                Some(cached) => to_exclusive.min(cached),
                 None => to_exclusive,
             };
             let Some(span) = tail.index.span(from, to, max_bytes as u64) else {
@@ -100,20 +100,13 @@ impl CommitLog {
         }
         let end = self.end();
         if body_offset >= end || body_offset.0 < (FRAME_HEADER_LEN + ITEM_HEADER_LEN) as u64 {
-            return Err(StoreError::Limit {
-                what: "offset of an item",
-                value: body_offset.0,
-                limit: end.0.saturating_sub(1),
-            });
+            return Err(StoreError::limit("offset of an item", body_offset.0, end.0.saturating_sub(1)));
         }
         let at = LogOffset(body_offset.0 - ITEM_HEADER_LEN as u64);
         let (start, epoch) = (self.physical_start(), self.shared().tail.lock().epoch);
         if at < start {
-            return Err(StoreError::Limit {
-                what: "offset of an item below the log's first frame",
-                value: body_offset.0,
-                limit: start.0,
-            });
+            let what = "offset of an item below the log's first frame";
+            return Err(StoreError::limit(what, body_offset.0, start.0));
         }
         let read = self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at));
         self.classify_read(at, epoch, read)
@@ -157,7 +150,7 @@ impl CommitLog {
     fn item_in_ring(&self, body_offset: LogOffset) -> Option<Result<ItemRead>> {
         let entry = {
             let tail = self.shared().tail.lock();
-            tail.ring.holding(body_offset)?.clone()
+            tail.ring.containing(body_offset)?.clone()
         };
         let position = (body_offset.0 - entry.offset.0).checked_sub(ITEM_HEADER_LEN as u64)?;
         let start = (position as usize).checked_sub(FRAME_HEADER_LEN)?;
@@ -196,21 +189,14 @@ impl CommitLog {
         let shared = self.shared();
         shared.segments.containing(offset).ok_or_else(|| {
             let base = LogOffset(offset.0 - offset.0 % shared.config.segment_size);
-            StoreError::corrupt(
-                &shared.segments.path(base),
-                offset.0 - base.0,
-                "a segment of the log",
-                "no file",
-            )
+            let path = shared.segments.path(base);
+            StoreError::corrupt(&path, offset.0 - base.0, "a segment of the log", "no file")
         })
     }
 }
 
 fn read_bytes(segment: &Segment, start: LogOffset, len: u64) -> Result<Bytes> {
-    let mut bytes = vec![0; len as usize];
-    let read = segment.read_at(&mut bytes, start)?;
-    bytes.truncate(read);
-    Ok(Bytes::from(bytes))
+    segment.read_vec(start, len).map(Bytes::from)
 }
 
 /// Decodes `frames` frames read from `start`. Unless `exact`, stops at an incomplete frame after the first.
@@ -248,12 +234,7 @@ fn frames_in(
             return Err(corruption(segment, offset, expected, format!("{crc:08x}")));
         }
         at += header.total_len() as usize;
-        found.push(PlacedEntry {
-            entry: header.entry(body),
-            offset,
-            prev_crc: header.prev_crc,
-            head_crc: header.head_crc,
-        });
+        found.push(header.placed_entry(body));
     }
     Ok(found)
 }
@@ -308,10 +289,7 @@ fn decode_header(segment: &Segment, bytes: &[u8], offset: LogOffset) -> Result<F
 }
 
 pub(super) fn not_a_frame(segment: &Segment, offset: LogOffset, error: NotAFrame) -> StoreError {
-    let (expected, found) = match error {
-        NotAFrame::Nothing => ("a frame".into(), "nothing".into()),
-        NotAFrame::Unreadable { expected, found } => (expected, found),
-    };
+    let (expected, found) = error.describe();
     corruption(segment, offset, expected, found)
 }
 

@@ -6,24 +6,22 @@
 //!    index ([`super::sealed`]), so recovery time does not depend on the size of the log.
 //! 3. Classify what follows. Only the last write batch can be unsynced, and a batch never spans segments.
 //!    - *Torn tail*: only frames of one unfinished batch follow. They are zeroed.
-//!    - *Corruption*: a later batch or segment follows, the log ends before the checkpoint, or the disk
-//! returns
-//!      a read error, which no crash causes. Nothing is modified.
+//!    - *Corruption*: a later batch or segment follows, the log ends before the checkpoint, or a read fails,
+//!      which no crash causes. Nothing is modified.
 //!
 //!    Corruption of the last batch is truncated like a torn tail, but may have been acknowledged. Every such
 //!    truncation, and a log that ends before its flush marker, is first recorded in `raft/meta`
-//! ([`lost_tail`]).
+//! (`lost_tail`).
 //! 4. Sync the files and directory. Raft treats recovered entries as flushed, but after a process crash they
-//! may
-//!    be only in the page cache.
+//!    may be only in the page cache.
 
 mod lost_tail;
 mod stop;
 
 use std::io::IoSlice;
 
-use self::stop::{Remains, Stop};
-use super::entry::{CommitLogConfig, Covered, PlacedEntry, RecoveryReport};
+use self::stop::{ScanEnd, TornTail};
+use super::entry::{CommitLogConfig, Covered, RecoveryReport};
 use super::flush_marker::{EntryEnd, FlushMarker};
 use super::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader};
 use super::ring::Ring;
@@ -39,7 +37,6 @@ use crate::segment::{Segment, Segments};
 use crate::snapshot::finish_install;
 use crate::{EntryId, LogIndex, LogOffset, StoreError};
 
-/// A recovered log.
 pub(super) struct Recovered {
     pub(super) segments: Segments,
     pub(super) tail: Tail,
@@ -76,12 +73,7 @@ pub(super) fn recover(
     finish_install(files)?;
     create_dir_durably(&**files.fs(), &dir)?;
     let meta = files.meta().unwrap_or_default();
-    let segments = Segments::open(
-        std::sync::Arc::clone(files.fs()),
-        dir,
-        (config.segment_size, config.open_segments),
-        meta.physical_start,
-    )?;
+    let segments = Segments::open(std::sync::Arc::clone(files.fs()), dir, config, meta.physical_start)?;
     let mut recovery = Recovery::new(config, &meta, covered);
     if let Some(Intent::Truncate { cut, first, old_end: _, head_crc }) = meta.intent {
         finish_truncation(&segments, cut, first, head_crc)?;
@@ -93,25 +85,25 @@ pub(super) fn recover(
     let (last, stop) = recovery.read_all(files, &segments, &all)?;
     if let Some(stop) = stop {
         let later = &all[last + 1..];
-        let remains = recovery.classify_tail(&all[last], &stop, later)?;
+        let torn_tail = recovery.classify_tail(&all[last], &stop, later)?;
         recovery.check_checkpoint(&all[last], &stop)?;
-        if let Some(error) = stop.lost {
+        if let Some(error) = stop.read_error {
             // The unreadable bytes may hold acknowledged entries: fail without modifying the log.
             return Err(error);
         }
         stop.check_unused(&all[last..])?;
         let corrupt = recovery.corrupt_entry(&all[last], &stop)?;
-        if let Some(lost) = recovery.lost_tail(files, &remains, corrupt, marked) {
+        if let Some(lost) = recovery.lost_tail(files, &torn_tail, corrupt, marked) {
             lost_tail::record(files, lost)?;
-            if lost.synced.is_some() && remains.in_last_segment {
-                lost_tail::keep_copy(files, &all[last], stop.at, remains.end)?;
+            if lost.synced.is_some() && torn_tail.in_last_segment {
+                lost_tail::keep_copy(files, &all[last], stop.at, torn_tail.end)?;
             }
         }
         if let Some(next) = later.first() {
             tracing::warn!(from = %next.base, "deleting segments without a valid first frame");
             segments.remove_from(next.base)?;
         }
-        if remains.in_last_segment {
+        if torn_tail.in_last_segment {
             let end = all[last].end()?;
             recovery.report.torn_bytes += end.0 - stop.at.0;
             all[last].zero(stop.at, end)?;
@@ -119,7 +111,7 @@ pub(super) fn recover(
         recovery.rewrite_last_batch(&all[last])?;
     } else {
         recovery.check_empty(&segments)?;
-        if let Some(lost) = recovery.lost_tail(files, &Remains::default(), None, marked) {
+        if let Some(lost) = recovery.lost_tail(files, &TornTail::default(), None, marked) {
             lost_tail::record(files, lost)?;
         }
     }
@@ -147,7 +139,7 @@ pub(crate) fn inspect(
         };
         recovery.classify_tail(&all[last], &stop, &all[last + 1..])?;
         recovery.check_checkpoint(&all[last], &stop)?;
-        stop.lost.take().map_or(Ok(()), Err)?;
+        stop.read_error.take().map_or(Ok(()), Err)?;
         match stop.check_unused(&all[last..]) {
             Err(error) if matches!(error, StoreError::Corrupt { .. }) || error.is_unreadable() => {
                 Ok(Some(stop.at))
@@ -217,7 +209,7 @@ impl<'a> Recovery<'a> {
         files: &GroupFiles,
         segments: &Segments,
         all: &[Segment],
-    ) -> Result<(usize, Option<Stop>)> {
+    ) -> Result<(usize, Option<ScanEnd>)> {
         let Some(oldest) = all.first() else { return Ok((0, None)) };
         if oldest.base != self.tail.base.end {
             if let Ok(header) = Scanner::new(oldest)?.header_or_io_error(oldest.base)? {
@@ -231,10 +223,12 @@ impl<'a> Recovery<'a> {
                     found: "no file".into(),
                 });
             }
+            let expected =
+                format!("the log's oldest segment {}", segments.path(self.tail.base.end).display());
             return Err(StoreError::corrupt(
                 segments.dir(),
                 0,
-                format!("the log's oldest segment {}", segments.path(self.tail.base.end).display()),
+                expected,
                 oldest.file.path().display().to_string(),
             ));
         }
@@ -294,7 +288,7 @@ impl<'a> Recovery<'a> {
         index.0 == next || self.tail.purged.is_some_and(|p| index.0 > next && index.0 <= p.index.0 + 1)
     }
 
-    fn read_segment(&mut self, segment: &Segment) -> Result<Stop> {
+    fn read_segment(&mut self, segment: &Segment) -> Result<ScanEnd> {
         let mut scanner = Scanner::new(segment)?;
         let segment_end = LogOffset(segment.base.0 + self.config.segment_size);
         let mut at = segment.base;
@@ -302,23 +296,23 @@ impl<'a> Recovery<'a> {
             let header = match scanner.header(at)? {
                 Ok(header) => header,
                 Err(error) => {
-                    let lost = scanner.unreadable(at)?;
-                    return Ok(Stop { lost, ..Stop::unreadable(at, error, self.tail.chain) });
+                    let read_error = scanner.unreadable(at)?;
+                    return Ok(ScanEnd { read_error, ..ScanEnd::unreadable(at, error, self.tail.chain) });
                 }
             };
             if let Some((expected, found)) = self.validate_header(&header, segment_end) {
-                let broken = header.batch.is_none() && header.prev_crc == self.tail.chain;
-                return Ok(Stop { broken, ..self.stop(&header, expected, found) });
+                let repairable = header.batch.is_none() && header.prev_crc == self.tail.chain;
+                return Ok(ScanEnd { repairable, ..self.stop(&header, expected, found) });
             }
-            let checked = self.checkpointed.is_some_and(|c| header.id.index <= c.index);
-            let body = if checked { None } else { Some(scanner.body(&header)?) };
+            let covered = self.checkpointed.is_some_and(|c| header.id.index <= c.index);
+            let body = if covered { None } else { Some(scanner.body(&header)?) };
             match body {
                 Some(None) => {
-                    let lost = scanner.unreadable(at)?;
+                    let read_error = scanner.unreadable(at)?;
                     let end = || format!("the file's end at {}", scanner.file_end);
-                    let found = lost.as_ref().map_or_else(end, ToString::to_string);
+                    let found = read_error.as_ref().map_or_else(end, ToString::to_string);
                     let stop = self.stop(&header, format!("a frame up to {}", header.end()), found);
-                    return Ok(Stop { lost, ..stop });
+                    return Ok(ScanEnd { read_error, ..stop });
                 }
                 Some(Some(body)) => {
                     let crc = crc32c::crc32c(&body);
@@ -327,7 +321,8 @@ impl<'a> Recovery<'a> {
                         return Ok(self.stop(&header, expected, format!("{crc:08x}")));
                     }
                     self.accept(&header);
-                    self.cache_entry(&header, body);
+                    self.tail.ring.push(header.placed_entry(body));
+                    self.tail.ring.trim(Some(header.id.index));
                 }
                 None if header.end() > LogOffset(scanner.file_end.0.next_multiple_of(8)) => {
                     let found = format!("the file's end at {}", scanner.file_end);
@@ -346,10 +341,8 @@ impl<'a> Recovery<'a> {
             return Some((format!("a frame of at most {limit} bytes"), header.total_len().to_string()));
         }
         if header.end() > segment_end {
-            return Some((
-                format!("a frame within the segment's end {segment_end}"),
-                header.end().to_string(),
-            ));
+            let expected = format!("a frame within the segment's end {segment_end}");
+            return Some((expected, header.end().to_string()));
         }
         if header.prev_crc != self.tail.chain {
             let first = header.offset == self.tail.base.end;
@@ -366,9 +359,7 @@ impl<'a> Recovery<'a> {
 
     fn accept(&mut self, header: &FrameHeader) {
         if self.tail.index.last().is_some_and(|last| header.id.index.0 != last.index.0 + 1) {
-            self.tail.index.clear();
-            self.tail.ring.truncate(None);
-            self.tail.base = Base { end: self.tail.end, chain: self.tail.chain };
+            self.tail.clear();
         }
         self.tail.index.push(header.id, header.offset, header.end());
         (self.tail.end, self.tail.chain) = (header.end(), header.head_crc);
@@ -381,25 +372,15 @@ impl<'a> Recovery<'a> {
         self.report.frames += 1;
     }
 
-    fn cache_entry(&mut self, header: &FrameHeader, body: bytes::Bytes) {
-        self.tail.ring.push(PlacedEntry {
-            entry: header.entry(body),
-            offset: header.offset,
-            prev_crc: header.prev_crc,
-            head_crc: header.head_crc,
-        });
-        self.tail.ring.trim(Some(header.id.index));
-    }
-
     /// Ends the scan at a frame whose header is readable.
-    fn stop(&self, header: &FrameHeader, expected: String, found: String) -> Stop {
-        Stop {
+    fn stop(&self, header: &FrameHeader, expected: String, found: String) -> ScanEnd {
+        ScanEnd {
             at: header.offset,
             header: Some(*header),
             after: LogOffset(header.offset.0 + FRAME_HEADER_LEN as u64),
             chain: self.tail.chain,
-            broken: true,
-            lost: None,
+            repairable: true,
+            read_error: None,
             expected,
             found,
         }
@@ -413,15 +394,13 @@ impl<'a> Recovery<'a> {
         if self.tail.index.last().is_none() || start >= end {
             return Ok(());
         }
-        let mut bytes = vec![0; (end.0 - start.0) as usize];
-        let read = match segment.read_at(&mut bytes, start) {
+        let bytes = match segment.read_vec(start, end.0 - start.0) {
             // Checkpointed entries were flushed. A later read records the corruption.
             Err(error) if error.is_unreadable() && self.checkpointed >= self.tail.index.last() => {
                 return Ok(());
             }
             read => read?,
         };
-        bytes.truncate(read);
         segment.file.write_at(&[IoSlice::new(&bytes)], start.0 - segment.base.0)
     }
 
@@ -430,9 +409,7 @@ impl<'a> Recovery<'a> {
         if let (Some(purged), Some(last)) = (tail.purged, tail.index.last())
             && last.index < purged.index
         {
-            tail.index.clear();
-            tail.ring.truncate(None);
-            tail.base = Base { end: tail.end, chain: tail.chain };
+            tail.clear();
         }
         tail.flushed = tail.last().or(tail.purged).map(|id| id.index);
         (report.end, report.last) = (tail.end, tail.last());

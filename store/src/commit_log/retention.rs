@@ -48,16 +48,13 @@ impl CommitLog {
     /// is persisted first, so a restart finishes an interrupted deletion. Blocks.
     pub fn drop_below(&self, floor: LogOffset) -> Result<()> {
         let shared = self.shared();
-        let _guard = shared.dropping.lock();
+        let _guard = shared.deletion_lock.lock();
         if shared.tail.lock().stopping {
             return Err(StoreError::Stopped);
         }
         let Some(start) = self.droppable_below(floor) else { return Ok(()) };
-        let chain = match self.header_at(start)? {
-            Some(header) => header.prev_crc,
-            // The segment exists, but its first frame is not flushed yet.
-            None => return Ok(()),
-        };
+        // The segment may exist before its first frame is flushed.
+        let Some(FrameHeader { prev_crc: chain, .. }) = self.header_at(start)? else { return Ok(()) };
         shared.files.update_meta(|meta| {
             (meta.physical_start, meta.chain_start) = (start, chain);
             meta.damage.retain(|range| range.end() > start);

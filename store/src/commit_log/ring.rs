@@ -11,7 +11,6 @@ use crate::{LogIndex, LogOffset};
 /// Memory overhead of an entry, excluding its body.
 const ENTRY_COST: usize = size_of::<PlacedEntry>();
 
-/// The tail ring.
 #[derive(Debug)]
 pub(crate) struct Ring {
     limit: usize,
@@ -46,13 +45,12 @@ impl Ring {
     /// Drops every entry above `last`, all of them for None.
     pub(super) fn truncate(&mut self, last: Option<LogIndex>) {
         while self.entries.back().is_some_and(|e| last.is_none_or(|l| e.entry.index > l)) {
-            if let Some(gone) = self.entries.pop_back() {
-                self.bytes -= cost(&gone);
+            if let Some(removed) = self.entries.pop_back() {
+                self.bytes -= cost(&removed);
             }
         }
     }
 
-    /// Index of the oldest entry.
     pub(super) fn first(&self) -> Option<LogIndex> {
         self.entries.front().map(|e| e.entry.index)
     }
@@ -79,7 +77,7 @@ impl Ring {
     }
 
     /// Returns the entry whose body contains `offset`.
-    pub(super) fn holding(&self, offset: LogOffset) -> Option<&PlacedEntry> {
+    pub(super) fn containing(&self, offset: LogOffset) -> Option<&PlacedEntry> {
         let at = self.entries.partition_point(|e| e.offset <= offset).checked_sub(1)?;
         let entry = &self.entries[at];
         let body = entry.offset.0 + FRAME_HEADER_LEN as u64;

@@ -3,11 +3,11 @@
 //! Unreadable blocks do not fail the scan. They become *holes* of invalid bytes, so that nearby frames are
 //! found.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::WRITE_BATCH_MAX;
-use std::ops::Range;
-
 use super::frame::{BatchNumber, FRAME_HEADER_LEN, FrameHeader, NotAFrame};
 use crate::error::Result;
 use crate::segment::{Segment, ZEROS};

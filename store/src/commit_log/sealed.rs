@@ -6,8 +6,7 @@
 //!  prev_crc u32 · chain u32                    of the first frame; head_crc of the last one
 //!  frames u32 · terms u32 · marks u32 · zero u32
 //!  terms times  { first index u64, term u64 }
-//!  marks times  { frames before it u32, (offset - base) / 8 u32 }      one per 64 KiB, plus first and last
-//! frame
+//!  marks times  { frames before it u32, (offset - base) / 8 u32 }      first, last, and one per 64 KiB
 //!  crc32c u32 of all before it                 little-endian
 //! ```
 //!
@@ -15,7 +14,6 @@
 //! it matches the first and last frame on disk, whose chain value covers all earlier frames, so an index made
 //! stale by truncation is harmless.
 
-use std::io::IoSlice;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -23,7 +21,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use super::handle::Shared;
 use super::scan::Scanner;
 use crate::error::Result;
-use crate::fs::{OpenMode, create_dir_durably};
+use crate::fs::{OpenMode, create_dir_durably, write_file};
 use crate::group_files::GroupFiles;
 use crate::log_index::{Frames, Mark};
 use crate::segment::Segment;
@@ -37,7 +35,7 @@ const HEADER_LEN: usize = 56;
 /// Capacity of the sealer's queue. A segment that does not fit is scanned at the next start.
 const QUEUE: usize = 64;
 
-/// A sealed segment as its file describes it.
+/// The decoded sparse index of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sealed {
     pub(super) frames: Frames,
@@ -146,10 +144,7 @@ impl Sealed {
         let fs = files.fs();
         if let Some(dir) = path.parent() {
             let tmp = path.with_extension("tmp");
-            let file = fs.open(&tmp, OpenMode::Create)?;
-            file.set_len(0)?;
-            file.write_at(&[IoSlice::new(&sealed.encode())], 0)?;
-            file.sync_all()?;
+            write_file(&**fs, &tmp, OpenMode::Create, &sealed.encode())?;
             fs.rename(&tmp, &path)?;
             fs.sync_dir(dir)?;
         }
@@ -243,6 +238,8 @@ pub(super) fn seal_segment(shared: &Shared, base: LogOffset) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::IoSlice;
+
     use super::*;
 
     #[test]

@@ -39,7 +39,6 @@ pub(crate) struct Truncation {
     pub(crate) head_crc: u32,
 }
 
-/// An operation for the writer.
 pub(crate) enum Work {
     Append {
         frames: Vec<QueuedFrame>,
@@ -87,7 +86,7 @@ pub(crate) struct Tail {
     pub(crate) flushed: Option<LogIndex>,
     pub(crate) queue: VecDeque<Job>,
     pub(crate) unflushed_bytes: u64,
-    /// When the oldest job that the writer has taken was queued.
+    /// When the oldest job in progress was queued.
     pub(crate) writing_since: Option<Instant>,
     pub(crate) failed: Option<StoreError>,
     pub(crate) stopping: bool,
@@ -170,19 +169,19 @@ impl Tail {
         self.queue.push_back(Job { work, queued_at: Instant::now(), done });
     }
 
-    /// Removes entries after `kept` from memory. `first_crcs` is the first removed frame's (prev_crc,
-    /// head_crc).
+    /// Removes entries after `kept` from memory. The other arguments describe the first removed frame.
     pub(crate) fn truncate(
         &mut self,
         kept: Option<LogIndex>,
         first: LogOffset,
-        first_crcs: (u32, u32),
+        prev_crc: u32,
+        head_crc: u32,
     ) -> Truncation {
         let end = kept.and_then(|k| self.index.end(k)).unwrap_or(self.base.end);
-        let cut = Truncation { cut: end, first, old_end: self.end, head_crc: first_crcs.1 };
+        let cut = Truncation { cut: end, first, old_end: self.end, head_crc };
         self.index.truncate(kept);
         self.ring.truncate(kept);
-        (self.end, self.chain) = (end, first_crcs.0);
+        (self.end, self.chain) = (end, prev_crc);
         self.epoch += 1;
         self.flushed = self.flushed.min(kept);
         cut
@@ -196,9 +195,14 @@ impl Tail {
         }
         self.purged = Some(upto);
         if self.index.last().is_none_or(|last| last.index < upto.index) {
-            self.index.clear();
-            self.ring.truncate(None);
-            self.base = Base { end: self.end, chain: self.chain };
+            self.clear();
         }
+    }
+
+    /// Drops all entries from memory. The log continues at the current offset.
+    pub(crate) fn clear(&mut self) {
+        self.index.clear();
+        self.ring.truncate(None);
+        self.base = Base { end: self.end, chain: self.chain };
     }
 }

@@ -11,7 +11,7 @@ use super::{FILE_LEN, QueueId, UNIT_LEN, UNITS_PER_FILE};
 use crate::StoreError;
 use crate::fs::{File, FileSystem, OpenMode};
 
-/// One file of one queue: `number` counts files from the queue's first unit ever.
+/// Identifies a queue file. File 0 starts at queue offset 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct FileId {
     pub queue: QueueId,
@@ -19,9 +19,9 @@ pub(super) struct FileId {
 }
 
 impl FileId {
-    /// Returns the file that holds the unit at `position`.
-    pub fn containing(queue: QueueId, position: u64) -> Self {
-        Self { queue, number: position / UNITS_PER_FILE }
+    /// Returns the file that holds the unit at `offset`.
+    pub fn containing(queue: QueueId, offset: u64) -> Self {
+        Self { queue, number: offset / UNITS_PER_FILE }
     }
 
     /// Returns the queue offset of the file's first unit.
@@ -31,8 +31,8 @@ impl FileId {
 }
 
 /// Returns the byte offset of a unit within its file.
-pub(super) fn byte_of(position: u64) -> u64 {
-    position % UNITS_PER_FILE * UNIT_LEN as u64
+pub(super) fn byte_of(offset: u64) -> u64 {
+    offset % UNITS_PER_FILE * UNIT_LEN as u64
 }
 
 pub(super) fn topic_dir(root: &Path, id: QueueId) -> PathBuf {
@@ -54,7 +54,6 @@ pub(super) fn parse_topic_dir(name: &str) -> Option<(u32, u32)> {
     (name == format!("{}-{}", id.0, id.1)).then_some(id)
 }
 
-/// Parses a file name into the file's number.
 pub(super) fn parse_file(name: &str) -> Option<u64> {
     let start: u64 = name.parse().ok()?;
     (name.len() == 20 && start.is_multiple_of(FILE_LEN)).then_some(start / FILE_LEN)

@@ -17,7 +17,7 @@ struct Published {
 }
 
 /// Result of a read from memory.
-pub(super) enum Hot {
+pub(super) enum CachedRead {
     /// All requested units that are published.
     Units(Vec<Unit>),
     /// The range is published but must be read from the files.
@@ -56,8 +56,8 @@ impl Queue {
     /// Returns the first unverified offset in `from..to`.
     pub fn first_unverified(&self, from: u64, to: u64) -> Option<u64> {
         let unverified = self.unverified.lock();
-        let behind = unverified.partition_point(|(_, end)| *end <= from);
-        unverified.get(behind).map(|(start, _)| from.max(*start)).filter(|at| *at < to)
+        let index = unverified.partition_point(|(_, end)| *end <= from);
+        unverified.get(index).map(|(start, _)| from.max(*start)).filter(|at| *at < to)
     }
 
     /// Marks `from..to` as verified.
@@ -77,22 +77,22 @@ impl Queue {
     }
 
     /// Reads at most `max` units starting at `from`.
-    pub fn read_hot(&self, from: u64, max: usize) -> Hot {
+    pub fn read_hot(&self, from: u64, max: usize) -> CachedRead {
         let published = self.published.read();
         if from < published.min {
-            return Hot::Below { min: published.min };
+            return CachedRead::Below { min: published.min };
         }
         let to = published.max.min(from.saturating_add(max as u64));
         if from >= to {
-            return Hot::Units(Vec::new());
+            return CachedRead::Units(Vec::new());
         }
         let tail_start = published.max - published.tail.len() as u64;
         if from < tail_start {
-            return Hot::Cold { from, to };
+            return CachedRead::Cold { from, to };
         }
         let start = (from - tail_start) as usize;
         let end = (to - tail_start) as usize;
-        Hot::Units(published.tail.range(start..end).copied().collect())
+        CachedRead::Units(published.tail.range(start..end).copied().collect())
     }
 
     /// Makes units visible. They are already in the file.

@@ -1,7 +1,5 @@
 //! All queues of a group.
 
-mod files;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::files::OpenFiles;
-use super::queue::{Hot, Queue};
+use super::files::{FileId, OpenFiles, byte_of, file_path, queue_dir, topic_dir};
+use super::queue::{CachedRead, Queue};
 use super::unit::Unit;
 use super::verify::{Missing, QueueRun, QueueSource};
 use super::writer::{Pending, Writer};
@@ -27,7 +25,7 @@ pub struct QueueConfig {
     pub open_files: usize,
     /// Newest units held in memory, all queues together; 24 bytes each.
     pub hot_units: usize,
-    /// Most units that one read returns.
+    /// Maximum units returned by one read.
     pub read_units: usize,
 }
 
@@ -147,7 +145,7 @@ impl QueueTable {
                 Some(unit) if unit.offset == offset => return Ok(Some(QueueOffset(middle))),
                 Some(unit) if unit.offset < offset => low = middle + 1,
                 Some(_) => high = middle,
-                None => return Ok(None), // Removed meanwhile.
+                None => return Ok(None), // Deleted concurrently.
             }
         }
         Ok(None)
@@ -180,13 +178,13 @@ impl QueueTable {
         let (mut low, mut high) = (min.0, max.0);
         // Binary search: units are sorted by physical offset.
         while low < high {
-            // The first probe is the first unit: below most floors most queues have nothing.
+            // Probe the first unit first: most queues have nothing below the floor.
             let middle = if low == min.0 && high == max.0 { low } else { low + (high - low) / 2 };
             match self.read(id, QueueOffset(middle), 1) {
                 Ok(unit) => match unit.first() {
                     Some(unit) if unit.offset < floor => low = middle + 1,
                     Some(_) => high = middle,
-                    None => return Err(self.0.hole(id, middle, max.0)),
+                    None => return Err(self.0.gap_error(id, middle, max.0)),
                 },
                 // The minimum was raised concurrently, so the removed units were below the floor.
                 Err(StoreError::BelowMinimum { minimum, .. }) => low = minimum.0,
@@ -219,7 +217,7 @@ impl QueueTable {
         }
         let pending = writer.pending.get_mut(&id).expect("inserted above");
         if pending.next() != at.0 {
-            return Err(self.0.hole(id, pending.next(), at.0));
+            return Err(self.0.gap_error(id, pending.next(), at.0));
         }
         pending.bytes.extend_from_slice(&unit.encode());
         Ok(())
@@ -245,12 +243,12 @@ impl QueueTable {
     pub fn read(&self, id: QueueId, from: QueueOffset, max: usize) -> Result<Vec<Unit>, StoreError> {
         let Some(queue) = self.0.queue(id) else { return Ok(Vec::new()) };
         match queue.read_hot(from.0, max.min(self.0.config.read_units)) {
-            Hot::Units(units) => Ok(units),
-            Hot::Cold { from, to } => {
+            CachedRead::Units(units) => Ok(units),
+            CachedRead::Cold { from, to } => {
                 self.0.verify(&queue, from, to)?;
                 self.0.read_files(id, from, to)
             }
-            Hot::Below { min } => {
+            CachedRead::Below { min } => {
                 Err(StoreError::BelowMinimum { queue: id, minimum: QueueOffset(min), found: from })
             }
         }
@@ -261,8 +259,8 @@ impl QueueTable {
     pub fn read_hot(&self, id: QueueId, from: QueueOffset, max: usize) -> Option<Vec<Unit>> {
         let Some(queue) = self.0.queue(id) else { return Some(Vec::new()) };
         match queue.read_hot(from.0, max.min(self.0.config.read_units)) {
-            Hot::Units(units) => Some(units),
-            Hot::Cold { .. } | Hot::Below { .. } => None,
+            CachedRead::Units(units) => Some(units),
+            CachedRead::Cold { .. } | CachedRead::Below { .. } => None,
         }
     }
 
@@ -291,7 +289,7 @@ impl QueueTable {
             let want = usize::try_from(max.0 - at.0).unwrap_or(usize::MAX);
             let units = self.read(id, at, want)?;
             if units.is_empty() {
-                break; // removed meanwhile
+                break; // Deleted concurrently.
             }
             for unit in units {
                 visit(at, unit);
@@ -362,5 +360,59 @@ impl QueueTable {
             }
         }
         Ok(())
+    }
+}
+
+impl Table {
+    pub fn queue(&self, id: QueueId) -> Option<Arc<Queue>> {
+        self.queues.read().get(&id).cloned()
+    }
+
+    fn queue_for_append(&self, writer: &mut Writer, id: QueueId) -> Result<Arc<Queue>, StoreError> {
+        if let Some(queue) = self.queue(id) {
+            return Ok(queue);
+        }
+        // A queue created after the checkpoint is hidden at restart and recreated by replay. Its files are
+        // overwritten, and stale bytes after the new units are never read.
+        writer.removed.remove(&id);
+        let queue = Arc::new(Queue::new(id, 0, 0));
+        self.queues.write().insert(id, queue.clone());
+        Ok(queue)
+    }
+
+    /// Deletes a queue's directory, and its topic's if that becomes empty.
+    fn delete_files(&self, writer: &mut Writer, id: QueueId) -> Result<(), StoreError> {
+        self.files.forget(id);
+        writer.dirty.forget(&self.root, id);
+        let (queue, topic) = (queue_dir(&self.root, id), topic_dir(&self.root, id));
+        if self.fs.exists(&queue)? {
+            self.fs.remove_dir_all(&queue)?;
+        }
+        if self.fs.exists(&topic)? && self.fs.read_dir(&topic)?.is_empty() {
+            self.fs.remove_dir_all(&topic)?;
+            writer.dirty.directories.remove(&topic);
+        }
+        Ok(())
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    pub fn read_exact(&self, id: FileId, start: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
+        let file = self.files.get(id, false)?;
+        let read = file.read_at(bytes, start)?;
+        if read == bytes.len() {
+            return Ok(());
+        }
+        let (expected, found) = (start + bytes.len() as u64, start + read as u64);
+        let expected = format!("{expected} bytes of published units");
+        Err(StoreError::corrupt(&file_path(&self.root, id), found, expected, format!("{found} bytes")))
+    }
+
+    /// Builds the corruption error for a queue that disagrees with the log about its next offset.
+    fn gap_error(&self, id: QueueId, next: u64, at: u64) -> StoreError {
+        let path = file_path(&self.root, FileId::containing(id, next));
+        StoreError::corrupt(&path, byte_of(next), format!("unit {next}"), format!("unit {at}"))
     }
 }

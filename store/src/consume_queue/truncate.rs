@@ -91,7 +91,7 @@ pub(super) fn truncate(
         let empty = next.get(id) == Some(min) && min.0 > 0;
         if empty && !queues.contains_key(id) {
             create_tail_file(table, &mut writer.dirty, *id, min.0)?;
-            queues.insert(*id, std::sync::Arc::new(super::queue::Queue::new(*id, min.0, min.0)));
+            queues.insert(*id, std::sync::Arc::new(Queue::new(*id, min.0, min.0)));
         }
     }
     let on_disk: Vec<QueueId> = queues.keys().copied().collect();
@@ -112,7 +112,7 @@ pub(super) fn truncate(
             // Sync the truncation before a checkpoint relies on newer units.
             writer.dirty.files.insert(kept);
         }
-        queues.insert(id, std::sync::Arc::new(super::queue::Queue::new(id, min, next.0)));
+        queues.insert(id, std::sync::Arc::new(Queue::new(id, min, next.0)));
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ pub(super) fn truncate_and_verify(
             writer.dirty.new_file(table.fs.as_ref(), &table.root, FileId::containing(id, next))?;
         }
         let mut files: BTreeMap<u64, Option<u64>> = on_disk.into_iter().flatten().collect();
-        find_missing_ranges(table, id, (min, next), &mut files, &mut missing)?;
+        find_missing_ranges(table, id, min..next, &mut files, &mut missing)?;
         let Truncated { removed, shortened } = truncate_found(table, id, next, files)?;
         if removed {
             writer.dirty.directories.insert(queue_dir(&table.root, id));
@@ -159,15 +159,15 @@ pub(super) fn truncate_and_verify(
     Ok(missing)
 }
 
-/// Records the parts of `min..next` whose files are missing or short, and creates the missing files.
+/// Records the parts of `offsets` whose files are missing or short, and creates the missing files.
 fn find_missing_ranges(
     table: &Table,
     id: QueueId,
-    (min, next): (u64, u64),
+    offsets: std::ops::Range<u64>,
     files: &mut BTreeMap<u64, Option<u64>>,
     missing: &mut Missing,
 ) -> Result<(), StoreError> {
-    let mut at = min;
+    let (mut at, next) = (offsets.start, offsets.end);
     while at < next {
         let file = FileId::containing(id, at);
         let end = next.min(file.first() + UNITS_PER_FILE);
@@ -197,7 +197,6 @@ fn create_tail_file(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) ->
     Ok(())
 }
 
-/// The changes made by a truncation.
 #[derive(Default)]
 struct Truncated {
     removed: bool,
@@ -213,7 +212,7 @@ fn truncate_files(table: &Table, id: QueueId, next: u64) -> Result<Truncated, St
     truncate_found(table, id, next, numbers.into_iter().map(|number| (number, len(number))).collect())
 }
 
-/// Like [`cut_files`], with known file lengths.
+/// Like [`truncate_files`], with known file lengths.
 fn truncate_found(
     table: &Table,
     id: QueueId,
@@ -227,11 +226,7 @@ fn truncate_found(
         let file = FileId { queue: id, number };
         let path = file_path(&table.root, file);
         if file.first() >= next && Some(number) != first {
-            if len.is_some() {
-                fs.remove_file(&path)?
-            } else {
-                fs.remove_dir_all(&path)?
-            }
+            if len.is_some() { fs.remove_file(&path) } else { fs.remove_dir_all(&path) }?;
             truncated.removed = true;
             continue;
         }
@@ -266,10 +261,6 @@ pub(super) fn remove_below(table: &Table, id: QueueId, min: u64) -> Result<(), S
 
 fn short_queue_error(table: &Table, id: QueueId, next: u64, min: u64, max: u64) -> StoreError {
     let path = file_path(&table.root, FileId::containing(id, next.max(1) - 1));
-    StoreError::corrupt(
-        &path,
-        max * UNIT_LEN as u64,
-        format!("queue {id} to hold the {next} units that the checkpoint counts"),
-        format!("units {min} to {max}"),
-    )
+    let expected = format!("queue {id} to hold the {next} units that the checkpoint counts");
+    StoreError::corrupt(&path, max * UNIT_LEN as u64, expected, format!("units {min} to {max}"))
 }

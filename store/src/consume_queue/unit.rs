@@ -7,8 +7,8 @@
 //! +--------+------+---------------+
 //! ```
 //!
-//! * `offset`: CommitLog offset of the item's body (its header lies 16 bytes before it and says whether the body is a
-//!   record or a pointer).
+//! * `offset`: physical offset of the item's body. The 16-byte header before it marks it as a record or a
+//! pointer.
 //! * `size`: the record's own total size, without item header, trailer and padding; for a pointer that of its target.
 //! * `tag hash`: Java's `String.hashCode` of the tag, 0 without one.
 //!

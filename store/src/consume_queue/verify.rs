@@ -151,22 +151,14 @@ impl Table {
     }
 
     fn run(&self, id: QueueId, at: u64) -> Result<QueueRun, StoreError> {
-        let tail = self.queue(id).and_then(|queue| queue.tail).filter(|tail| at >= tail.first.0);
-        let found = match (tail, &self.source) {
-            (Some(tail), _) => Some(tail),
-            (None, source) => match source.read().as_ref() {
-                Some(source) => source.run(id, QueueOffset(at))?,
-                None => None,
-            },
+        let found = match self.queue(id).and_then(|queue| queue.tail).filter(|tail| at >= tail.first.0) {
+            None => self.source.read().as_ref().map_or(Ok(None), |source| source.run(id, QueueOffset(at)))?,
+            tail => tail,
         };
         found.filter(|run| (run.first.0..run.next.0).contains(&at)).ok_or_else(|| {
             let path = file_path(&self.root, FileId::containing(id, at));
-            StoreError::corrupt(
-                &path,
-                byte_of(at),
-                format!("a run that holds unit {at}"),
-                "none in the state",
-            )
+            let expected = format!("a run that holds unit {at}");
+            StoreError::corrupt(&path, byte_of(at), expected, "none in the state")
         })
     }
 

@@ -33,7 +33,6 @@ pub(super) struct Dirty {
     pub directories: BTreeSet<PathBuf>,
 }
 
-/// State of the one writer.
 #[derive(Default)]
 pub(super) struct Writer {
     pub pending: BTreeMap<QueueId, Pending>,
@@ -50,7 +49,6 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Returns the first error, if any.
     pub fn usable(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }

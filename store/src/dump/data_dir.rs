@@ -11,22 +11,22 @@ use crate::{FileSystem, StoreError};
 pub struct DataDirDump {
     /// The data directory.
     pub data: PathBuf,
-    /// Groups; all when empty.
+    /// The groups to dump; all if empty.
     pub groups: Vec<String>,
-    /// Frames, state, range.
+    /// The parts to dump.
     pub wanted: Wanted,
 }
 
 /// Why a directory cannot be dumped.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
-    /// A process has it open.
+    /// A running node holds the lock.
     #[error("{0}; stop the node first")]
     Running(StoreError),
-    /// It cannot be read.
+    /// A read failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// There is no group in it.
+    /// No matching group exists.
     #[error("{} holds no group{}", data.display(), if named.is_empty() { String::new() } else { format!(" of {named:?}") })]
     Nothing {
         /// The directory.

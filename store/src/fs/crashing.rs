@@ -5,18 +5,15 @@
 //! changes. [`CrashingFs::kill`] only invalidates handles: unsynced writes stay in the page cache.
 
 mod disk;
-mod file;
-mod state;
 
-use std::io;
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use self::disk::{Disk, Node};
-use self::file::{CrashingFile, CrashingLock};
-use self::state::{EIO, Effect, State};
 use super::{File, FileSystem, HeldLock, OpenMode};
 use crate::StoreError;
 use crate::error::Result;
@@ -53,7 +50,7 @@ impl Default for CrashingFs {
 }
 
 impl CrashingFs {
-    /// An empty disk.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self { state: Arc::new(Mutex::new(State::default())), generation: 0 }
@@ -91,7 +88,7 @@ impl CrashingFs {
         self.state.lock().release();
     }
 
-    /// Syncs that a stall holds at this moment.
+    /// Returns the number of syncs currently blocked by a stall.
     #[must_use]
     pub fn stalled_syncs(&self) -> usize {
         self.state.lock().stalled_syncs
@@ -166,7 +163,7 @@ impl CrashingFs {
         // After the file's end there is nothing to read.
         let to_end = to >= state.disk.len(inode);
         let whole = from.div_ceil(BLOCK)..if to_end { to.div_ceil(BLOCK) } else { to / BLOCK };
-        state.bad.retain(|(of, block)| *of != inode || !whole.contains(block));
+        state.bad.retain(|(owner, block)| *owner != inode || !whole.contains(block));
         drop(state);
         if from < to && self.has_bad(inode, from, to) {
             Err(io::Error::from_raw_os_error(EIO))
@@ -190,13 +187,13 @@ impl CrashingFs {
         }
         state
             .alive(self.generation)
-            .and_then(|()| state.fails(op == "pwritev"))
-            .and_then(|fails| {
-                let done =
-                    if fails == Some(Effect::Nothing) { None } else { Some(operation(&mut state.disk)) };
-                match (fails, done) {
-                    (None, Some(result)) => result,
-                    _ => Err(io::Error::other("injected failure")),
+            .and_then(|()| match state.fails(op == "pwritev") {
+                None => operation(&mut state.disk),
+                Some(effect) => {
+                    if effect == Effect::All {
+                        let _ = operation(&mut state.disk);
+                    }
+                    Err(io::Error::other("injected failure"))
                 }
             })
             .map_err(|e| StoreError::io(op, path, e))
@@ -206,17 +203,12 @@ impl CrashingFs {
 impl FileSystem for CrashingFs {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         let found = self.read("open", path, |disk| Ok(disk.find(path)))?;
+        let error = |kind: io::ErrorKind| Err(StoreError::io("open", path, kind.into()));
         let inode = match (found, mode) {
-            (Some(Node::File(_)), OpenMode::CreateNew) => {
-                return Err(StoreError::io("open", path, io::ErrorKind::AlreadyExists.into()));
-            }
+            (Some(Node::File(_)), OpenMode::CreateNew) => return error(io::ErrorKind::AlreadyExists),
             (Some(Node::File(inode)), _) => inode,
-            (Some(Node::Dir(_)), _) => {
-                return Err(StoreError::io("open", path, io::ErrorKind::IsADirectory.into()));
-            }
-            (None, OpenMode::Read | OpenMode::ReadWrite) => {
-                return Err(StoreError::io("open", path, io::ErrorKind::NotFound.into()));
-            }
+            (Some(Node::Dir(_)), _) => return error(io::ErrorKind::IsADirectory),
+            (None, OpenMode::Read | OpenMode::ReadWrite) => return error(io::ErrorKind::NotFound),
             (None, OpenMode::Create | OpenMode::CreateNew) => {
                 self.change("open", path, |disk| disk.create_file(path))?
             }
@@ -277,11 +269,148 @@ impl FileSystem for CrashingFs {
         self.open(path, OpenMode::Create)?;
         let mut state = self.state.lock();
         let generation = state.generation;
-        if state.locks.iter().any(|(held, of)| held == path && *of == generation) {
+        if state.locks.iter().any(|(locked, owner)| locked == path && *owner == generation) {
             return Err(StoreError::Locked { path: path.to_path_buf() });
         }
         state.locks.push((path.to_path_buf(), generation));
         Ok(Box::new(CrashingLock { fs: self.clone(), path: path.to_path_buf() }))
+    }
+}
+
+const EIO: i32 = 5;
+
+/// State shared by all simulated processes on one disk.
+#[derive(Debug, Default)]
+struct State {
+    disk: Disk,
+    /// Number of processes that were killed; handles of an older one are dead.
+    generation: u64,
+    calls: u64,
+    reads: u64,
+    failure: Option<Failure>,
+    /// Blocks that cannot be read, by inode and number.
+    bad: BTreeSet<(usize, u64)>,
+    locks: Vec<(PathBuf, u64)>,
+    /// Syncs wait while this is set.
+    stalled: bool,
+    stalled_syncs: usize,
+    stall_ended: Arc<Condvar>,
+}
+
+/// The effect of a failing operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    Nothing,
+    All,
+}
+
+impl State {
+    fn release(&mut self) {
+        self.stalled = false;
+        self.stall_ended.notify_all();
+    }
+
+    fn alive(&self, generation: u64) -> io::Result<()> {
+        if generation == self.generation { Ok(()) } else { Err(io::Error::other("this process is dead")) }
+    }
+
+    fn fails_read(&mut self) -> io::Result<()> {
+        let operation = self.reads;
+        self.reads += 1;
+        match self.failure {
+            Some(Failure::Read(at)) if at == operation => Err(io::Error::from_raw_os_error(EIO)),
+            Some(Failure::ReadForEver(at)) if at <= operation => Err(io::Error::from_raw_os_error(EIO)),
+            _ => Ok(()),
+        }
+    }
+
+    fn fails(&mut self, write: bool) -> Option<Effect> {
+        let operation = self.calls;
+        self.calls += 1;
+        match self.failure {
+            Some(Failure::Once(at) | Failure::LostSync(at)) if at == operation => Some(Effect::Nothing),
+            Some(Failure::ForEver(at)) if at == operation && write => Some(Effect::All),
+            Some(Failure::ForEver(at)) if at <= operation => Some(Effect::Nothing),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct CrashingFile {
+    fs: CrashingFs,
+    path: PathBuf,
+    inode: usize,
+}
+
+impl File for CrashingFile {
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()> {
+        let len: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        self.fs
+            .write_bad(self.inode, offset, offset + len)
+            .map_err(|e| StoreError::io("pwritev", &self.path, e))?;
+        self.fs.change("pwritev", &self.path, |disk| {
+            let mut at = offset;
+            for part in parts {
+                disk.write(self.inode, part, at);
+                at += part.len() as u64;
+            }
+            Ok(())
+        })
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
+        let bad = self.fs.has_bad(self.inode, offset, offset + buf.len() as u64);
+        self.fs.read("pread", &self.path, |disk| match bad {
+            true => Err(io::Error::from_raw_os_error(EIO)),
+            false => Ok(disk.read(self.inode, buf, offset)),
+        })
+    }
+
+    fn sync_data(&self) -> Result<()> {
+        let synced = self.fs.change("fdatasync", &self.path, |disk| {
+            disk.sync(self.inode);
+            Ok(())
+        });
+        let mut state = self.fs.state.lock();
+        if synced.is_err() && matches!(state.failure, Some(Failure::LostSync(at)) if at + 1 == state.calls) {
+            state.disk.lose_sync(self.inode);
+        }
+        synced
+    }
+
+    fn sync_all(&self) -> Result<()> {
+        self.sync_data()
+    }
+
+    fn set_len(&self, len: u64) -> Result<()> {
+        self.fs.change("ftruncate", &self.path, |disk| {
+            disk.set_len(self.inode, len);
+            Ok(())
+        })
+    }
+
+    fn len(&self) -> Result<u64> {
+        self.fs.read("fstat", &self.path, |disk| Ok(disk.len(self.inode)))
+    }
+
+    fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+#[derive(Debug)]
+struct CrashingLock {
+    fs: CrashingFs,
+    path: PathBuf,
+}
+
+impl HeldLock for CrashingLock {}
+
+impl Drop for CrashingLock {
+    fn drop(&mut self) {
+        let mut state = self.fs.state.lock();
+        state.locks.retain(|(path, generation)| *path != self.path || *generation != self.fs.generation);
     }
 }
 
@@ -331,7 +460,10 @@ mod tests {
             for first in [[1, 1], [1, 2], [2, 1], [2, 2]] {
                 for length in [vec![], vec![0], vec![2]] {
                     let sectors = [first.to_vec(), length].concat();
-                    assert!(seen.contains(&(sectors.clone(), new)), "{sectors:?} {new} never came: {seen:?}");
+                    assert!(
+                        seen.contains(&(sectors.clone(), new)),
+                        "{sectors:?} {new} never occurred: {seen:?}"
+                    );
                 }
             }
         }

@@ -10,7 +10,7 @@ use super::{File, FileSystem, HeldLock, OpenMode};
 use crate::StoreError;
 use crate::error::Result;
 
-/// Linux takes at most this many parts per call.
+/// Linux's limit on buffers per vectored write.
 const IOV_MAX: usize = 1024;
 
 /// The operating system's files.
@@ -57,11 +57,11 @@ impl OsFile {
 
 impl File for OsFile {
     fn write_at(&self, parts: &[IoSlice<'_>], mut offset: u64) -> Result<()> {
-        let mut taken: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len().min(IOV_MAX));
-        for some in parts.chunks(IOV_MAX) {
-            taken.clear();
-            taken.extend_from_slice(some);
-            offset = self.write_parts(&mut taken, offset)?;
+        let mut buffer: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len().min(IOV_MAX));
+        for chunk in parts.chunks(IOV_MAX) {
+            buffer.clear();
+            buffer.extend_from_slice(chunk);
+            offset = self.write_parts(&mut buffer, offset)?;
         }
         Ok(())
     }
@@ -123,19 +123,8 @@ impl File for OsFile {
 impl FileSystem for OsFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
-        options.read(true);
-        match mode {
-            OpenMode::Read => {}
-            OpenMode::ReadWrite => {
-                options.write(true);
-            }
-            OpenMode::CreateNew => {
-                options.write(true).create_new(true);
-            }
-            OpenMode::Create => {
-                options.write(true).create(true).truncate(false);
-            }
-        }
+        options.read(true).write(mode != OpenMode::Read).truncate(false);
+        options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
         let file = options.open(path).map_err(|e| StoreError::io("open", path, e))?;
         Ok(Arc::new(OsFile { file, path: path.to_path_buf() }))
     }
@@ -184,11 +173,11 @@ impl FileSystem for OsFileSystem {
     }
 
     fn len(&self, path: &Path) -> Result<u64> {
-        let of_file = |found: fs::Metadata| match found.is_dir() {
+        let file_len = |found: fs::Metadata| match found.is_dir() {
             true => Err(io::ErrorKind::IsADirectory.into()),
             false => Ok(found.len()),
         };
-        fs::metadata(path).and_then(of_file).map_err(|e| StoreError::io("stat", path, e))
+        fs::metadata(path).and_then(file_len).map_err(|e| StoreError::io("stat", path, e))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn HeldLock>> {

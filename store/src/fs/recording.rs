@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::{File, FileSystem, HeldLock, OpenMode};
 use crate::error::Result;
 
-/// A call that changes something or makes it durable.
+/// An operation that modifies or syncs a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// A file was opened in a mode that creates it.
@@ -37,9 +37,9 @@ pub enum Op {
 /// An entry of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The call of that number began.
+    /// The operation with this number started.
     Begin(u64, Op),
-    /// It returned; returns whether it succeeded.
+    /// The operation with this number ended; the flag is whether it succeeded.
     End(u64, bool),
     /// A marker added by the test.
     Mark(String),
@@ -52,18 +52,18 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Everything so far.
+    /// Returns all events so far.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         self.events.lock().1.clone()
     }
 
     /// Adds a marker.
-    pub fn mark(&self, what: impl Into<String>) {
-        self.events.lock().1.push(Event::Mark(what.into()));
+    pub fn mark(&self, label: impl Into<String>) {
+        self.events.lock().1.push(Event::Mark(label.into()));
     }
 
-    fn record<T>(&self, op: Op, call: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn record<T>(&self, op: Op, operation: impl FnOnce() -> Result<T>) -> Result<T> {
         let number = {
             let mut events = self.events.lock();
             events.0 += 1;
@@ -71,7 +71,7 @@ impl Journal {
             events.1.push(Event::Begin(number, op));
             number
         };
-        let result = call();
+        let result = operation();
         self.events.lock().1.push(Event::End(number, result.is_ok()));
         result
     }
@@ -85,7 +85,7 @@ pub struct RecordingFs {
 }
 
 impl RecordingFs {
-    /// Records the calls to `inner`.
+    /// Wraps `inner`.
     #[must_use]
     pub fn new(inner: Arc<dyn FileSystem>) -> Self {
         Self { inner, journal: Journal::default() }
@@ -105,8 +105,8 @@ struct RecordingFile {
 }
 
 impl RecordingFile {
-    fn record<T>(&self, op: impl FnOnce(PathBuf) -> Op, call: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.journal.record(op(self.inner.path().to_path_buf()), call)
+    fn record<T>(&self, op: impl FnOnce(PathBuf) -> Op, operation: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.journal.record(op(self.inner.path().to_path_buf()), operation)
     }
 }
 

@@ -9,7 +9,8 @@
 //!  physical_start u64 · chain_start u32
 //!  intent                                      0 | 1 (truncation), cut u64, first u64, old_end u64, head_crc u32
 //!                                                | 2 (install), term u64, index u64, physical start u64, chain start u32
-//!  corruption                                      count u16, each: offset u64, len u64, chain_before u32, chain_after u32
+//!  corrupt ranges                              count u16, each: offset u64, len u64, chain_before u32,
+//! chain_after u32
 //!  lost tail, only while there is one          term u64, index u64 · synced: 0 | 1, term u64, index u64
 //!  little-endian, one after the other
 //! ```
@@ -225,12 +226,7 @@ fn put_intent(out: &mut Vec<u8>, intent: Option<&Intent>) {
 }
 
 fn put_count(out: &mut Vec<u8>, what: &'static str, count: usize) -> Result<()> {
-    let limit = u16::MAX;
-    let count = u16::try_from(count).map_err(|_| StoreError::Limit {
-        what,
-        value: count as u64,
-        limit: u64::from(limit),
-    })?;
+    let count = u16::try_from(count).map_err(|_| StoreError::limit(what, count as u64, u16::MAX.into()))?;
     out.extend_from_slice(&count.to_le_bytes());
     Ok(())
 }

@@ -164,7 +164,7 @@ impl GroupFiles {
         self.meta.value.read().as_ref().and_then(|meta| meta.purged)
     }
 
-    /// Ranges of the log that are recorded as corrupt. Never waits for the disk.
+    /// Returns the log ranges recorded as corrupt. Never waits for the disk.
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
         self.meta.value.read().as_ref().map(|meta| meta.damage.clone()).unwrap_or_default()
@@ -177,7 +177,7 @@ impl GroupFiles {
         self.write_meta(&mut slots, meta.clone())
     }
 
-    /// Changes parts of the meta (a default one if there is none): durable in both slots on return.
+    /// Durably updates the meta record, starting from the default if there is none.
     pub fn update_meta(&self, change: impl FnOnce(&mut GroupMeta)) -> Result<()> {
         let mut slots = self.meta.slots.lock();
         let mut meta = self.meta().unwrap_or_default();
@@ -197,7 +197,7 @@ impl GroupFiles {
         *self.vote.value.read()
     }
 
-    /// Durable in both slots on return.
+    /// Durably saves the vote in both slots.
     pub(crate) fn save_vote(&self, vote: VoteRecord) -> Result<()> {
         let store = self.meta.value.read().as_ref().map_or(0, store_checksum);
         self.vote.slots.lock().write(&vote.encode(store))?;
@@ -216,10 +216,8 @@ fn decoded<T>(
     path: &Path,
     decode: fn(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Option<T>> {
-    payload
-        .map(|bytes| {
-            decode(&bytes)
-                .map_err(|error| StoreError::corrupt(path, 0, "a record of version 1", error.to_string()))
-        })
-        .transpose()
+    let corrupt = |error: DecodeError| {
+        StoreError::corrupt(path, 0, "a record of a supported version", error.to_string())
+    };
+    payload.map(|bytes| decode(&bytes).map_err(corrupt)).transpose()
 }

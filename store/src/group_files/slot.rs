@@ -17,6 +17,8 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Buf;
+
 use crate::StoreError;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
@@ -38,9 +40,14 @@ pub(crate) struct TwoSlots {
     sequence: u64,
 }
 
+struct Record {
+    sequence: u64,
+    payload: Vec<u8>,
+}
+
 enum Slot {
     Empty,
-    Valid { sequence: u64, payload: Vec<u8> },
+    Valid(Record),
     Corrupt { expected: String, found: String },
 }
 
@@ -48,30 +55,17 @@ impl TwoSlots {
     /// Opens or creates the file, brings both slots to the newer record, and syncs it. The caller syncs the directory.
     pub(crate) fn open(fs: &dyn FileSystem, path: &Path) -> Result<(Self, Option<Vec<u8>>)> {
         let file = fs.open(path, OpenMode::Create)?;
-        let mut bytes = vec![0; 2 * SLOT_LEN];
-        file.read_at(&mut bytes, 0)?;
-        let (a, b) = (read_slot(&bytes[..SLOT_LEN]), read_slot(&bytes[SLOT_LEN..]));
+        let newest = read_newest(&*file)?;
         let mut slots = Self { file, sequence: 0 };
-        let (sequence, payload, newer, other) = match (a, b) {
-            (Slot::Valid { sequence: a, payload }, Slot::Valid { sequence: b, .. }) if a >= b => {
-                (a, payload, SLOT_A, SLOT_B)
-            }
-            (_, Slot::Valid { sequence, payload }) => (sequence, payload, SLOT_B, SLOT_A),
-            (Slot::Valid { sequence, payload }, _) => (sequence, payload, SLOT_A, SLOT_B),
-            // The first write never completed in A, so it was never acknowledged.
-            (_, Slot::Empty) => {
-                slots.file.write_at(&[IoSlice::new(&[0; 2 * SLOT_LEN])], SLOT_A)?;
-                slots.file.sync_data()?;
-                return Ok((slots, None));
-            }
-            (_, Slot::Corrupt { expected, found }) => {
-                return Err(StoreError::corrupt(path, SLOT_B, expected, found));
-            }
+        let Some((newer, Record { sequence, payload })) = newest else {
+            slots.file.write_at(&[IoSlice::new(&[0; 2 * SLOT_LEN])], SLOT_A)?;
+            slots.file.sync_data()?;
+            return Ok((slots, None));
         };
         // After a crash or failed sync, either slot may be only in the page cache. Rewrite both, the newer
         // first, so that another crash cannot destroy both.
         let image = slot_image(sequence, &payload);
-        for at in [newer, other] {
+        for at in if newer == SLOT_A { [SLOT_A, SLOT_B] } else { [SLOT_B, SLOT_A] } {
             slots.file.write_at(&[IoSlice::new(&image)], at)?;
             slots.file.sync_data()?;
         }
@@ -79,14 +73,11 @@ impl TwoSlots {
         Ok((slots, Some(payload)))
     }
 
-    /// Makes `payload` the record: durable in both slots on return.
+    /// Durably writes `payload` to both slots.
     pub(crate) fn write(&mut self, payload: &[u8]) -> Result<()> {
         if payload.len() > PAYLOAD_MAX {
-            return Err(StoreError::Limit {
-                what: "bytes of a record in two slots",
-                value: payload.len() as u64,
-                limit: PAYLOAD_MAX as u64,
-            });
+            let what = "bytes of a record in two slots";
+            return Err(StoreError::limit(what, payload.len() as u64, PAYLOAD_MAX as u64));
         }
         self.sequence += 1;
         let image = slot_image(self.sequence, payload);
@@ -110,15 +101,22 @@ pub(crate) fn peek(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>> 
     if !fs.exists(path)? {
         return Ok(None);
     }
+    Ok(read_newest(&*fs.open(path, OpenMode::Read)?)?.map(|(_, record)| record.payload))
+}
+
+/// Returns the newer valid record and the offset of its slot.
+fn read_newest(file: &dyn File) -> Result<Option<(u64, Record)>> {
     let mut bytes = vec![0; 2 * SLOT_LEN];
-    fs.open(path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
+    file.read_at(&mut bytes, 0)?;
     match (read_slot(&bytes[..SLOT_LEN]), read_slot(&bytes[SLOT_LEN..])) {
-        (Slot::Valid { sequence: a, payload }, Slot::Valid { sequence: b, .. }) if a >= b => {
-            Ok(Some(payload))
-        }
-        (_, Slot::Valid { payload, .. }) | (Slot::Valid { payload, .. }, _) => Ok(Some(payload)),
+        (Slot::Valid(a), Slot::Valid(b)) if a.sequence >= b.sequence => Ok(Some((SLOT_A, a))),
+        (_, Slot::Valid(b)) => Ok(Some((SLOT_B, b))),
+        (Slot::Valid(a), _) => Ok(Some((SLOT_A, a))),
+        // The first write never completed in A, so it was never acknowledged.
         (_, Slot::Empty) => Ok(None),
-        (_, Slot::Corrupt { expected, found }) => Err(StoreError::corrupt(path, SLOT_B, expected, found)),
+        (_, Slot::Corrupt { expected, found }) => {
+            Err(StoreError::corrupt(file.path(), SLOT_B, expected, found))
+        }
     }
 }
 
@@ -137,21 +135,20 @@ fn read_slot(slot: &[u8]) -> Slot {
     if slot.iter().all(|b| *b == 0) {
         return Slot::Empty;
     }
-    let broken = |expected: String, found: String| Slot::Corrupt { expected, found };
+    let corrupt = |expected: String, found: String| Slot::Corrupt { expected, found };
     if &slot[..4] != MAGIC {
-        return broken(format!("{MAGIC:?}"), format!("{:?}", &slot[..4]));
+        return corrupt(format!("{MAGIC:?}"), format!("{:?}", &slot[..4]));
     }
-    let word = |at: usize| u32::from_le_bytes([slot[at], slot[at + 1], slot[at + 2], slot[at + 3]]);
-    let len = word(16) as usize;
+    let mut header = &slot[4..];
+    let (stored, sequence, len) = (header.get_u32_le(), header.get_u64_le(), header.get_u32_le() as usize);
     if len > PAYLOAD_MAX {
-        return broken(format!("at most {PAYLOAD_MAX} bytes"), format!("{len}"));
+        return corrupt(format!("at most {PAYLOAD_MAX} bytes"), format!("{len}"));
     }
     let crc = crc32c::crc32c(&slot[8..HEADER_LEN + len]);
-    if crc != word(4) {
-        return broken(format!("crc {:08x}", word(4)), format!("{crc:08x}"));
+    if crc != stored {
+        return corrupt(format!("crc {stored:08x}"), format!("{crc:08x}"));
     }
-    let sequence = u64::from(word(8)) | (u64::from(word(12)) << 32);
-    Slot::Valid { sequence, payload: slot[HEADER_LEN..HEADER_LEN + len].to_vec() }
+    Slot::Valid(Record { sequence, payload: slot[HEADER_LEN..HEADER_LEN + len].to_vec() })
 }
 
 #[cfg(test)]
@@ -182,7 +179,7 @@ mod tests {
         drop(slots);
         for slot in [0, SLOT_LEN] {
             for at in [0, 5, 9, 17, HEADER_LEN + 1] {
-                let read = corrupted(dir.path(), &[slot + at]).expect("the other slot is whole");
+                let read = corrupted(dir.path(), &[slot + at]).expect("the other slot is intact");
                 assert_eq!(read.as_deref(), Some(&b"two"[..]), "byte {at} of the slot at {slot}");
             }
         }

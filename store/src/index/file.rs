@@ -6,16 +6,22 @@
 //!            32 tail u64 · chain u32                  offset and head_crc of the last of these frames
 //!            44 first u32 · last u32                  seconds since 1970 of the oldest and the newest entry
 //!            52 zero u32 · entries u64
-//! block k     up to 255 times { hash u64, place u32, seconds u32 }       place = (offset of the item's body - segment) / 8
+//! block k     up to 255 times { hash u64, unit u32, seconds u32 }        unit = (offset of the item's body -
+//! segment) / 8
 //! each block: 4,096 bytes, zero after its content, the last 4 bytes crc32c of segment, block number and the rest
 //! little-endian
 //! ```
 //!
 //! Invariants: every block but the last is full; the file has exactly the blocks that `entries` needs.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::io::IoSlice;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use bytes::Buf;
 
 use super::IndexEntry;
 use crate::fs::{File, FileSystem, OpenMode};
@@ -59,31 +65,23 @@ impl Header {
         let mut block = [0; BLOCK];
         block[..4].copy_from_slice(MAGIC);
         block[4..6].copy_from_slice(&VERSION.to_le_bytes());
-        for (place, number) in [self.segment.0, self.from.0, self.to.0, self.tail.0].into_iter().enumerate() {
-            block[8 + place * 8..][..8].copy_from_slice(&number.to_le_bytes());
+        for (i, number) in [self.segment.0, self.from.0, self.to.0, self.tail.0].into_iter().enumerate() {
+            block[8 + i * 8..][..8].copy_from_slice(&number.to_le_bytes());
         }
-        for (place, number) in [self.chain, self.first, self.last].into_iter().enumerate() {
-            block[40 + place * 4..][..4].copy_from_slice(&number.to_le_bytes());
+        for (i, number) in [self.chain, self.first, self.last].into_iter().enumerate() {
+            block[40 + i * 4..][..4].copy_from_slice(&number.to_le_bytes());
         }
         block[56..64].copy_from_slice(&self.entries.to_le_bytes());
         seal(self.segment, 0, &mut block);
         block
     }
 
-    fn decode(block: &[u8]) -> Option<Self> {
-        let u64_at = |at: usize| block[at..].first_chunk().map(|raw| u64::from_le_bytes(*raw));
-        let u32_at = |at: usize| block[at..].first_chunk().map(|raw| u32::from_le_bytes(*raw));
+    fn decode(block: &[u8; BLOCK]) -> Option<Self> {
         let known = block.starts_with(MAGIC) && block[4..6] == VERSION.to_le_bytes();
-        known.then_some(Self {
-            segment: LogOffset(u64_at(8)?),
-            from: LogOffset(u64_at(16)?),
-            to: LogOffset(u64_at(24)?),
-            tail: LogOffset(u64_at(32)?),
-            chain: u32_at(40)?,
-            first: u32_at(44)?,
-            last: u32_at(48)?,
-            entries: u64_at(56)?,
-        })
+        let mut buf = &block[8..];
+        let [segment, from, to, tail] = [(); 4].map(|()| LogOffset(buf.get_u64_le()));
+        let [chain, first, last, _zero] = [(); 4].map(|()| buf.get_u32_le());
+        known.then_some(Self { segment, from, to, tail, chain, first, last, entries: buf.get_u64_le() })
     }
 
     fn len(&self) -> u64 {
@@ -91,7 +89,6 @@ impl Header {
     }
 }
 
-/// A file of the index, by its header.
 #[derive(Clone, Debug)]
 pub(super) struct IndexFile {
     pub path: PathBuf,
@@ -125,9 +122,9 @@ impl IndexFile {
         &self,
         fs: &dyn FileSystem,
         hash: u64,
-        (first, last): (u32, u32),
+        seconds: &RangeInclusive<u32>,
     ) -> Result<Vec<LogOffset>, StoreError> {
-        if self.header.first > last || self.header.last < first {
+        if self.header.first > *seconds.end() || self.header.last < *seconds.start() {
             return Ok(Vec::new());
         }
         let mut reader = self.open(fs)?;
@@ -146,7 +143,7 @@ impl IndexFile {
             if entry.hash != hash {
                 break;
             }
-            if (first..=last).contains(&entry.seconds) {
+            if seconds.contains(&entry.seconds) {
                 offsets.push(entry.offset);
             }
             low += 1;
@@ -165,7 +162,7 @@ fn check(path: &Path, segment: LogOffset, number: u64, block: &[u8]) -> Result<(
     Ok(())
 }
 
-/// Reads entries by number; keeps the newest block.
+/// Reads entries by number, caching the last block.
 pub(super) struct Reader {
     file: Arc<dyn File>,
     header: Header,
@@ -173,10 +170,10 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// The entry of that number, below `entries`.
+    /// Returns entry `number`, which must be less than the header's `entries`.
     pub fn entry(&mut self, number: u64) -> Result<IndexEntry, StoreError> {
         let wanted = 1 + number / PER_BLOCK;
-        if self.block.as_ref().is_none_or(|(held, _)| *held != wanted) {
+        if self.block.as_ref().is_none_or(|(cached, _)| *cached != wanted) {
             let mut block = Box::new([0; BLOCK]);
             let at = wanted * BLOCK as u64;
             let read = self.file.read_at(block.as_mut_slice(), at)?;
@@ -189,16 +186,9 @@ impl Reader {
         }
         let (_, block) = self.block.as_ref().expect("read above");
         let at = (number % PER_BLOCK) as usize * ENTRY;
-        let bytes = &block[at..at + ENTRY];
-        let [h0, h1, h2, h3, h4, h5, h6, h7, p0, p1, p2, p3, s0, s1, s2, s3] = *bytes else {
-            unreachable!("an entry has 16 bytes")
-        };
-        let place = u64::from(u32::from_le_bytes([p0, p1, p2, p3]));
-        Ok(IndexEntry {
-            hash: u64::from_le_bytes([h0, h1, h2, h3, h4, h5, h6, h7]),
-            offset: LogOffset(self.header.segment.0 + place * 8),
-            seconds: u32::from_le_bytes([s0, s1, s2, s3]),
-        })
+        let mut buf = &block[at..at + ENTRY];
+        let (hash, unit, seconds) = (buf.get_u64_le(), buf.get_u32_le(), buf.get_u32_le());
+        Ok(IndexEntry { hash, offset: LogOffset(self.header.segment.0 + u64::from(unit) * 8), seconds })
     }
 }
 
@@ -218,9 +208,9 @@ pub(super) fn write(
     let mut count = 0;
     for entry in entries {
         let IndexEntry { hash, offset, seconds } = entry?;
-        let place = (offset.0 - header.segment.0) / 8;
+        let unit = (offset.0 - header.segment.0) / 8;
         bytes.extend_from_slice(&hash.to_le_bytes());
-        bytes.extend_from_slice(&(place as u32).to_le_bytes());
+        bytes.extend_from_slice(&(unit as u32).to_le_bytes());
         bytes.extend_from_slice(&seconds.to_le_bytes());
         count += 1;
         if count % PER_BLOCK == 0 {
@@ -244,12 +234,63 @@ pub(super) fn write(
     Ok(IndexFile { path: path.to_path_buf(), header })
 }
 
-/// Fills the last block of `bytes`, which begin at `at` in the file.
+/// Pads and checksums the last block of `bytes`, which start at file offset `at`.
 fn end_block(segment: LogOffset, at: u64, bytes: &mut Vec<u8>) {
     let full = bytes.len().next_multiple_of(BLOCK);
     bytes.resize(full, 0);
     let number = (at + full as u64) / BLOCK as u64 - 1;
     seal(segment, number, &mut bytes[full - BLOCK..]);
+}
+
+struct Input {
+    reader: Reader,
+    next: u64,
+    entries: u64,
+}
+
+/// Merges the entries of sorted files.
+pub(super) struct Merge {
+    inputs: Vec<Input>,
+    heads: BinaryHeap<Reverse<(IndexEntry, usize)>>,
+    failed: bool,
+}
+
+impl Merge {
+    pub fn new(fs: &dyn FileSystem, files: &[IndexFile]) -> Result<Self, StoreError> {
+        let mut merge = Self { inputs: Vec::new(), heads: BinaryHeap::new(), failed: false };
+        for file in files {
+            let input = Input { reader: file.open(fs)?, next: 0, entries: file.header.entries };
+            merge.inputs.push(input);
+            merge.pull(merge.inputs.len() - 1)?;
+        }
+        Ok(merge)
+    }
+
+    fn pull(&mut self, index: usize) -> Result<(), StoreError> {
+        let input = &mut self.inputs[index];
+        if input.next < input.entries {
+            let entry = input.reader.entry(input.next)?;
+            input.next += 1;
+            self.heads.push(Reverse((entry, index)));
+        }
+        Ok(())
+    }
+}
+
+impl Iterator for Merge {
+    type Item = Result<IndexEntry, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.failed {
+            return None;
+        }
+        let Reverse((entry, index)) = self.heads.pop()?;
+        if let Err(error) = self.pull(index) {
+            self.failed = true;
+            return Some(Err(error));
+        }
+        Some(Ok(entry))
+    }
 }
 
 #[cfg(test)]
@@ -270,7 +311,7 @@ mod tests {
         }
     }
 
-    fn some(count: u64) -> Vec<IndexEntry> {
+    fn sample_entries(count: u64) -> Vec<IndexEntry> {
         (0..count)
             .map(|n| IndexEntry {
                 hash: n / 3 * 7,
@@ -284,20 +325,21 @@ mod tests {
     fn entries_come_back_by_hash_and_time() {
         let dir = tempfile::tempdir().expect("temp dir");
         for count in [0, 1, 254, 255, 256, 70_000] {
-            let entries = some(count);
+            let entries = sample_entries(count);
             let path = dir.path().join(format!("{count}"));
             let mut source = entries.iter().copied().map(Ok);
             write(&OsFileSystem, &path, header(&entries), &mut source).expect("written");
-            let file = IndexFile::load(&OsFileSystem, &path).expect("whole");
+            let file = IndexFile::load(&OsFileSystem, &path).expect("intact");
             assert_eq!(file.header.entries, count);
             for n in (0..count).step_by(1 + count as usize / 50) {
                 let same: Vec<_> = entries.iter().filter(|e| e.hash == n / 3 * 7).map(|e| e.offset).collect();
-                assert_eq!(file.offsets(&OsFileSystem, n / 3 * 7, (0, u32::MAX)).expect("read"), same);
+                let hash = n / 3 * 7;
+                assert_eq!(file.offsets(&OsFileSystem, hash, &(0..=u32::MAX)).expect("read"), same);
                 let one =
-                    file.offsets(&OsFileSystem, n / 3 * 7, (100 + n as u32, 100 + n as u32)).expect("read");
+                    file.offsets(&OsFileSystem, hash, &(100 + n as u32..=100 + n as u32)).expect("read");
                 assert_eq!(one, [LogOffset((1 << 20) + n * 8)]);
             }
-            assert!(file.offsets(&OsFileSystem, 5, (0, u32::MAX)).expect("read").is_empty());
+            assert!(file.offsets(&OsFileSystem, 5, &(0..=u32::MAX)).expect("read").is_empty());
         }
     }
 
@@ -305,7 +347,7 @@ mod tests {
     fn a_flipped_bit_is_noticed_where_it_matters() {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("file");
-        let entries = some(600);
+        let entries = sample_entries(600);
         write(&OsFileSystem, &path, header(&entries), &mut entries.iter().copied().map(Ok)).expect("written");
         let bytes = std::fs::read(&path).expect("read");
         for at in (0..bytes.len()).step_by(97) {

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::file::{self, Header, IndexFile};
-use super::merge::Merge;
+use super::file::{self, Header, IndexFile, Merge};
 use super::segments::{Segment, Segments};
 use super::{IndexEntry, RETRY, Shared};
+use crate::fs::remove_path;
 use crate::{LogOffset, StoreError};
 
 /// Log bytes indexed between checks for other work.
@@ -21,7 +21,7 @@ const TMP: &str = ".tmp";
 enum Next {
     Stop,
     /// The log now starts at this offset.
-    Forget(LogOffset),
+    DeleteBelow(LogOffset),
     Index {
         segment: LogOffset,
         applied: LogOffset,
@@ -40,8 +40,8 @@ pub(super) fn run(shared: &Shared) {
         }
         let step = match next(shared) {
             Next::Stop => break,
-            Next::Forget(start) => {
-                forget_below(shared, start);
+            Next::DeleteBelow(start) => {
+                delete_below(shared, start);
                 Ok(())
             }
             Next::Index { segment, applied } => step(shared, segment, applied),
@@ -67,13 +67,13 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Waits before a retry. Returns returns whether the index was closed.
+/// Waits before a retry. Returns whether the index was closed.
 fn backoff(shared: &Shared, error: StoreError) -> bool {
     let deadline = Instant::now() + RETRY;
     let mut progress = shared.progress.lock();
     progress.failed = Some(error);
-    shared.moved.notify_all();
-    while !progress.closed && !shared.moved.wait_until(&mut progress, deadline).timed_out() {}
+    shared.changed.notify_all();
+    while !progress.closed && !shared.changed.wait_until(&mut progress, deadline).timed_out() {}
     progress.failed = None;
     progress.closed
 }
@@ -89,7 +89,7 @@ fn load(shared: &Shared) -> Result<(), StoreError> {
                 if !name.ends_with(TMP) {
                     tracing::warn!(%error, "invalid index file; rebuilding it");
                 }
-                remove(shared, &path)?;
+                remove_path(&*shared.fs, &path)?;
             }
         }
     }
@@ -137,15 +137,7 @@ fn run_path(shared: &Shared, segment: LogOffset, from: LogOffset) -> PathBuf {
     shared.dir.join(format!("{:020}-{:020}{RUN}", segment.0, from.0))
 }
 
-/// Deletes a file, or a directory at its path.
-fn remove(shared: &Shared, path: &std::path::Path) -> Result<(), StoreError> {
-    match shared.fs.read_dir(path) {
-        Ok(_) => shared.fs.remove_dir_all(path),
-        Err(_) => shared.fs.remove_file(path),
-    }
-}
-
-/// Waits until there is something to do: the oldest segment that is not complete.
+/// Waits for the next action. The oldest incomplete segment is indexed first.
 fn next(shared: &Shared) -> Next {
     let mut progress = shared.progress.lock();
     loop {
@@ -157,7 +149,7 @@ fn next(shared: &Shared) -> Next {
         let applied = progress.applied;
         let segments = shared.segments.lock();
         if segments.all.first_key_value().is_some_and(|(base, _)| *base < start) {
-            return Next::Forget(start);
+            return Next::DeleteBelow(start);
         }
         if let Some(segment) = unfinished(&segments, shared.segment_size, start, applied) {
             return Next::Index { segment, applied };
@@ -165,9 +157,9 @@ fn next(shared: &Shared) -> Next {
         drop(segments);
         if progress.covered < applied {
             progress.covered = applied;
-            shared.moved.notify_all();
+            shared.changed.notify_all();
         } else {
-            shared.moved.wait(&mut progress);
+            shared.changed.wait(&mut progress);
         }
     }
 }
@@ -193,7 +185,7 @@ fn unfinished(segments: &Segments, size: u64, start: LogOffset, applied: LogOffs
 }
 
 /// Deletes the index of segments before `start`.
-fn forget_below(shared: &Shared, start: LogOffset) {
+fn delete_below(shared: &Shared, start: LogOffset) {
     let removed = {
         let mut segments = shared.segments.lock();
         let kept = segments.all.split_off(&start);
@@ -225,10 +217,10 @@ fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), Stor
     let full = {
         let mut segments = shared.segments.lock();
         let Some(segment) = segments.all.get_mut(&base) else { return Ok(()) };
-        Arc::make_mut(&mut segment.fresh).extend_from_slice(&found);
+        Arc::make_mut(&mut segment.buffered).extend_from_slice(&found);
         (segment.to, segment.tail) = (reached, tail.unwrap_or(segment.tail));
         let in_runs = segment.runs.last().map_or(base, |run| run.header.to);
-        segment.fresh.len() >= shared.config.entries || reached.0 - in_runs.0 >= shared.config.log_bytes
+        segment.buffered.len() >= shared.config.entries || reached.0 - in_runs.0 >= shared.config.log_bytes
     };
     // No frame begins between the last one of a segment and its end.
     if applied >= end && (to == end || reached < to) {
@@ -240,7 +232,7 @@ fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), Stor
     let mut progress = shared.progress.lock();
     if reached > progress.covered {
         progress.covered = reached;
-        shared.moved.notify_all();
+        shared.changed.notify_all();
     }
     Ok(())
 }
@@ -259,25 +251,25 @@ fn begin(shared: &Shared, base: LogOffset) -> Result<LogOffset, StoreError> {
         std::mem::replace(segment, empty())
     };
     for file in needs_rebuild.sealed.iter().chain(&needs_rebuild.runs) {
-        remove(shared, &file.path)?;
+        remove_path(&*shared.fs, &file.path)?;
     }
     Ok(base)
 }
 
 /// Writes a segment's buffered entries as a run.
 fn write_run(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
-    let (from, to, (tail, chain), fresh) = {
+    let (from, to, (tail, chain), buffered) = {
         let segments = shared.segments.lock();
         let Some(segment) = segments.all.get(&base).filter(|segment| segment.sealed.is_none()) else {
             return Ok(());
         };
         let from = segment.runs.last().map_or(base, |run| run.header.to);
-        (from, segment.to, segment.tail, Arc::clone(&segment.fresh))
+        (from, segment.to, segment.tail, Arc::clone(&segment.buffered))
     };
     if to <= from {
         return Ok(());
     }
-    let mut entries: Vec<IndexEntry> = fresh.to_vec();
+    let mut entries: Vec<IndexEntry> = buffered.to_vec();
     entries.sort_unstable();
     let first = entries.iter().map(|entry| entry.seconds).min().unwrap_or(u32::MAX);
     let last = entries.iter().map(|entry| entry.seconds).max().unwrap_or(0);
@@ -287,7 +279,7 @@ fn write_run(shared: &Shared, base: LogOffset) -> Result<(), StoreError> {
     let mut segments = shared.segments.lock();
     if let Some(segment) = segments.all.get_mut(&base) {
         segment.runs.push(file);
-        segment.fresh = Arc::default();
+        segment.buffered = Arc::default();
     }
     Ok(())
 }

@@ -20,9 +20,9 @@
 
 mod file;
 mod follow;
-mod merge;
 mod segments;
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -53,7 +53,7 @@ pub trait IndexKeys: Send + Sync + std::fmt::Debug {
     fn keys(&self, frame: &PlacedEntry, found: &mut Vec<IndexEntry>) -> Result<(), StoreError>;
 }
 
-/// FNV-1a over the topic's id (little-endian) and the key. Written to disk: never changes.
+/// Returns the FNV-1a hash of the topic id (little-endian) and the key. It is persisted and must not change.
 #[must_use]
 pub fn key_hash(topic_id: u32, key: &str) -> u64 {
     let bytes = topic_id.to_le_bytes().into_iter().chain(key.bytes());
@@ -87,7 +87,7 @@ pub(crate) struct Shared {
     pub keys: Arc<dyn IndexKeys>,
     pub progress: Mutex<Progress>,
     /// The applied or the covered end moved, or the index is closed.
-    pub moved: Condvar,
+    pub changed: Condvar,
     pub segments: Mutex<Segments>,
 }
 
@@ -137,7 +137,7 @@ impl Index {
             config,
             keys,
             progress: Mutex::new(progress),
-            moved: Condvar::new(),
+            changed: Condvar::new(),
             segments: Mutex::default(),
         });
         let following = Arc::clone(&shared);
@@ -153,7 +153,7 @@ impl Index {
         let mut progress = self.shared.progress.lock();
         if applied > progress.applied {
             progress.applied = applied;
-            self.shared.moved.notify_all();
+            self.shared.changed.notify_all();
         }
     }
 
@@ -182,7 +182,7 @@ impl Index {
     pub fn find(
         &self,
         hash: u64,
-        seconds: (u32, u32),
+        (first, last): (u32, u32),
         deadline: Instant,
         visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
@@ -191,7 +191,7 @@ impl Index {
         let mut below = LogOffset(u64::MAX);
         loop {
             let sources = self.sources(applied, deadline)?;
-            match self.find_in(&sources, hash, seconds, &mut below, visit) {
+            match self.find_in(&sources, hash, &(first..=last), &mut below, visit) {
                 Ok(()) => return Ok(()),
                 Err(LookupError::Failed(error)) => return Err(error),
                 Err(LookupError::Corrupt(segment, error)) => {
@@ -201,7 +201,7 @@ impl Index {
                         progress.covered = progress.covered.min(segment);
                         self.shared.segments.lock().mark_for_rebuild(segment);
                     }
-                    self.shared.moved.notify_all();
+                    self.shared.changed.notify_all();
                 }
             }
         }
@@ -211,16 +211,16 @@ impl Index {
         &self,
         sources: &[Source],
         hash: u64,
-        (first, last): (u32, u32),
+        seconds: &RangeInclusive<u32>,
         below: &mut LogOffset,
         visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
     ) -> Result<(), LookupError> {
         for source in sources.iter().rev() {
-            let offsets = source.offsets(self.shared.fs.as_ref(), hash, (first, last));
+            let offsets = source.offsets(self.shared.fs.as_ref(), hash, seconds);
             let offsets = offsets.map_err(|error| LookupError::Corrupt(source.segment(), error))?;
-            for place in offsets.into_iter().rev().filter(|place| place < below).collect::<Vec<_>>() {
-                *below = place;
-                if !visit(place).map_err(LookupError::Failed)? {
+            for offset in offsets.into_iter().rev().filter(|offset| offset < below).collect::<Vec<_>>() {
+                *below = offset;
+                if !visit(offset).map_err(LookupError::Failed)? {
                     return Ok(());
                 }
             }
@@ -240,7 +240,7 @@ impl Index {
                 let error = progress.failed.as_ref().map_or_else(String::new, |error| format!(": {error}"));
                 return Err(StoreError::NotIndexed { from: progress.covered, to: applied, why: error });
             }
-            self.shared.moved.wait_for(&mut progress, left);
+            self.shared.changed.wait_for(&mut progress, left);
         }
     }
 
@@ -248,7 +248,7 @@ impl Index {
     pub fn drop_below(&self, floor: LogOffset) {
         let mut progress = self.shared.progress.lock();
         progress.floor = progress.floor.max(LogOffset(floor.0 - floor.0 % self.shared.segment_size));
-        self.shared.moved.notify_all();
+        self.shared.changed.notify_all();
     }
 
     /// Stops and joins the thread. Later lookups fail.
@@ -256,12 +256,12 @@ impl Index {
         {
             let mut progress = self.shared.progress.lock();
             progress.closed = true;
-            self.shared.moved.notify_all();
+            self.shared.changed.notify_all();
         }
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of the index panicked");
+            tracing::error!("the index thread panicked");
         }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn the_hash_is_the_one_on_disk() {
         assert_eq!(key_hash(0, ""), 0x4d25_767f_9dce_13f5);
-        assert_ne!(key_hash(1, "Aa"), key_hash(1, "BB"), "which Java's hash takes for equal");
+        assert_ne!(key_hash(1, "Aa"), key_hash(1, "BB"), "these collide in Java's hash");
         assert_ne!(key_hash(1, "k"), key_hash(2, "k"));
     }
 }

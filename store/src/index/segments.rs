@@ -1,6 +1,7 @@
 //! Per-segment state of the index.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::IndexEntry;
@@ -16,7 +17,7 @@ pub(super) struct Segment {
     /// Runs without gaps from the segment's start on.
     pub runs: Vec<IndexFile>,
     /// Buffered entries, in log order.
-    pub fresh: Arc<Vec<IndexEntry>>,
+    pub buffered: Arc<Vec<IndexEntry>>,
     /// Frames below are in runs or memory.
     pub to: LogOffset,
     /// The last of these frames, and its chain value.
@@ -25,7 +26,7 @@ pub(super) struct Segment {
     pub needs_rebuild: bool,
 }
 
-/// All segments, by where they begin.
+/// All segments, by base offset.
 #[derive(Debug, Default)]
 pub(crate) struct Segments {
     pub(super) all: BTreeMap<LogOffset, Segment>,
@@ -46,20 +47,18 @@ impl Source {
         }
     }
 
-    /// Offsets of a hash, ascending, stored within `seconds`.
+    /// Returns the ascending offsets of entries with `hash` stored within `seconds`.
     pub fn offsets(
         &self,
         fs: &dyn FileSystem,
         hash: u64,
-        seconds: (u32, u32),
+        seconds: &RangeInclusive<u32>,
     ) -> Result<Vec<LogOffset>, StoreError> {
         match self {
             Self::File(file) => file.offsets(fs, hash, seconds),
             Self::Memory(_, entries) => {
-                let fits = |entry: &&IndexEntry| {
-                    entry.hash == hash && (seconds.0..=seconds.1).contains(&entry.seconds)
-                };
-                Ok(entries.iter().filter(fits).map(|entry| entry.offset).collect())
+                let matches = |entry: &&IndexEntry| entry.hash == hash && seconds.contains(&entry.seconds);
+                Ok(entries.iter().filter(matches).map(|entry| entry.offset).collect())
             }
         }
     }
@@ -71,8 +70,8 @@ impl Segments {
         let mut sources = Vec::new();
         for (base, segment) in &self.all {
             sources.extend(segment.sealed.iter().chain(&segment.runs).cloned().map(Source::File));
-            if !segment.fresh.is_empty() {
-                sources.push(Source::Memory(*base, Arc::clone(&segment.fresh)));
+            if !segment.buffered.is_empty() {
+                sources.push(Source::Memory(*base, Arc::clone(&segment.buffered)));
             }
         }
         sources

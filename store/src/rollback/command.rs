@@ -20,7 +20,7 @@ pub struct Arguments {
     /// The group; required if the node hosts several
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
-    /// Discard the entries; without it, the command only says which ones
+    /// Discard the entries; without it, only print which ones would be discarded
     #[arg(long)]
     yes: bool,
 }

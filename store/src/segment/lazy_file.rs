@@ -20,18 +20,18 @@ pub(crate) struct OpenSegments {
     open: Mutex<VecDeque<Weak<LazyFile>>>,
 }
 
-/// A file of a segment that is opened when it is needed.
+/// A segment file that is reopened on demand.
 #[derive(Debug)]
 pub(crate) struct LazyFile {
     fs: Arc<dyn FileSystem>,
     path: PathBuf,
     open: Arc<OpenSegments>,
-    held: Mutex<Held>,
-    me: Weak<Self>,
+    state: Mutex<FileState>,
+    this: Weak<Self>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct FileState {
     file: Option<Arc<dyn File>>,
     /// Whether the file was used since the last eviction pass.
     used: bool,
@@ -45,7 +45,7 @@ impl OpenSegments {
         Arc::new(Self { max_count: max_count.max(1), open: Mutex::default() })
     }
 
-    /// A file was opened: closes another one if there are too many.
+    /// Registers an opened file and evicts others beyond the limit.
     fn opened(&self, file: Weak<LazyFile>) {
         let mut open = self.open.lock();
         open.push_back(file);
@@ -54,8 +54,8 @@ impl OpenSegments {
                 return;
             }
             let Some(oldest) = open.pop_front() else { return };
-            let stays = oldest.upgrade().is_some_and(|file| !file.close());
-            if stays {
+            let still_open = oldest.upgrade().is_some_and(|file| !file.close());
+            if still_open {
                 open.push_back(oldest);
             }
         }
@@ -64,7 +64,7 @@ impl OpenSegments {
     #[cfg(test)]
     fn count(&self) -> usize {
         let open = self.open.lock();
-        open.iter().filter_map(Weak::upgrade).filter(|file| file.held.lock().file.is_some()).count()
+        open.iter().filter_map(Weak::upgrade).filter(|file| file.state.lock().file.is_some()).count()
     }
 }
 
@@ -76,22 +76,22 @@ impl LazyFile {
         file: Arc<dyn File>,
         open: &Arc<OpenSegments>,
     ) -> Arc<Self> {
-        let held = Held { file: Some(file), used: true, ..Held::default() };
-        let made = Arc::new_cyclic(|me| Self {
+        let state = FileState { file: Some(file), used: true, ..FileState::default() };
+        let lazy = Arc::new_cyclic(|this| Self {
             fs: Arc::clone(fs),
             path,
             open: Arc::clone(open),
-            held: Mutex::new(held),
-            me: me.clone(),
+            state: Mutex::new(state),
+            this: this.clone(),
         });
-        open.opened(made.me.clone());
-        made
+        open.opened(lazy.this.clone());
+        lazy
     }
 
     fn file(&self) -> Result<Arc<dyn File>> {
-        let mut held = self.held.lock();
-        held.used = true;
-        if let Some(file) = &held.file {
+        let mut state = self.state.lock();
+        state.used = true;
+        if let Some(file) = &state.file {
             return Ok(Arc::clone(file));
         }
         let file = match self.fs.open(&self.path, OpenMode::ReadWrite) {
@@ -101,32 +101,32 @@ impl LazyFile {
             }
             opened => opened?,
         };
-        held.file = Some(Arc::clone(&file));
-        drop(held);
-        self.open.opened(self.me.clone());
+        state.file = Some(Arc::clone(&file));
+        drop(state);
+        self.open.opened(self.this.clone());
         Ok(file)
     }
 
     /// Like [`Self::file`], and marks the file dirty.
     fn file_to_write(&self) -> Result<Arc<dyn File>> {
-        self.held.lock().written += 1;
+        self.state.lock().written += 1;
         self.file()
     }
 
     fn sync(&self, sync: impl FnOnce(&dyn File) -> Result<()>) -> Result<()> {
-        let covers = self.held.lock().written;
+        let covers = self.state.lock().written;
         sync(&*self.file()?)?;
-        self.held.lock().synced = covers;
+        self.state.lock().synced = covers;
         Ok(())
     }
 
     /// Closes the file unless it is dirty or recently used. Returns whether it is closed.
     fn close(&self) -> bool {
-        let Some(mut held) = self.held.try_lock() else { return false };
-        if std::mem::take(&mut held.used) || held.written != held.synced {
+        let Some(mut state) = self.state.try_lock() else { return false };
+        if std::mem::take(&mut state.used) || state.written != state.synced {
             return false;
         }
-        held.file = None;
+        state.file = None;
         true
     }
 }
@@ -142,9 +142,9 @@ impl File for LazyFile {
 
     fn read_cached(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
         let file = {
-            let mut held = self.held.lock();
-            held.used = true;
-            held.file.clone()
+            let mut state = self.state.lock();
+            state.used = true;
+            state.file.clone()
         };
         // Opening it could wait for the disk.
         let closed = || StoreError::io("preadv2", &self.path, ErrorKind::WouldBlock.into());
@@ -217,10 +217,10 @@ mod tests {
         for file in &files[..4] {
             write(file, 7);
         }
-        files[5..].iter().for_each(|file| assert_eq!(file.len().expect("looks"), 0));
-        assert!(files[..4].iter().all(|file| file.held.lock().file.is_some()), "not closed");
+        files[5..].iter().for_each(|file| assert_eq!(file.len().expect("stat"), 0));
+        assert!(files[..4].iter().all(|file| file.state.lock().file.is_some()), "not closed");
         files[..4].iter().for_each(|file| file.sync_data().expect("syncs"));
-        files[4..].iter().chain(&files[4..]).for_each(|file| assert_eq!(file.len().expect("looks"), 0));
+        files[4..].iter().chain(&files[4..]).for_each(|file| assert_eq!(file.len().expect("stat"), 0));
         assert_eq!(open.count(), 2);
         assert!(files[..4].iter().all(|file| byte(file) == 7));
     }
@@ -229,7 +229,7 @@ mod tests {
     fn a_file_that_is_gone_is_a_missing_segment_and_not_a_failed_disk() {
         let (_open, files) = files(1, 3);
         files.iter().for_each(|file| file.sync_data().expect("syncs"));
-        files.iter().for_each(|file| assert!(file.is_empty().expect("looks")));
+        files.iter().for_each(|file| assert!(file.is_empty().expect("stat")));
         files[0].fs.remove_file(Path::new("0")).expect("removes");
         let gone = files[0].read_at(&mut [0], 0).expect_err("closed and gone");
         assert!(matches!(gone, StoreError::Corrupt { .. }), "{gone}");

@@ -24,7 +24,7 @@ use crate::{EntryId, LogOffset, StoreError};
 
 /// Directories of a group that a snapshot replaces as a whole.
 const DIRS: [&str; 3] = ["commitlog", "consumequeue", "state"];
-/// The one that a group without queues lacks.
+/// Absent in a group without queues.
 const QUEUES: &str = "consumequeue";
 /// Suffix of a staged directory.
 pub(super) const STAGED: &str = ".new";
@@ -42,14 +42,14 @@ pub struct Install {
 
 /// The current, staged and replaced paths of a directory.
 struct Paths {
-    present: PathBuf,
+    current: PathBuf,
     new: PathBuf,
     old: PathBuf,
 }
 
 fn paths(files: &GroupFiles, name: &str) -> Paths {
     let with_suffix = |ending: &str| files.dir().join(format!("{name}{ending}"));
-    Paths { present: with_suffix(""), new: with_suffix(STAGED), old: with_suffix(".old") }
+    Paths { current: with_suffix(""), new: with_suffix(STAGED), old: with_suffix(".old") }
 }
 
 /// Durably replaces the log, queues and state of a closed group with the staged ones.
@@ -81,8 +81,8 @@ fn finish(files: &GroupFiles) -> Result<()> {
             swap(files, name)?;
         }
         files.update_meta(|meta| {
-            let further = meta.purged.filter(|purged| purged.index > install.snapshot.index);
-            meta.purged = further.or(Some(install.snapshot));
+            let later = meta.purged.filter(|purged| purged.index > install.snapshot.index);
+            meta.purged = later.or(Some(install.snapshot));
             meta.physical_start = install.physical_start;
             meta.chain_start = install.chain_start;
             // The corrupt ranges were in the old files.
@@ -112,8 +112,8 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
     }
     let fs = files.fs();
     for name in DIRS {
-        let Paths { present, new, old: _ } = paths(files, name);
-        let needed = name != QUEUES || fs.exists(&present)?;
+        let Paths { current, new, old: _ } = paths(files, name);
+        let needed = name != QUEUES || fs.exists(&current)?;
         if needed && !fs.exists(&new)? {
             return Err(StoreError::corrupt(&new, 0, "a staged directory", "none"));
         }
@@ -122,15 +122,15 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
 }
 
 fn swap(files: &GroupFiles, name: &str) -> Result<()> {
-    let (fs, Paths { present, new, old }) = (files.fs(), paths(files, name));
+    let (fs, Paths { current, new, old }) = (files.fs(), paths(files, name));
     if fs.exists(&new)? {
-        if fs.exists(&present)? {
-            fs.rename(&present, &old)?;
+        if fs.exists(&current)? {
+            fs.rename(&current, &old)?;
             fs.sync_dir(files.dir())?;
         }
-        fs.rename(&new, &present)?;
-    } else if name != QUEUES && !fs.exists(&present)? {
-        return Err(StoreError::corrupt(&present, 0, "an installed or staged directory", "none"));
+        fs.rename(&new, &current)?;
+    } else if name != QUEUES && !fs.exists(&current)? {
+        return Err(StoreError::corrupt(&current, 0, "an installed or staged directory", "none"));
     }
     // Sync even without a rename: a crashed process may have left one unsynced.
     fs.sync_dir(files.dir())
@@ -140,11 +140,11 @@ fn remove_replaced(files: &GroupFiles) -> Result<()> {
     remove_all(files, |paths| paths.old)
 }
 
-fn remove_all(files: &GroupFiles, which: impl Fn(Paths) -> PathBuf) -> Result<()> {
+fn remove_all(files: &GroupFiles, select: impl Fn(Paths) -> PathBuf) -> Result<()> {
     let fs = files.fs();
     let mut removed = false;
     for name in DIRS {
-        let path = which(paths(files, name));
+        let path = select(paths(files, name));
         if fs.exists(&path)? {
             fs.remove_dir_all(&path)?;
             removed = true;

@@ -9,29 +9,29 @@ use crate::error::Result;
 use crate::fs::{FileSystem, OpenMode};
 use crate::{EntryId, LogOffset, StoreError};
 
-/// Most files that a manifest may list.
+/// Maximum number of files in a manifest.
 pub const FILES_MAX: usize = 1 << 20;
-/// Most segments that a manifest may list.
+/// Maximum number of segments in a manifest.
 pub const SEGMENTS_MAX: usize = 1 << 16;
 const READ_BYTES: usize = 1 << 20;
 
 /// A file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShippedFile {
-    /// Below the group's directory.
+    /// Path relative to the group directory.
     pub path: PathBuf,
     /// Valid bytes.
     pub len: u64,
-    /// crc32c of them.
+    /// crc32c of the valid bytes.
     pub crc: u32,
 }
 
 /// A snapshot at S: log from its physical start to S, state after S, queues up to S.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// S.
+    /// S, the snapshot's last entry.
     pub snapshot: EntryId,
-    /// After the frame of S.
+    /// Offset after the frame of S.
     pub log_end: LogOffset,
     /// head_crc of the frame of S.
     pub chain: u32,
@@ -55,7 +55,7 @@ impl Manifest {
         self.segments.first().map_or(self.log_end, |first| first.base)
     }
 
-    /// Returns the bytes of everything.
+    /// Returns the total size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let log: u64 = self.segments.iter().map(|segment| segment.end.0 - segment.base.0).sum();
@@ -144,7 +144,7 @@ pub fn shipped_files<'a>(
     })
 }
 
-/// crc32c of the first `len` bytes of a file.
+/// Returns the crc32c of a file's first `len` bytes.
 pub(super) fn checksum(fs: &dyn FileSystem, path: &Path, len: u64) -> Result<u32> {
     let file = fs.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; READ_BYTES.min(usize::try_from(len).unwrap_or(READ_BYTES))];

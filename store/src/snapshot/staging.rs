@@ -12,21 +12,19 @@
 //! Local segments and queue files that match the manifest are not fetched, but hard-linked once the group is
 //! closed ([`Staging::install`]).
 
-mod part;
-
+use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub use self::part::{FileWriter, PartWriter};
 use super::install::{Install, STAGED, install};
 use super::manifest::{Manifest, ShippedFile, checksum};
 use crate::checkpoint::{CheckpointRecord, record_file};
 use crate::commit_log::{CommitLog, SegmentOutline, SegmentWriter};
 use crate::error::Result;
-use crate::fs::{FileSystem, OpenMode, create_dir_durably};
+use crate::fs::{File, FileSystem, OpenMode, create_dir_durably, write_file};
 use crate::group_files::{GroupFiles, VoteRecord};
 use crate::{LogOffset, StoreError};
 
@@ -49,8 +47,8 @@ pub enum Part {
 pub struct Staging {
     files: Arc<GroupFiles>,
     manifest: Manifest,
-    own_segments: BTreeSet<LogOffset>,
-    own_files: BTreeSet<PathBuf>,
+    local_segments: BTreeSet<LogOffset>,
+    local_files: BTreeSet<PathBuf>,
     missing: Vec<Part>,
 }
 
@@ -74,20 +72,20 @@ impl Staging {
     pub fn prepare(
         files: &Arc<GroupFiles>,
         manifest: Manifest,
-        own: &CommitLog,
+        local: &CommitLog,
         cancelled: &AtomicBool,
     ) -> Result<Self> {
-        let (own_segments, own_files) = Default::default();
+        let (local_segments, local_files) = Default::default();
         let mut staging =
-            Self { files: Arc::clone(files), manifest, own_segments, own_files, missing: Vec::new() };
+            Self { files: Arc::clone(files), manifest, local_segments, local_files, missing: Vec::new() };
         staging.prune()?;
         for at in 0..staging.manifest.segments.len() {
             if cancelled.load(Ordering::Relaxed) {
                 return Err(StoreError::Stopped);
             }
             let outline = staging.manifest.segments[at];
-            if holds(own, &outline) {
-                staging.own_segments.insert(outline.base);
+            if has_local_segment(local, &outline) {
+                staging.local_segments.insert(outline.base);
             } else if !staging.has_segment(&outline)? {
                 staging.missing.push(Part::Segment(at));
             }
@@ -97,9 +95,9 @@ impl Staging {
                 return Err(StoreError::Stopped);
             }
             let file = staging.manifest.files[at].clone();
-            let own = staging.files.dir().join(&file.path);
-            if file.path.starts_with(QUEUES) && staging.begins_with(&own, &file)? {
-                staging.own_files.insert(file.path);
+            let local = staging.files.dir().join(&file.path);
+            if file.path.starts_with(QUEUES) && staging.begins_with(&local, &file) {
+                staging.local_files.insert(file.path);
             } else if !staging.has_file(&file)? {
                 staging.missing.push(Part::File(at));
             }
@@ -123,9 +121,7 @@ impl Staging {
     pub fn segment(&self, at: usize) -> Result<SegmentWriter> {
         let outline = self.manifest.segments[at];
         let path = self.segment_path(&outline);
-        if let Some(dir) = path.parent() {
-            create_dir_durably(&**self.fs(), dir)?;
-        }
+        self.create_parent(&path)?;
         let writer = SegmentWriter::open(&**self.fs(), &path, outline.base, outline.prev_crc)?;
         if writer.end() <= outline.end {
             return Ok(writer);
@@ -151,9 +147,7 @@ impl Staging {
     pub fn file(&self, at: usize) -> Result<FileWriter> {
         let shipped = &self.manifest.files[at];
         let path = self.path(&shipped.path);
-        if let Some(dir) = path.parent() {
-            create_dir_durably(&**self.fs(), dir)?;
-        }
+        self.create_parent(&path)?;
         let file = self.fs().open(&path, OpenMode::Create)?;
         let mut len = file.len()?;
         if len >= shipped.len {
@@ -177,14 +171,14 @@ impl Staging {
         Err(StoreError::corrupt(&writer.path, 0, expected, found))
     }
 
-    /// Installs the complete snapshot into the closed group. `own` is its stopped log, whose entries after
+    /// Installs the complete snapshot into the closed group. `local` is its stopped log, whose entries after
     /// the snapshot are kept if its entry at the snapshot matches. `vote` is this member's vote.
     ///
     /// # Errors
     /// [`StoreError::Divergence`] if a locally checkpointed entry differs from the snapshot's. On that, an
     /// I/O error or a missing local file, nothing changes unless the intent was written; the next start then
     /// completes it.
-    pub fn install(&self, own: &CommitLog, vote: Option<VoteRecord>) -> Result<()> {
+    pub fn install(&self, local: &CommitLog, vote: Option<VoteRecord>) -> Result<()> {
         let fs = Arc::clone(self.fs());
         let staged = |name: &str| self.files.dir().join(STAGING_DIR).join(name);
         for directory in [COMMITLOG, "state"] {
@@ -193,16 +187,16 @@ impl Staging {
         if fs.exists(&self.files.dir().join(QUEUES))? || fs.exists(&staged(QUEUES))? {
             create_dir_durably(&*fs, &staged(QUEUES))?;
         }
-        for base in &self.own_segments {
+        for base in &self.local_segments {
             self.link(&Path::new(COMMITLOG).join(segment_name(*base)))?;
         }
-        for path in &self.own_files {
+        for path in &self.local_files {
             self.link(path)?;
         }
-        self.keep_tail(own)?;
+        self.keep_tail(local)?;
         let record = CheckpointRecord { vote, log_end: self.manifest.log_end, chain: self.manifest.chain };
         let (path, bytes) = record_file(self.manifest.snapshot, &record);
-        put(&*fs, &self.path(&path), &bytes)?;
+        write_file(&*fs, &self.path(&path), OpenMode::Create, &bytes)?;
         for directory in [COMMITLOG, "state", QUEUES] {
             if fs.exists(&staged(directory))? {
                 sync_dirs(&*fs, &staged(directory))?;
@@ -215,13 +209,16 @@ impl Staging {
         }
         fs.sync_dir(&self.files.dir().join(STAGING_DIR))?;
         fs.sync_dir(self.files.dir())?;
-        let (physical_start, chain_start) = (
-            self.manifest.physical_start(),
-            self.manifest.segments.first().map_or(self.manifest.chain, |first| first.prev_crc),
-        );
+        let physical_start = self.manifest.physical_start();
+        let chain_start = self.manifest.segments.first().map_or(self.manifest.chain, |first| first.prev_crc);
         install(&self.files, Install { snapshot: self.manifest.snapshot, physical_start, chain_start })?;
         remove_staging(&self.files)
     }
+
+    fn create_parent(&self, path: &Path) -> Result<()> {
+        path.parent().map_or(Ok(()), |dir| create_dir_durably(&**self.fs(), dir))
+    }
+
     fn fs(&self) -> &Arc<dyn FileSystem> {
         self.files.fs()
     }
@@ -262,49 +259,41 @@ impl Staging {
     }
 
     /// Returns whether the local file starts with the shipped bytes. It is append-only, so that stays true.
-    fn begins_with(&self, own: &Path, shipped: &ShippedFile) -> Result<bool> {
-        // The file may never have existed, may have been deleted by a checkpoint, or may be a directory.
-        if !self.fs().len(own).is_ok_and(|len| len >= shipped.len) {
-            return Ok(false);
-        }
-        match checksum(&**self.fs(), own, shipped.len) {
-            Ok(crc) => Ok(crc == shipped.crc),
-            // Truncated, deleted or unreadable: fetch it instead.
-            Err(_) => Ok(false),
-        }
+    fn begins_with(&self, local: &Path, shipped: &ShippedFile) -> bool {
+        // On any error (missing, deleted by a checkpoint, a directory, unreadable) the file is fetched.
+        self.fs().len(local).is_ok_and(|len| len >= shipped.len)
+            && checksum(&**self.fs(), local, shipped.len).is_ok_and(|crc| crc == shipped.crc)
     }
 
     /// Hard-links a local file into the staging directory.
     fn link(&self, relative: &Path) -> Result<()> {
-        let (own, staged) = (self.files.dir().join(relative), self.path(relative));
-        if let Some(dir) = staged.parent() {
-            create_dir_durably(&**self.fs(), dir)?;
-        }
+        let (local, staged) = (self.files.dir().join(relative), self.path(relative));
+        self.create_parent(&staged)?;
         if self.fs().exists(&staged)? {
             self.fs().remove_file(&staged)?;
         }
-        self.fs().hard_link(&own, &staged)
+        self.fs().hard_link(&local, &staged)
     }
 
     /// Stages the local entries after the snapshot if the local log matches at the snapshot's last entry.
-    fn keep_tail(&self, own: &CommitLog) -> Result<()> {
+    fn keep_tail(&self, local: &CommitLog) -> Result<()> {
         let Manifest { snapshot, log_end, chain, segments, .. } = &self.manifest;
         let Some(last) = segments.last() else { return Ok(()) };
-        match own.chain_of(snapshot.index)? {
+        match local.chain_of(snapshot.index)? {
             Some((id, found)) if id == *snapshot && found == *chain => {}
-            Some((_, found)) if own.covers(snapshot.index) => {
+            Some((_, found)) if local.covers(snapshot.index) => {
                 return Err(StoreError::Divergence { index: snapshot.index, expected: *chain, found });
             }
             // The local entry conflicts and was never committed, or the log is shorter.
             _ => return Ok(()),
         }
-        if own.end() <= *log_end {
+        if local.end() <= *log_end {
             return Ok(());
         }
         let later: Vec<LogOffset> =
-            own.segment_bases().into_iter().filter(|base| *base > last.base).collect();
-        if !self.own_segments.contains(&last.base) {
-            self.append_tail(own, segments.len() - 1, later.first().copied())?;
+            local.segment_bases().into_iter().filter(|base| *base > last.base).collect();
+        if !self.local_segments.contains(&last.base) {
+            self.append_tail(local, segments.len() - 1, later.first().copied())?;
         }
         for base in later {
             self.link(&Path::new(COMMITLOG).join(segment_name(base)))?;
@@ -313,11 +302,11 @@ impl Staging {
     }
 
     /// Appends the local frames that follow the snapshot within its last segment.
-    fn append_tail(&self, own: &CommitLog, at: usize, next: Option<LogOffset>) -> Result<()> {
+    fn append_tail(&self, local: &CommitLog, at: usize, next: Option<LogOffset>) -> Result<()> {
         let mut writer = self.segment(at)?;
-        let end = next.unwrap_or(LogOffset(u64::MAX)).min(own.end());
+        let end = next.unwrap_or(LogOffset(u64::MAX)).min(local.end());
         while writer.end() < end {
-            let run = own.read_frames(writer.end(), RUN_BYTES)?;
+            let run = local.read_frames(writer.end(), RUN_BYTES)?;
             if run.start != writer.end() {
                 break;
             }
@@ -330,9 +319,10 @@ impl Staging {
     fn prune(&self) -> Result<()> {
         let root = self.files.dir().join(STAGING_DIR);
         create_dir_durably(&**self.fs(), &root)?;
-        let wanted: BTreeSet<PathBuf> = (self.manifest.segments.iter().map(|one| self.segment_path(one)))
-            .chain(self.manifest.files.iter().map(|file| self.path(&file.path)))
-            .collect();
+        let wanted: BTreeSet<PathBuf> =
+            (self.manifest.segments.iter().map(|outline| self.segment_path(outline)))
+                .chain(self.manifest.files.iter().map(|file| self.path(&file.path)))
+                .collect();
         prune_dir(&**self.fs(), &root, &wanted)
     }
 }
@@ -355,8 +345,8 @@ fn prune_dir(fs: &dyn FileSystem, dir: &Path, wanted: &BTreeSet<PathBuf>) -> Res
 }
 
 /// Returns whether the local log holds exactly these frames, all readable.
-fn holds(own: &CommitLog, outline: &SegmentOutline) -> bool {
-    match own.summary_of(outline.base, outline.last.index) {
+fn has_local_segment(local: &CommitLog, outline: &SegmentOutline) -> bool {
+    match local.summary_of(outline.base, outline.last.index) {
         Ok(Some(found)) => found.outline == *outline,
         Ok(None) => false,
         Err(error) => {
@@ -364,13 +354,6 @@ fn holds(own: &CommitLog, outline: &SegmentOutline) -> bool {
             false
         }
     }
-}
-
-fn put(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> Result<()> {
-    let file = fs.open(path, OpenMode::Create)?;
-    file.set_len(0)?;
-    file.write_at(&[IoSlice::new(bytes)], 0)?;
-    file.sync_all()
 }
 
 /// Makes all names below a directory durable.
@@ -382,4 +365,49 @@ fn sync_dirs(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
         }
     }
     fs.sync_dir(dir)
+}
+
+/// Writes a fetched file.
+#[derive(Debug)]
+pub struct FileWriter {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    at: u64,
+    crc: u32,
+}
+
+/// Appends the chunks of one part. Durable after [`super::Staging::finish_file`] or
+/// [`super::Staging::finish_segment`].
+pub trait PartWriter: Send + 'static {
+    /// Returns the next write position: a file offset, or a log offset for a segment.
+    fn at(&self) -> u64;
+
+    /// Appends bytes, verifying them if they are frames.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the frames do not continue the segment.
+    fn write(&mut self, bytes: &Bytes) -> Result<()>;
+}
+
+impl PartWriter for FileWriter {
+    fn at(&self) -> u64 {
+        self.at
+    }
+
+    fn write(&mut self, bytes: &Bytes) -> Result<()> {
+        self.file.write_at(&[IoSlice::new(bytes)], self.at)?;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+        self.at += bytes.len() as u64;
+        Ok(())
+    }
+}
+
+impl PartWriter for SegmentWriter {
+    fn at(&self) -> u64 {
+        self.end().0
+    }
+
+    fn write(&mut self, bytes: &Bytes) -> Result<()> {
+        SegmentWriter::write(self, bytes)
+    }
 }

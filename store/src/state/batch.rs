@@ -43,7 +43,7 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -119,7 +119,7 @@ impl WriteBatch {
         self.ops.len()
     }
 
-    /// Forgets everything but keeps the allocations.
+    /// Empties the batch, keeping its allocations.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.ops.clear();
@@ -127,7 +127,7 @@ impl WriteBatch {
         self.membership = None;
     }
 
-    /// Returns the changes in the order in which they were added; of two changes of a key the later one counts.
+    /// Returns the changes in insertion order. A later change of a key overrides an earlier one.
     pub fn changes(&self) -> impl Iterator<Item = Change<'_>> {
         self.ops.iter().map(|op| {
             let key_end = op.start as usize + op.key_len as usize;

@@ -9,7 +9,6 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::io::IoSlice;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use parking_lot::RwLock;
 
 use super::{Change, Rows, STORE_FAMILY, State, WriteBatch, own_changes};
 use crate::StoreError;
-use crate::fs::{FileSystem, OpenMode};
+use crate::fs::{FileSystem, OpenMode, write_file};
 
 const MAGIC: &[u8; 4] = b"MQKV";
 const VERSION: u16 = 1;
@@ -36,7 +35,7 @@ pub struct MemoryState {
 }
 
 impl MemoryState {
-    /// An empty state. `fs` is where checkpoints go.
+    /// Creates an empty state whose checkpoints are written through `fs`.
     #[must_use]
     pub fn new(fs: Arc<dyn FileSystem>, families: &'static [&'static str]) -> Self {
         let mut names = families.to_vec();
@@ -45,7 +44,7 @@ impl MemoryState {
         Self { fs, names, families }
     }
 
-    /// The state that [`State::checkpoint`] wrote into `dir`.
+    /// Loads the state that [`State::checkpoint`] wrote into `dir`.
     pub fn load(
         fs: Arc<dyn FileSystem>,
         families: &'static [&'static str],
@@ -142,9 +141,7 @@ impl State for MemoryState {
 
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
         self.fs.create_dir_all(path)?;
-        let file = self.fs.open(&path.join(FILE), OpenMode::CreateNew)?;
-        file.write_at(&[IoSlice::new(&self.encode())], 0)?;
-        file.sync_all()?;
+        write_file(&*self.fs, &path.join(FILE), OpenMode::CreateNew, &self.encode())?;
         self.fs.sync_dir(path)
     }
 
@@ -153,7 +150,7 @@ impl State for MemoryState {
     }
 }
 
-/// The whole content of a small file.
+/// Reads a whole file.
 pub(crate) fn read_all(fs: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, StoreError> {
     let file = fs.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];

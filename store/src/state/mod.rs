@@ -27,7 +27,7 @@ use std::path::Path;
 
 use crate::{EntryId, StoreError};
 
-/// Table files that one state holds open at most.
+/// Maximum number of open table files per state.
 pub const STATE_FILES: u32 = 256;
 
 /// Name of the family that belongs to the store.
@@ -43,8 +43,8 @@ pub trait State: Send + Sync + fmt::Debug {
     /// Returns the value of `key`.
     fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Visits the keys in `from..to` (to the end without `to`) in order, until `visit` says false. `visit` must not
-    /// call back into the state.
+    /// Visits the keys in `from..to` (unbounded without `to`) in order, until `visit` returns false. `visit`
+    /// must not call back into the state.
     fn scan(
         &self,
         family: usize,
@@ -67,19 +67,19 @@ pub trait State: Send + Sync + fmt::Debug {
     fn families(&self) -> usize;
 }
 
-/// A state as it was at one moment.
+/// A point-in-time snapshot of a state.
 pub trait Rows {
-    /// Visits all keys of a family in order, until `visit` says false.
+    /// Visits all keys of a family in order, until `visit` returns false.
     fn scan(&self, family: usize, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), StoreError>;
 }
 
-/// The newest entry whose effects are in the state.
+/// Returns the last applied entry.
 pub fn applied(state: &dyn State) -> Result<Option<EntryId>, StoreError> {
     let Some(bytes) = state.get(state.families(), APPLIED)? else { return Ok(None) };
     decode_applied(&bytes).map(Some)
 }
 
-/// The bytes of the newest applied membership frame.
+/// Returns the last applied membership, encoded.
 pub fn membership(state: &dyn State) -> Result<Option<Vec<u8>>, StoreError> {
     state.get(state.families(), MEMBERSHIP)
 }
@@ -100,7 +100,7 @@ fn decode_applied(bytes: &[u8]) -> Result<EntryId, StoreError> {
     Ok(EntryId::new((number >> 64) as u64, number as u64))
 }
 
-/// The writes of a batch that go into the store's own family.
+/// Returns the batch's writes to the store's own family.
 pub(crate) fn own_changes(batch: &WriteBatch) -> impl Iterator<Item = (&'static [u8], Vec<u8>)> {
     let applied = batch.applied().map(|id| (APPLIED, encode_applied(id).to_vec()));
     let membership = batch.membership().map(|bytes| (MEMBERSHIP, bytes.to_vec()));

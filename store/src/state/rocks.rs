@@ -46,10 +46,8 @@ impl fmt::Debug for RocksState {
 }
 
 impl RocksState {
-    /// Opens the RocksDB in `path`; makes an empty one only with `create`.
-    ///
-    /// With `create` false a directory that holds no RocksDB is an error, so that a corrupt state is never replaced by
-    /// an empty one.
+    /// Opens the RocksDB in `path`. Without `create`, a missing database is an error, so that a corrupt state
+    /// is never replaced by an empty one.
     pub fn open(
         fs: Arc<dyn FileSystem>,
         families: &'static [&'static str],
@@ -102,7 +100,7 @@ impl RocksState {
 fn database_options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
-    // A family that a later version adds; the ones that exist are listed in the manifest and must open.
+    // A later version may add a family. Existing ones are listed in the manifest and must open.
     options.create_missing_column_families(true);
     options.set_atomic_flush(true);
     options.set_avoid_unnecessary_blocking_io(true);
@@ -120,7 +118,7 @@ fn database_options(create: bool) -> Options {
     options
 }
 
-/// Names of all families, and how they are opened.
+/// Returns the names and descriptors of all families.
 fn descriptors(families: &'static [&'static str]) -> (Vec<&'static str>, Vec<ColumnFamilyDescriptor>) {
     let mut names = families.to_vec();
     names.push(STORE_FAMILY);
@@ -165,7 +163,7 @@ impl Rows for RocksRows<'_> {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
         options.fill_cache(false);
-        self.state.scan_with(options, family, (&[], None), visit)
+        self.state.scan_with(options, family, &[], None, visit)
     }
 }
 
@@ -174,7 +172,8 @@ impl RocksState {
         &self,
         mut options: ReadOptions,
         family: usize,
-        (from, to): (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if to.is_some_and(|to| to <= from) {
@@ -209,7 +208,7 @@ impl State for RocksState {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        self.scan_with(ReadOptions::default(), family, (from, to), visit)
+        self.scan_with(ReadOptions::default(), family, from, to, visit)
     }
 
     fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows)) {

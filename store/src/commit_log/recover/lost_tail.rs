@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 
 use super::Recovery;
-use super::stop::{Remains, Stop};
+use super::stop::{ScanEnd, TornTail};
 use crate::commit_log::WRITE_BATCH_MAX;
 use crate::commit_log::flush_marker::EntryEnd;
 use crate::commit_log::frame::FRAME_HEADER_LEN;
@@ -23,8 +23,9 @@ impl Recovery<'_> {
 
     /// Returns the entry at `stop` if it was written completely and then corrupted.
     ///
-    /// Returns the log only writes over zeros, so a torn frame either extends past the end of the file or has a sector of zeros.
-    pub(super) fn corrupt_entry(&self, segment: &Segment, stop: &Stop) -> Result<Option<EntryId>> {
+    /// The log only writes over zeros, so a torn frame either extends past the end of the file or has a
+    /// sector of zeros.
+    pub(super) fn corrupt_entry(&self, segment: &Segment, stop: &ScanEnd) -> Result<Option<EntryId>> {
         // The part that failed its check: the body if the header is readable, else the header.
         let (at, len) = match stop.header {
             Some(header) => (stop.after, u64::from(header.body_len)),
@@ -45,7 +46,7 @@ impl Recovery<'_> {
     pub(super) fn lost_tail(
         &self,
         files: &GroupFiles,
-        remains: &Remains,
+        torn_tail: &TornTail,
         corrupt: Option<EntryId>,
         marked: Option<EntryEnd>,
     ) -> Option<LostTail> {
@@ -53,12 +54,12 @@ impl Recovery<'_> {
         // A snapshot may have replaced the log that the marker describes.
         let marked =
             marked.filter(|marked| last.is_none_or(|last| marked.id > last && marked.id.index > last.index));
-        let known = remains.frames.iter().copied().chain(marked);
+        let known = torn_tail.frames.iter().copied().chain(marked);
         let known_end = known.clone().map(|entry| entry.end).fold(self.tail.end, Ord::max);
         let mut upto = known.map(|entry| entry.id).max().max(last);
-        if remains.end > known_end {
+        if torn_tail.end > known_end {
             // Bytes without a readable header: assume the shortest frames, from the latest term this member has seen.
-            let entries = (remains.end.0 - known_end.0).div_ceil(FRAME_HEADER_LEN as u64);
+            let entries = (torn_tail.end.0 - known_end.0).div_ceil(FRAME_HEADER_LEN as u64);
             let before = upto.unwrap_or_default();
             let term = files.vote().map_or(0, |vote| vote.term).max(before.term.0);
             upto = Some(EntryId::new(term, before.index.0.saturating_add(entries)));
@@ -98,8 +99,5 @@ pub(super) fn keep_copy(files: &GroupFiles, segment: &Segment, from: LogOffset, 
 
 /// Reads `len` bytes, at most one write batch; fewer where the file ends.
 fn read(segment: &Segment, at: LogOffset, len: u64) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; len.min(WRITE_BATCH_MAX as u64) as usize];
-    let read = segment.read_at(&mut bytes, at)?;
-    bytes.truncate(read);
-    Ok(bytes)
+    segment.read_vec(at, len.min(WRITE_BATCH_MAX as u64))
 }

@@ -9,7 +9,7 @@ use crate::segment::{Segment, Segments};
 use crate::{EntryId, LogOffset, StoreError};
 
 /// Where and why the scan of a segment stopped.
-pub(super) struct Stop {
+pub(super) struct ScanEnd {
     pub(super) at: LogOffset,
     /// Header of the frame there, if it is readable.
     pub(super) header: Option<FrameHeader>,
@@ -18,16 +18,16 @@ pub(super) struct Stop {
     /// head_crc of the last frame that was accepted.
     pub(super) chain: u32,
     /// The frame is corrupt, as opposed to an intact frame from a different log.
-    pub(super) broken: bool,
+    pub(super) repairable: bool,
     /// The read error at this offset. No crash causes one, so the frame may have been acknowledged.
-    pub(super) lost: Option<StoreError>,
+    pub(super) read_error: Option<StoreError>,
     pub(super) expected: String,
     pub(super) found: String,
 }
 
 /// The bytes of the last write batch that follow the accepted frames.
 #[derive(Default)]
-pub(super) struct Remains {
+pub(super) struct TornTail {
     /// Some are in the segment in which the accepted frames end.
     pub(super) in_last_segment: bool,
     /// The frames whose headers are readable.
@@ -36,13 +36,10 @@ pub(super) struct Remains {
     pub(super) end: LogOffset,
 }
 
-impl Stop {
+impl ScanEnd {
     pub(super) fn unreadable(at: LogOffset, error: NotAFrame, chain: u32) -> Self {
-        let (expected, found) = match error {
-            NotAFrame::Nothing => ("a frame".into(), "nothing".into()),
-            NotAFrame::Unreadable { expected, found } => (expected, found),
-        };
-        Self { at, header: None, after: at, chain, broken: true, lost: None, expected, found }
+        let (expected, found) = error.describe();
+        Self { at, header: None, after: at, chain, repairable: true, read_error: None, expected, found }
     }
 
     /// Checks that each segment without accepted frames starts with a valid header or zeros. That header fits
@@ -61,45 +58,54 @@ impl Stop {
         Ok(())
     }
 
-    /// Builds the error for corruption before the readable frame `next`. It is repairable if the frame is
-    /// `broken`.
-    fn corrupt_before(&self, segment: &Segment, next: &FrameHeader, evidence: &str) -> StoreError {
-        if !self.broken {
+    /// Builds the error for corruption that ends at `to`, where the chain value is `chain_after`.
+    fn corrupt_until(
+        &self,
+        segment: &Segment,
+        to: LogOffset,
+        chain_after: u32,
+        evidence: &str,
+    ) -> StoreError {
+        if !self.repairable {
             return self.corruption(segment, evidence);
         }
         StoreError::Damaged {
             path: segment.file.path().to_path_buf(),
             from: self.at,
-            to: next.offset,
+            to,
             chain_before: self.chain,
-            chain_after: next.prev_crc,
+            chain_after,
             expected: self.expected.clone(),
             found: format!("{}, followed by {evidence}", self.found),
         }
     }
 
     fn corruption(&self, segment: &Segment, evidence: &str) -> StoreError {
-        StoreError::corrupt(
-            segment.file.path(),
-            self.at.0 - segment.base.0,
-            self.expected.clone(),
-            format!("{}, followed by {evidence}", self.found),
-        )
+        let found = format!("{}, followed by {evidence}", self.found);
+        crate::commit_log::read::corruption(segment, self.at, &self.expected, found)
     }
 }
 
 impl Recovery<'_> {
     /// Returns the remains of a torn tail, or an error if the log is corrupt.
-    pub(super) fn classify_tail(&self, segment: &Segment, stop: &Stop, later: &[Segment]) -> Result<Remains> {
+    pub(super) fn classify_tail(
+        &self,
+        segment: &Segment,
+        stop: &ScanEnd,
+        later: &[Segment],
+    ) -> Result<TornTail> {
         let after = Scanner::new(segment)?.after(stop.after)?;
+        let corrupt_before = |frame: &FrameHeader, evidence: String| {
+            let next = after.frames.first().unwrap_or(frame);
+            Err(stop.corrupt_until(segment, next.offset, next.prev_crc, &evidence))
+        };
         let later_frame =
             after.later_batch(stop.header.and_then(|header| header.batch).map(|mark| mark.number));
-        if let Some(frame) = later_frame.or(after.frames.first().filter(|_| stop.lost.is_some())) {
-            let evidence = format!("a later batch at {}", frame.offset);
-            return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(frame), &evidence));
+        if let Some(frame) = later_frame.or(after.frames.first().filter(|_| stop.read_error.is_some())) {
+            return corrupt_before(frame, format!("a later batch at {}", frame.offset));
         }
         let torn = stop.after > stop.at || after.leftover.is_some();
-        let mut remains = Remains {
+        let mut torn_tail = TornTail {
             in_last_segment: torn,
             frames: stop.header.iter().chain(&after.frames).map(EntryEnd::from).collect(),
             end: after.leftover.unwrap_or_default(),
@@ -107,8 +113,7 @@ impl Recovery<'_> {
         for (at, next) in later.iter().enumerate() {
             let mut scanner = Scanner::new(next)?;
             if let Ok(header) = scanner.header(next.base)? {
-                let evidence = format!("the first frame of segment {}", next.base);
-                return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(&header), &evidence));
+                return corrupt_before(&header, format!("the first frame of segment {}", next.base));
             }
             // The unfinished batch may start the next segment, but then this one was synced and cannot be
             // torn.
@@ -118,13 +123,12 @@ impl Recovery<'_> {
                 inside.frames.first().filter(|_| !alone)
             });
             if let Some(frame) = impossible {
-                let evidence = format!("a frame at {}", frame.offset);
-                return Err(stop.corrupt_before(segment, after.frames.first().unwrap_or(frame), &evidence));
+                return corrupt_before(frame, format!("a frame at {}", frame.offset));
             }
-            remains.frames.extend(inside.frames.iter().map(EntryEnd::from));
-            remains.end = inside.leftover.unwrap_or(remains.end);
+            torn_tail.frames.extend(inside.frames.iter().map(EntryEnd::from));
+            torn_tail.end = inside.leftover.unwrap_or(torn_tail.end);
         }
-        Ok(remains)
+        Ok(torn_tail)
     }
 
     fn ends_below_checkpoint(&self) -> Option<EntryId> {
@@ -134,32 +138,18 @@ impl Recovery<'_> {
 
     /// Fails if the log ends before its checkpoint, which means that acknowledged entries were lost. The
     /// checkpoint record provides the end offset and chain value needed to verify a repair.
-    pub(super) fn check_checkpoint(&self, segment: &Segment, stop: &Stop) -> Result<()> {
+    pub(super) fn check_checkpoint(&self, segment: &Segment, stop: &ScanEnd) -> Result<()> {
         let Some(c) = self.ends_below_checkpoint() else { return Ok(()) };
         let evidence = format!("a checkpoint at entry {c}");
-        match self.covered_end.filter(|(end, _)| stop.broken && *end > stop.at) {
-            Some((end, chain_after)) => Err(StoreError::Damaged {
-                path: segment.file.path().to_path_buf(),
-                from: stop.at,
-                to: end,
-                chain_before: stop.chain,
-                chain_after,
-                expected: stop.expected.clone(),
-                found: format!("{}, followed by {evidence}", stop.found),
-            }),
+        match self.covered_end.filter(|(end, _)| *end > stop.at) {
+            Some((end, chain)) => Err(stop.corrupt_until(segment, end, chain, &evidence)),
             None => Err(stop.corruption(segment, &evidence)),
         }
     }
 
     pub(super) fn check_empty(&self, segments: &Segments) -> Result<()> {
-        match self.ends_below_checkpoint() {
-            Some(c) => Err(StoreError::corrupt(
-                segments.dir(),
-                0,
-                format!("entries up to {c}, which a checkpoint covers"),
-                "no segment",
-            )),
-            None => Ok(()),
-        }
+        let Some(c) = self.ends_below_checkpoint() else { return Ok(()) };
+        let expected = format!("entries up to {c}, which a checkpoint covers");
+        Err(StoreError::corrupt(segments.dir(), 0, expected, "no segment"))
     }
 }

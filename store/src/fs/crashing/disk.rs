@@ -18,9 +18,9 @@ pub(super) enum Node {
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    /// As the process sees it.
+    /// Contents in the page cache.
     live: Vec<u8>,
-    /// As it was at the last sync.
+    /// Contents at the last sync.
     durable: Vec<u8>,
     /// Each sector's versions since then.
     sectors: BTreeMap<usize, Vec<[u8; SECTOR]>>,
@@ -74,27 +74,27 @@ impl Inode {
     }
 
     fn power_cut(&mut self, rng: &mut ChaCha8Rng, mode: usize) {
-        let mut left = self.durable.clone();
+        let mut surviving = self.durable.clone();
         if !self.lengths.is_empty() {
             let at = choose(rng, mode, self.lengths.len());
-            let len = at.map_or(left.len(), |at| self.lengths[at]);
-            left.resize(len, 0);
+            let len = at.map_or(surviving.len(), |at| self.lengths[at]);
+            surviving.resize(len, 0);
         }
         for (sector, versions) in &self.sectors {
             let start = sector * SECTOR;
             if let Some(at) = choose(rng, mode, versions.len())
-                && start < left.len()
+                && start < surviving.len()
             {
-                let end = (start + SECTOR).min(left.len());
-                left[start..end].copy_from_slice(&versions[at][..end - start]);
+                let end = (start + SECTOR).min(surviving.len());
+                surviving[start..end].copy_from_slice(&versions[at][..end - start]);
             }
         }
-        self.durable.clone_from(&left);
-        self.live = left;
+        self.durable.clone_from(&surviving);
+        self.live = surviving;
         self.mark_clean();
     }
 
-    /// Persists only dirty sectors; see [`Self::forget`].
+    /// Persists only dirty sectors; see [`Disk::lose_sync`].
     fn sync(&mut self) {
         if !self.lengths.is_empty() {
             self.durable.resize(self.live.len(), 0);
