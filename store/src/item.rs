@@ -207,7 +207,7 @@ impl Iterator for ItemIter {
 /// A frame's body with its CRC and item count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameBody {
-    /// The items one after the other.
+    /// The concatenated items.
     pub body: Bytes,
     /// crc32c of `body`.
     pub crc: u32,
@@ -215,7 +215,7 @@ pub struct FrameBody {
     pub count: u32,
 }
 
-/// Gathers items into a frame's body and fills in their positions.
+/// Builds a frame's body from items, filling in their positions.
 #[derive(Debug, Default)]
 pub struct BodyBuilder {
     bytes: BytesMut,
@@ -240,7 +240,7 @@ impl BodyBuilder {
         self.count += 1;
     }
 
-    /// Returns the bytes gathered so far.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
@@ -316,7 +316,7 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_outside_of_the_padding_is_noticed(
+        fn bit_flip_outside_the_padding_is_detected(
             body in prop::collection::vec(any::<u8>(), 1..40), bit in any::<prop::sample::Index>()
         ) {
             let frame = body_of(&[EncodedItem::new(7, 0, 1, &[&body])]);

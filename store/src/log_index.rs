@@ -328,7 +328,7 @@ pub(crate) struct Frames {
     pub(crate) base: u64,
     /// Offset after the last frame.
     pub(crate) end: u64,
-    /// Index of the first frame, which lies at `base`.
+    /// Index of the first frame, which starts at `base`.
     pub(crate) first: u64,
     /// Frames in the segment; at least one.
     pub(crate) count: u32,
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_segment_keeps_one_place_per_64_kib_and_its_ends() {
+    fn sealed_segment_keeps_its_ends_and_one_offset_per_64_kib() {
         let (dense, mut sparse) = (long(), long());
         sparse.thin(LogOffset(0));
         sparse.thin(LogOffset(2 << 20));
@@ -434,18 +434,18 @@ mod tests {
         }
         assert_eq!(sparse.start(LogIndex(0)), Some(LogOffset(0)));
         assert_eq!(sparse.bounds(LogIndex(70)), None);
-        let span = sparse.span(LogIndex(70), LogIndex(2000), 1 << 20).expect("it is held");
+        let span = sparse.span(LogIndex(70), LogIndex(2000), 1 << 20).expect("indexed");
         assert_eq!((span.start, span.skip, span.end), (LogOffset(64 << 10), 6, LogOffset(1 << 20)));
         assert_eq!((span.frames, span.exact), (954, false));
         let mut loaded = EntryIndex::new(1 << 20);
-        loaded.push_segment(dense.frames(LogOffset(0)).expect("it is whole"));
+        loaded.push_segment(dense.frames(LogOffset(0)).expect("indexed"));
         assert_eq!(loaded.frames(LogOffset(0)), dense.frames(LogOffset(0)));
         loaded.push(EntryId::new(2, 1024), LogOffset(1 << 20), LogOffset((1 << 20) + 80));
         assert_eq!(loaded.last(), Some(EntryId::new(2, 1024)));
     }
 
     #[test]
-    fn a_truncation_into_a_sealed_segment_knows_all_offsets_again() {
+    fn truncation_into_a_sealed_segment_restores_offsets() {
         for keep in [0, 63, 64, 65, 700, 1021, 1022] {
             let (mut dense, mut sparse) = (long(), long());
             sparse.thin(LogOffset(0));
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_truncation_reads_only_what_the_first_one_left_sealed() {
+    fn second_truncation_scans_only_the_sparse_part() {
         let mut index = long();
         index.thin(LogOffset(0));
         let offsets = |from: u64, to: u64| (from..to).map(|i| LogOffset(i << 10)).collect::<Vec<_>>();
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_keeps_what_is_below() {
+    fn truncation_keeps_earlier_entries() {
         for keep in 2..=6 {
             let mut cut = index();
             cut.truncate(Some(LogIndex(keep)));

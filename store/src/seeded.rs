@@ -110,7 +110,7 @@ mod selection {
         CHOSEN.store(bug as u8, Ordering::Relaxed);
     }
 
-    /// Returns whether this bug is built in.
+    /// Returns whether this bug is enabled.
     #[must_use]
     pub fn has(bug: Bug) -> bool {
         CHOSEN.load(Ordering::Relaxed) == bug as u8
@@ -132,7 +132,7 @@ mod selection {
 mod selection {
     use super::Bug;
 
-    /// Returns whether this bug is built in: never in this build.
+    /// Returns false: this build has no seeded bugs.
     #[must_use]
     #[inline(always)]
     pub const fn has(_: Bug) -> bool {

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_of_zeros_ends_the_log() {
+    fn failed_sync_of_zeros_fails_the_log() {
         use crate::fs::{CrashingFs, Failure};
         let fs = CrashingFs::new();
         let file = fs.open("/segment".as_ref(), OpenMode::Create).expect("creates a file");

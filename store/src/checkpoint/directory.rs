@@ -101,7 +101,7 @@ pub(super) fn read_record(fs: &dyn FileSystem, checkpoint: &Path) -> Result<Chec
     if checkpoint.file_name().is_none_or(|found| found != name.as_str()) {
         return Err(StoreError::corrupt(&path, 16, format!("the record of {}", checkpoint.display()), name));
     }
-    Ok(CheckpointInfo { applied: applied, record })
+    Ok(CheckpointInfo { applied, record })
 }
 
 /// Returns the last entry of the newest intact checkpoint that ends at or before `offset`, and the later checkpoints,

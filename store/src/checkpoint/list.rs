@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn list_round_trips_and_notices_every_flipped_bit() {
+    fn list_round_trips_and_detects_bit_flips() {
         let list = FileList {
             files: vec![StateFile { name: "000012.sst".to_owned(), len: 1 << 40, crc: 0xdead_beef }],
             queues: vec![QueueRange {
@@ -252,7 +252,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            FileList::decode(path, &bytes, applied).expect_err("a flipped bit is noticed");
+            FileList::decode(path, &bytes, applied).expect_err("a bit flip is detected");
         }
     }
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_is_never_due_and_bytes_are_due_at_once() {
+    fn checkpoint_is_due_by_time_or_bytes_but_never_when_idle() {
         let mut policy = CheckpointPolicy::new(Duration::ZERO, 10);
         assert!(!policy.due(), "nothing was applied");
         policy.applied(1);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn record_round_trips_and_notices_every_flipped_bit() {
+    fn record_round_trips_and_detects_bit_flips() {
         let path = Path::new("record");
         let applied = EntryId::new(7, 1 << 40);
         let bytes = record().encode(applied);
@@ -134,7 +134,7 @@ mod tests {
         for bit in 0..RECORD_LEN * 8 {
             let mut bytes = bytes;
             bytes[bit / 8] ^= 1 << (bit % 8);
-            CheckpointRecord::decode(path, &bytes).expect_err("a flipped bit is noticed");
+            CheckpointRecord::decode(path, &bytes).expect_err("a bit flip is detected");
         }
         CheckpointRecord::decode(path, &bytes[..RECORD_LEN - 1]).expect_err("short");
     }

@@ -325,7 +325,7 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_is_noticed(bit in 0..FRAME_HEADER_LEN * 8) {
+        fn bit_flip_is_detected(bit in 0..FRAME_HEADER_LEN * 8) {
             let (mut raw, crc) = encode_header(&entry(vec![1; 20]), LogOffset(64), 5);
             set_batch(&mut raw, BatchMark { number: BatchNumber(77), first: false }, crc);
             raw[bit / 8] ^= 1 << (bit % 8);

@@ -296,7 +296,7 @@ mod tests {
 
     /// A 20 GiB log opens in under 2 s because sealed segments are not scanned.
     #[test]
-    fn a_start_does_not_depend_on_the_size_of_the_log() {
+    fn startup_time_does_not_depend_on_log_size() {
         use super::super::{CommitLog, CommitLogConfig};
         let dir = tempfile::tempdir().expect("a temporary directory");
         let config = CommitLogConfig { chain_start: 5, ..CommitLogConfig::default() };

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_is_woken_by_progress_and_by_the_end() {
+    fn waiter_wakes_on_progress_and_on_stop() {
         let state = Arc::new(Watermark::new(None));
         let waiter = std::thread::spawn({
             let state = Arc::clone(&state);

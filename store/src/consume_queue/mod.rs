@@ -4,7 +4,7 @@
 //! <group>/consumequeue/<topic id>-<incarnation>/<queue>/00000000000000000000   300,000 units of 20 bytes
 //!                                                       00000000000006000000   name = 20 digits, position of its
 //!                                                                              first byte in the queue
-//! unit k lies at byte (k mod 300,000) * 20 of the file that begins with unit k - (k mod 300,000)
+//! unit k is at byte (k mod 300,000) * 20 of the file that begins with unit k - (k mod 300,000)
 //! ```
 //!
 //! Invariants:
@@ -52,7 +52,7 @@ pub(crate) fn pinned_files(ranges: &[QueueRange]) -> impl Iterator<Item = (PathB
     })
 }
 
-/// Units of one file.
+/// Units per file.
 pub const UNITS_PER_FILE: u64 = 300_000;
 
 /// Bytes of one full file.

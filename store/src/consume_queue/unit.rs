@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn run_ignores_a_torn_rest() {
+    fn run_ignores_a_partial_unit() {
         let unit = Unit { offset: LogOffset(7), size: 9, tag_hash: 11 };
         let mut bytes = unit.encode().to_vec();
         bytes.extend_from_slice(&[1; UNIT_LEN - 1]);

@@ -283,7 +283,7 @@ const EIO: i32 = 5;
 #[derive(Debug, Default)]
 struct State {
     disk: Disk,
-    /// Number of processes that were killed; handles of an older one are dead.
+    /// Number of processes killed so far. Handles of an earlier generation fail.
     generation: u64,
     calls: u64,
     reads: u64,
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_sync_leaves_bytes_that_only_the_cache_has() {
+    fn lost_sync_leaves_data_only_in_the_page_cache() {
         let path = Path::new("/f");
         let fs = CrashingFs::new();
         let file = write(&fs, path, b"old");
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_call_fails_once_or_for_ever() {
+    fn injected_failure_is_transient_or_permanent() {
         let path = Path::new("/f");
         let fs = CrashingFs::new();
         let file = write(&fs, path, b"old");

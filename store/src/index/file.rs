@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_by_hash_and_time() {
+    fn entries_are_found_by_hash_and_time() {
         let dir = tempfile::tempdir().expect("temp dir");
         for count in [0, 1, 254, 255, 256, 70_000] {
             let entries = sample_entries(count);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_noticed_where_it_matters() {
+    fn bit_flip_in_any_block_is_detected() {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("file");
         let entries = sample_entries(600);

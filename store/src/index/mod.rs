@@ -63,7 +63,7 @@ pub fn key_hash(topic_id: u32, key: &str) -> u64 {
 /// Bounds of an [`Index`].
 #[derive(Clone, Copy, Debug)]
 pub struct IndexConfig {
-    /// Entries gathered in memory before they become a run; 24 bytes each.
+    /// Entries buffered before they are written as a run; 24 bytes each.
     pub entries: usize,
     /// Maximum log bytes not yet in a run, which a restart must rescan.
     pub log_bytes: u64,
@@ -86,16 +86,16 @@ pub(crate) struct Shared {
     pub config: IndexConfig,
     pub keys: Arc<dyn IndexKeys>,
     pub progress: Mutex<Progress>,
-    /// The applied or the covered end moved, or the index is closed.
+    /// Signaled when `progress` changes.
     pub changed: Condvar,
     pub segments: Mutex<Segments>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// Everything below is applied.
+    /// End of the applied log.
     pub applied: LogOffset,
-    /// Everything below, from the log's start on, is indexed.
+    /// End of the indexed log.
     pub covered: LogOffset,
     /// Segments below are not indexed.
     pub floor: LogOffset,
@@ -104,7 +104,7 @@ pub(crate) struct Progress {
     pub failed: Option<StoreError>,
 }
 
-/// The index of a group. Clones share it; the thread ends by [`Index::close`].
+/// The index of a group. Clones share it; [`Index::close`] stops its thread.
 #[derive(Clone)]
 pub struct Index {
     shared: Arc<Shared>,
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_the_one_on_disk() {
+    fn key_hash_is_stable() {
         assert_eq!(key_hash(0, ""), 0x4d25_767f_9dce_13f5);
         assert_ne!(key_hash(1, "Aa"), key_hash(1, "BB"), "these collide in Java's hash");
         assert_ne!(key_hash(1, "k"), key_hash(2, "k"));

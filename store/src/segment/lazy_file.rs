@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn more_files_than_may_be_open_are_read_and_written_all_the_same() {
+    fn evicted_files_are_reopened() {
         let (open, files) = files(3, 20);
         for (number, file) in (0..).zip(&files) {
             write(file, number);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_gone_is_a_missing_segment_and_not_a_failed_disk() {
+    fn deleted_file_is_a_missing_segment_not_an_io_error() {
         let (_open, files) = files(1, 3);
         files.iter().for_each(|file| file.sync_data().expect("syncs"));
         files.iter().for_each(|file| assert!(file.is_empty().expect("stat")));

@@ -12,12 +12,13 @@
 //! Local segments and queue files that match the manifest are not fetched, but hard-linked once the group is
 //! closed ([`Staging::install`]).
 
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
 
 use super::install::{Install, STAGED, install};
 use super::manifest::{Manifest, ShippedFile, checksum};
@@ -231,7 +232,7 @@ impl Staging {
         self.path(&Path::new(COMMITLOG).join(segment_name(outline.base)))
     }
 
-    /// Returns whether the segment was fetched already; then it is synced.
+    /// Returns whether the segment is already staged, and syncs it if so.
     fn has_segment(&self, outline: &SegmentOutline) -> Result<bool> {
         let path = self.segment_path(outline);
         if !self.fs().exists(&path)? {
@@ -245,7 +246,7 @@ impl Staging {
         Ok(complete)
     }
 
-    /// Returns whether the file was fetched already; then it is synced.
+    /// Returns whether the file is already staged, and syncs it if so.
     fn has_file(&self, shipped: &ShippedFile) -> Result<bool> {
         let path = self.path(&shipped.path);
         if !self.fs().exists(&path)? || self.fs().len(&path)? != shipped.len {

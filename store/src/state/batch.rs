@@ -33,7 +33,7 @@ struct Op {
 
 /// Changes that [`State::write`](super::State::write) applies atomically with the applied entry.
 ///
-/// Keys and values lie in one buffer, so that a batch of thousands of small changes costs a few allocations.
+/// Keys and values share one buffer, so that a batch of thousands of small changes costs a few allocations.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     bytes: Vec<u8>,
@@ -53,7 +53,7 @@ impl WriteBatch {
     ///
     /// # Panics
     ///
-    /// When the batch grows past 4 GiB. A batch is one apply call, whose frames are bounded by far less.
+    /// If the batch grows past 4 GiB. The frames applied in one batch are limited to far less.
     pub fn put(&mut self, family: usize, key: &[u8], value: &[u8]) {
         let value_len = Some(length(value.len()));
         self.push(family, key, value_len);
@@ -101,7 +101,7 @@ impl WriteBatch {
         self.membership.as_deref()
     }
 
-    /// Returns whether writing it would change nothing.
+    /// Returns whether the batch has no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.applied.is_none() && self.membership.is_none()
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_come_back_in_order() {
+    fn changes_preserve_insertion_order() {
         let mut batch = WriteBatch::new();
         assert!(batch.is_empty());
         batch.put(1, b"a", b"value");

@@ -37,7 +37,7 @@ pub(crate) const MEMBERSHIP: &[u8] = b"membership";
 
 /// Ordered keys and values in a fixed list of families.
 ///
-/// An implementation must guarantee: keys are ordered as bytes; a write is seen whole or not at all by any single
+/// An implementation must guarantee: keys are ordered bytewise; a write is atomic to any single
 /// `get` or `scan`; a checkpoint shows exactly the writes that returned before it began.
 pub trait State: Send + Sync + fmt::Debug {
     /// Returns the value of `key`.
@@ -63,7 +63,7 @@ pub trait State: Send + Sync + fmt::Debug {
     /// directory itself. Only the writing thread calls it.
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError>;
 
-    /// Returns the number of families that the owner named; the store's own one has this index.
+    /// Returns the number of the caller's families, which is also the index of the store's own.
     fn families(&self) -> usize;
 }
 

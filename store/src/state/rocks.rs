@@ -21,7 +21,7 @@ use crate::fs::{FileSystem, OpenMode};
 
 /// Bytes of RocksDB's block cache, all families together.
 const BLOCK_CACHE: usize = 8 << 20;
-/// Bytes of memtables, all families together, above which RocksDB flushes on its own.
+/// Bytes of memtables, all families together, above which RocksDB flushes automatically.
 const WRITE_BUFFERS: usize = 16 << 20;
 /// Bytes of the memtable of one family; its arena grows in eighths of this.
 const WRITE_BUFFER: usize = 2 << 20;
@@ -152,7 +152,7 @@ fn state_error(path: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// A snapshot of RocksDB: table files that it needs stay while it lives.
+/// A RocksDB snapshot, which pins the table files it needs.
 struct RocksRows<'a> {
     state: &'a RocksState,
     snapshot: Snapshot<'a>,

@@ -1,4 +1,4 @@
-//! Works out which entries the log may have lost at its end, and records that before recovery removes the evidence.
+//! Determines which entries the log may have lost at its end, and records that before recovery removes the evidence.
 
 use std::io::IoSlice;
 

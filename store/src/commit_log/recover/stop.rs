@@ -28,7 +28,7 @@ pub(super) struct ScanEnd {
 /// The bytes of the last write batch that follow the accepted frames.
 #[derive(Default)]
 pub(super) struct TornTail {
-    /// Some are in the segment in which the accepted frames end.
+    /// Whether any are in the segment where the accepted frames end.
     pub(super) in_last_segment: bool,
     /// The frames whose headers are readable.
     pub(super) frames: Vec<EntryEnd>,
