@@ -1,11 +1,11 @@
-//! What calls of the log cost: `cargo bench -p mq-store --bench log -- DIR [MIB]`; DIR is on the file system to be measured.
+//! Log benchmarks: `cargo bench -p mq-store --bench log -- DIR [MIB]`. DIR is on the file system to measure.
 //!
-//! 1. Appends of 4, 64 and 256 KiB, one after the other, each waited for, A B A B: without and with zeros ahead. Prints the
-//!    median and the 99th percentile of a call in microseconds, and MiB/s.
-//! 2. Reads of items of 1 KiB after the tail ring, in order, A B A B: from the system's cache without waiting, and by a read
-//!    that may wait (without the change of the thread that it needs in a server). Prints nanoseconds an item.
+//! 1. Sequential synced appends of 4, 64 and 256 KiB, alternating without and with zeroing ahead. Prints p50
+//!    and p99 latency in microseconds, and MiB/s.
+//! 2. Sequential reads of 1 KiB items evicted from the tail ring, alternating non-blocking and blocking reads
+//!    (excluding the thread handoff that a server needs for the latter). Prints nanoseconds per item.
 
-#![expect(clippy::print_stdout, reason = "a command that prints figures")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::error::Error;
 use std::path::Path;
@@ -18,7 +18,7 @@ use mq_store::{
     LogEntry, LogIndex, LogOffset, OsFileSystem,
 };
 
-/// Appends `total` bytes in entries of `len`; returns the microseconds of each call.
+/// Appends `total` bytes in entries of `len` and returns each append's latency in microseconds.
 fn append_all(
     dir: &Path,
     zero_ahead_bytes: u64,
@@ -29,27 +29,27 @@ fn append_all(
     let config = CommitLogConfig { zero_ahead_bytes, ..CommitLogConfig::default() };
     let (log, _) = CommitLog::open(files, config, None)?;
     let body = Bytes::from(vec![0x5A; len]);
-    let (done, told) = mpsc::channel();
+    let (done, completions) = mpsc::channel();
     let mut times = Vec::new();
     for index in 0..(total / len) as u64 {
         let entry = LogEntry::new(FrameKind::Items, EntryId::new(1, index), body.clone());
         let done = done.clone();
-        let began = Instant::now();
-        let told_of = Box::new(move |result| {
+        let started = Instant::now();
+        let callback = Box::new(move |result| {
             let _ = done.send(result);
         });
-        log.append(vec![AppendEntry { entry, expected_head_crc: None }], told_of)?;
-        told.recv()??;
-        times.push(began.elapsed().as_micros() as u64);
+        log.append(vec![AppendEntry { entry, expected_head_crc: None }], callback)?;
+        completions.recv()??;
+        times.push(started.elapsed().as_micros() as u64);
     }
     log.stop();
     Ok(times)
 }
 
-/// Items of 1 KiB, 64 in a frame; returns the offsets of their bodies.
+/// Appends frames of 64 items of 1 KiB and returns the offsets of the items' bodies.
 fn items(log: &CommitLog, frames: u64) -> Result<Vec<LogOffset>, Box<dyn Error>> {
-    let (done, told) = mpsc::channel();
-    let mut places = Vec::new();
+    let (done, completions) = mpsc::channel();
+    let mut offsets = Vec::new();
     for index in 0..frames {
         let mut body = BodyBuilder::new();
         for _ in 0..64 {
@@ -59,17 +59,17 @@ fn items(log: &CommitLog, frames: u64) -> Result<Vec<LogOffset>, Box<dyn Error>>
         let mut entry = LogEntry::new(FrameKind::Items, EntryId::new(1, index), frame.body);
         entry.count = frame.count;
         let done = done.clone();
-        let told_of = Box::new(move |result| {
+        let callback = Box::new(move |result| {
             let _ = done.send(result);
         });
-        log.append(vec![AppendEntry { entry, expected_head_crc: None }], told_of)?;
-        told.recv()??;
+        log.append(vec![AppendEntry { entry, expected_head_crc: None }], callback)?;
+        completions.recv()??;
         let placed = log.read(LogIndex(index), LogIndex(index + 1), usize::MAX / 2)?;
         for item in mq_store::items(&placed[0].entry.body) {
-            places.push(LogOffset(placed[0].offset.0 + u64::from(item?.position) + 16));
+            offsets.push(LogOffset(placed[0].offset.0 + u64::from(item?.position) + 16));
         }
     }
-    Ok(places)
+    Ok(offsets)
 }
 
 fn read_all(dir: &str) -> Result<(), Box<dyn Error>> {
@@ -77,19 +77,22 @@ fn read_all(dir: &str) -> Result<(), Box<dyn Error>> {
     let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), directory.path())?);
     let config = CommitLogConfig { ring_bytes: 1 << 20, ..CommitLogConfig::default() };
     let (log, _) = CommitLog::open(files, config, None)?;
-    let mut places = items(&log, 600)?;
-    places.truncate(places.len() - 64 * 20);
-    println!("reads of 1 KiB after the ring | ns an item");
+    let mut offsets = items(&log, 600)?;
+    offsets.truncate(offsets.len() - 64 * 20);
+    println!("1 KiB reads outside the ring | ns/item");
     for _ in 0..2 {
-        let began = Instant::now();
-        let hot = places.iter().filter(|place| log.read_item_hot(**place).is_some()).count();
-        let each = began.elapsed().as_nanos() as usize / places.len();
-        println!("without waiting ({hot} of {})   | {each}", places.len());
-        let began = Instant::now();
-        for place in &places {
-            log.read_item(*place)?;
+        let started = Instant::now();
+        let hot = offsets.iter().filter(|offset| log.read_item_hot(**offset).is_some()).count();
+        let each = started.elapsed().as_nanos() as usize / offsets.len();
+        println!("non-blocking    ({hot} of {})   | {each}", offsets.len());
+        let started = Instant::now();
+        for offset in &offsets {
+            log.read_item(*offset)?;
         }
-        println!("may wait                       | {}", began.elapsed().as_nanos() as usize / places.len());
+        println!(
+            "blocking                       | {}",
+            started.elapsed().as_nanos() as usize / offsets.len()
+        );
     }
     Ok(())
 }
@@ -98,9 +101,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1).filter(|arg| arg != "--bench");
     let dir = args.next().ok_or("usage: log DIR [MIB]")?;
     let total = args.next().map_or(Ok(128), |mib| mib.parse::<usize>())? << 20;
-    println!("zeros ahead | entry KiB | p50 us | p99 us | MiB/s");
+    println!("zero-ahead  | entry KiB | p50 us | p99 us | MiB/s");
     for len in [4 << 10, 64 << 10, 256 << 10] {
-        // Small entries in fewer bytes, so that each line takes a few seconds.
+        // Write fewer bytes with small entries, so that each case takes a few seconds.
         let total = total.min(len * 8192);
         for (name, ahead) in [("no", 0), ("yes", 64 << 20), ("no", 0), ("yes", 64 << 20)] {
             let directory = tempfile::tempdir_in(&dir)?;

@@ -1,6 +1,6 @@
-//! How many synced entries a second one log takes on this disk.
+//! Measures synced appends per second of one log.
 //!
-//! `cargo run --release -p mq-store --example log_append -- Directory BODY_BYTES IN_FLIGHT SECONDS`
+//! `cargo run --release -p mq-store --example log_append -- DIR BODY_BYTES IN_FLIGHT SECONDS`
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use mq_store::{
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [directory, body, in_flight, seconds] = args.as_slice() else {
-        return Err("usage: log_append Directory BODY_BYTES IN_FLIGHT SECONDS".into());
+        return Err("usage: log_append DIR BODY_BYTES IN_FLIGHT SECONDS".into());
     };
     let (body, in_flight) = (Bytes::from(vec![7; body.parse()?]), in_flight.parse()?);
     let files = Arc::new(GroupFiles::open(Arc::new(OsFileSystem), &PathBuf::from(directory))?);
@@ -33,10 +33,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         let entry = LogEntry::new(FrameKind::Items, EntryId::new(1, index), body.clone());
         let permit = permit.clone();
-        let told = Box::new(move |result: Result<(), _>| {
+        let callback = Box::new(move |result: Result<(), _>| {
             let _ = permit.send(result.is_ok());
         });
-        log.append(vec![AppendEntry { entry, expected_head_crc: None }], told)?;
+        log.append(vec![AppendEntry { entry, expected_head_crc: None }], callback)?;
         index += 1;
     }
     log.stop();

@@ -32,13 +32,13 @@ struct StoppingFile {
 }
 
 impl StoppingFs {
-    fn after(calls: usize) -> Arc<Self> {
-        Arc::new(Self { left: Arc::new(AtomicUsize::new(calls)) })
+    fn after(operations: usize) -> Arc<Self> {
+        Arc::new(Self { left: Arc::new(AtomicUsize::new(operations)) })
     }
 
     fn change(&self, path: &Path) -> Result<()> {
-        let took = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-        took.map(|_| ()).map_err(|_| StoreError::io("stopped", path, std::io::ErrorKind::Other.into()))
+        let previous = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        previous.map(|_| ()).map_err(|_| StoreError::io("stopped", path, std::io::ErrorKind::Other.into()))
     }
 }
 
@@ -134,7 +134,7 @@ fn open(fs: &Arc<dyn FileSystem>, dir: &Path, backend: Backend) -> Result<Node> 
     Ok(Node { store, queues })
 }
 
-/// Entry `index` puts one unit into the queue and one key into the state.
+/// Applies entry `index`, which adds one unit to the queue and one key to the state.
 fn apply(node: &Node, index: u64) -> Result<()> {
     let unit = Unit { offset: LogOffset(index), size: 1, tag_hash: 0 };
     node.queues.append(QUEUE, QueueOffset(index), unit)?;
@@ -185,7 +185,7 @@ fn os() -> Arc<dyn FileSystem> {
     Arc::new(OsFileSystem)
 }
 
-/// Three rounds of four entries and a checkpoint; stops at the first error.
+/// Runs three rounds of four entries and a checkpoint, stopping at the first error.
 fn run(fs: &Arc<dyn FileSystem>, dir: &Path, backend: Backend) -> Result<()> {
     let node = open(fs, dir, backend)?;
     let mut index = node.store.applied()?.map_or(0, |id| id.index.0 + 1);
@@ -210,7 +210,7 @@ fn restart_begins_at_the_newest_checkpoint() {
             "two are kept"
         );
         let node = open(&os(), dir.path(), *backend).expect("reopen");
-        assert_eq!(assert_consistent(&node), 12, "the thirteenth entry comes from the log again");
+        assert_eq!(assert_consistent(&node), 12, "the thirteenth entry must be replayed");
         assert_eq!(node.store.newest_record(), Some(record(11)));
         for index in 12..20 {
             apply(&node, index).expect("replay continues");
@@ -220,7 +220,7 @@ fn restart_begins_at_the_newest_checkpoint() {
 }
 
 #[test]
-fn nothing_new_makes_no_checkpoint() {
+fn checkpoint_is_skipped_without_new_entries() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
     node.store.checkpoint(&node.queues, record(0)).expect("nothing applied");
@@ -236,20 +236,20 @@ fn nothing_new_makes_no_checkpoint() {
 fn a_crash_after_any_step_leaves_an_older_or_newer_checkpoint() {
     for backend in BACKENDS {
         let mut seen = std::collections::BTreeSet::new();
-        for calls in 0.. {
+        for operations in 0.. {
             let dir = tempfile::tempdir().expect("temp dir");
-            let stopping: Arc<dyn FileSystem> = StoppingFs::after(calls);
-            let whole = run(&stopping, dir.path(), *backend).is_ok();
+            let stopping: Arc<dyn FileSystem> = StoppingFs::after(operations);
+            let completed = run(&stopping, dir.path(), *backend).is_ok();
             let node = open(&os(), dir.path(), *backend).expect("a restart after a crash at any step");
             let entries = assert_consistent(&node);
-            assert!(matches!(entries, 0 | 4 | 8 | 12), "{entries} entries after {calls} calls");
+            assert!(matches!(entries, 0 | 4 | 8 | 12), "{entries} entries after {operations} operations");
             seen.insert(entries);
             let left = checkpoints(dir.path());
             assert!(left.iter().all(|name| !name.ends_with(".tmp")), "{left:?} after a restart");
             drop(node);
-            run(&os(), dir.path(), *backend).expect("the next life works");
-            assert_eq!(checkpoints(dir.path()).len(), 2, "older ones are removed sooner or later");
-            if whole {
+            run(&os(), dir.path(), *backend).expect("runs after the restart");
+            assert_eq!(checkpoints(dir.path()).len(), 2, "older checkpoints are eventually deleted");
+            if completed {
                 break;
             }
         }
@@ -263,8 +263,11 @@ fn an_unfinished_checkpoint_is_not_used() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = open(&os(), dir.path(), *backend).expect("open");
         apply(&node, 0).expect("apply");
-        let pending =
-            node.store.begin_checkpoint(&node.queues, record(0)).expect("begin").expect("something new");
+        let pending = node
+            .store
+            .begin_checkpoint(&node.queues, record(0))
+            .expect("begin")
+            .expect("a new entry was applied");
         // Entries applied while the checkpoint is pending must not be included.
         apply(&node, 1).expect("apply");
         pending.finish(&node.store, &node.queues).expect("finish");
@@ -278,7 +281,7 @@ fn an_unfinished_checkpoint_is_not_used() {
 }
 
 #[test]
-fn files_of_a_removed_topic_stay_for_the_older_checkpoint() {
+fn older_checkpoint_retains_files_of_deleted_topic() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
     let directory = dir.path().join("consumequeue/1-1");
@@ -293,9 +296,9 @@ fn files_of_a_removed_topic_stay_for_the_older_checkpoint() {
     node.store.checkpoint(&node.queues, record(0)).expect("the older one");
     node.queues.remove(1, 1).expect("remove");
     checkpoint(1);
-    assert!(directory.exists(), "cp-0 still names the queue");
+    assert!(directory.exists(), "cp-0 still lists the queue");
     checkpoint(2);
-    assert!(!directory.exists(), "both kept checkpoints know of the removal");
+    assert!(!directory.exists(), "both retained checkpoints include the deletion");
 }
 
 #[test]
@@ -304,7 +307,7 @@ fn unlisted_queue_is_deleted_by_the_next_checkpoint() {
     let directory = dir.path().join("consumequeue/1-1");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
     apply(&node, 0).expect("apply");
-    node.store.checkpoint(&node.queues, record(0)).expect("a checkpoint that names it");
+    node.store.checkpoint(&node.queues, record(0)).expect("a checkpoint that lists the queue");
     let mut batch = WriteBatch::new();
     batch.delete(0, b"queue");
     batch.set_applied(EntryId::new(1, 1));
@@ -368,7 +371,7 @@ fn corrupt_checkpoint_is_skipped_and_state_never_starts_empty() {
                     let node = opened.expect("the older one is used");
                     assert_eq!(assert_consistent(&node), 8, "the state of the older checkpoint");
                 } else {
-                    let error = opened.expect_err("corruption is not started with");
+                    let error = opened.expect_err("both checkpoints are corrupt");
                     assert!(matches!(error, StoreError::StateDamaged { .. }), "{error}");
                     assert!(error.to_string().contains(part), "names the file: {error}");
                 }
@@ -387,7 +390,7 @@ fn skipped_checkpoint_is_recreated() {
         for index in 8..12 {
             apply(&node, index).expect("apply again");
         }
-        node.store.checkpoint(&node.queues, record(11)).expect("in the place of the corrupt one");
+        node.store.checkpoint(&node.queues, record(11)).expect("replaces the corrupt checkpoint");
         drop(node);
         let node = open(&os(), dir.path(), *backend).expect("open");
         assert_eq!(assert_consistent(&node), 12);
@@ -395,7 +398,7 @@ fn skipped_checkpoint_is_recreated() {
 }
 
 #[test]
-fn a_pinned_checkpoint_stays_with_all_its_files() {
+fn pinned_checkpoint_retains_its_files() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = open(&os(), dir.path(), *backend).expect("open");
@@ -408,9 +411,9 @@ fn a_pinned_checkpoint_stays_with_all_its_files() {
             node.store.checkpoint(&node.queues, record(index)).expect("checkpoint");
         }
         assert_eq!(pin.applied, EntryId::new(1, 0));
-        assert_eq!(node.store.oldest_kept(), Some(pin.applied), "the log above it stays");
+        assert_eq!(node.store.oldest_kept(), Some(pin.applied), "the log after it is retained");
         for file in &pin.files {
-            let bytes = std::fs::read(dir.path().join(&file.path)).expect("held");
+            let bytes = std::fs::read(dir.path().join(&file.path)).expect("pinned");
             assert!(bytes.len() as u64 >= file.len, "{file:?}");
             if let Some(crc) = file.crc {
                 assert_eq!((bytes.len() as u64, crc32c::crc32c(&bytes)), (file.len, crc), "{file:?}");
@@ -428,7 +431,7 @@ fn a_pinned_checkpoint_stays_with_all_its_files() {
 }
 
 #[test]
-fn a_raised_minimum_is_that_of_the_checkpoint_after_a_restart() {
+fn restart_restores_checkpointed_minimum_offset() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = open(&os(), dir.path(), Backend::Memory).expect("open");
     for index in 0..10 {
@@ -443,10 +446,10 @@ fn a_raised_minimum_is_that_of_the_checkpoint_after_a_restart() {
     let queues = QueueTable::open(os(), &dir.path().join("consumequeue")).expect("queues");
     queues
         .truncate_to_ranges(&BTreeMap::from([(QUEUE, QueueOffset(10))]), &store.queue_ranges())
-        .expect("cut");
+        .expect("truncate");
     assert_eq!(queues.range(QUEUE), (QueueOffset(4), QueueOffset(10)));
-    let below = queues.read(QUEUE, QueueOffset(3), 1).expect_err("gone for readers");
+    let below = queues.read(QUEUE, QueueOffset(3), 1).expect_err("below the minimum");
     assert!(matches!(below, StoreError::BelowMinimum { minimum: QueueOffset(4), .. }), "{below}");
     queues.drop_below(LogOffset(1_000)).expect("everything");
-    assert_eq!(queues.range(QUEUE), (QueueOffset(10), QueueOffset(10)), "its positions are not given again");
+    assert_eq!(queues.range(QUEUE), (QueueOffset(10), QueueOffset(10)), "offsets are not reused");
 }

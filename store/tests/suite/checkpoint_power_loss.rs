@@ -13,7 +13,7 @@ use mq_store::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::support::{self, Seed, append, entry, open_with, seeds};
+use crate::support::{self, SeedGuard, append, entry, open_with, seeds};
 
 const FAMILIES: &[&str] = &["next", "data"];
 
@@ -31,7 +31,7 @@ struct Node {
     queues: QueueTable,
 }
 
-fn next_of(node: &StateStore) -> Result<BTreeMap<QueueId, QueueOffset>> {
+fn next_offsets(node: &StateStore) -> Result<BTreeMap<QueueId, QueueOffset>> {
     let mut next = BTreeMap::new();
     node.state().scan(0, &[], None, &mut |key, value| {
         let number = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().expect("4 bytes"));
@@ -46,7 +46,7 @@ fn open(fs: &CrashingFs) -> Result<Node> {
     let fs: Arc<dyn FileSystem> = Arc::new(fs.clone());
     let store = StateStore::open(fs.clone(), &group("state"), FAMILIES, Backend::Memory)?;
     let queues = QueueTable::open(fs, &group("consumequeue"))?;
-    queues.truncate(&next_of(&store)?)?;
+    queues.truncate(&next_offsets(&store)?)?;
     Ok(Node { store, queues })
 }
 
@@ -56,7 +56,7 @@ fn key(id: QueueId) -> Vec<u8> {
 
 fn apply(node: &Node, index: u64) -> Result<()> {
     let id = queue_of(index);
-    let next = next_of(&node.store)?.get(&id).copied().unwrap_or_default();
+    let next = next_offsets(&node.store)?.get(&id).copied().unwrap_or_default();
     let mut batch = WriteBatch::new();
     node.queues.append(id, next, Unit { offset: LogOffset(index), size: 1, tag_hash: 7 })?;
     batch.put(0, &key(id), &(next.0 + 1).to_be_bytes());
@@ -97,12 +97,12 @@ fn record() -> CheckpointRecord {
 }
 
 /// Resumes applying entries, tracking the last checkpointed one in `acknowledged`.
-fn live(fs: &CrashingFs, dice: &mut StdRng, acknowledged: &mut u64) -> Result<()> {
+fn run_process(fs: &CrashingFs, rng: &mut StdRng, acknowledged: &mut u64) -> Result<()> {
     let node = open(fs)?;
     let mut index = check(&node);
-    assert!(index >= *acknowledged, "{index} entries are left of {acknowledged} that a checkpoint held");
-    for _ in 0..dice.random_range(1..8) {
-        for _ in 0..dice.random_range(1..20) {
+    assert!(index >= *acknowledged, "only {index} of {acknowledged} checkpointed entries survived");
+    for _ in 0..rng.random_range(1..8) {
+        for _ in 0..rng.random_range(1..20) {
             apply(&node, index)?;
             index += 1;
         }
@@ -113,32 +113,32 @@ fn live(fs: &CrashingFs, dice: &mut StdRng, acknowledged: &mut u64) -> Result<()
 }
 
 #[test]
-fn a_acknowledged_checkpoint_survives_power_cuts_at_any_call() {
-    let mut hit = 0;
+fn acknowledged_checkpoint_survives_power_loss_at_any_step() {
+    let mut crashes = 0;
     for seed in seeds(300) {
-        let _seed = Seed(seed, "--test suite checkpoint_power_cut::");
-        let mut dice = StdRng::seed_from_u64(seed);
+        let _seed = SeedGuard(seed, "--test suite checkpoint_power_loss::");
+        let mut rng = StdRng::seed_from_u64(seed);
         let (mut fs, mut acknowledged) = (CrashingFs::new(), 0);
-        for _ in 0..dice.random_range(1..6) {
-            fs.fail(Failure::ForEver(dice.random_range(0..200)));
-            hit += u32::from(live(&fs, &mut dice, &mut acknowledged).is_err());
-            fs = if dice.random_bool(0.7) { fs.power_cut(dice.random()) } else { fs.kill() };
+        for _ in 0..rng.random_range(1..6) {
+            fs.fail(Failure::ForEver(rng.random_range(0..200)));
+            crashes += u32::from(run_process(&fs, &mut rng, &mut acknowledged).is_err());
+            fs = if rng.random_bool(0.7) { fs.power_cut(rng.random()) } else { fs.kill() };
         }
         let node = open(&fs).expect("opens after any crash");
         assert!(check(&node) >= acknowledged);
     }
-    assert!(hit > 100 || seeds(300).len() == 1, "only {hit} lives ended in the middle of something");
+    assert!(crashes > 100 || seeds(300).len() == 1, "only {crashes} runs crashed during an operation");
 }
 
 #[test]
-fn a_log_that_lost_something_is_rejected() {
+fn log_or_vote_contradicting_checkpoint_is_rejected() {
     let fs: Arc<dyn FileSystem> = Arc::new(CrashingFs::new());
     let opened =
         open_with(fs.clone(), Path::new(support::GROUP), support::config(), None).expect("open the log");
     append(&opened.log, (0..4).map(|index| entry(1, index, 50)).collect()).expect("append");
     let last = opened.log.read(mq_store::LogIndex(3), mq_store::LogIndex(4), 1).expect("read").remove(0);
     let vote = |term| Some(VoteRecord { term, node: 1, committed: true });
-    let made = |name: &str, applied, chain| {
+    let checkpoint_at = |name: &str, applied, chain| {
         let store = StateStore::open(fs.clone(), &group(name), FAMILIES, Backend::Memory).expect("open");
         let mut batch = WriteBatch::new();
         batch.set_applied(applied);
@@ -147,18 +147,18 @@ fn a_log_that_lost_something_is_rejected() {
         store.checkpoint(None, record).expect("checkpoint");
         store
     };
-    let good = made("good", EntryId::new(1, 3), last.head_crc);
-    good.check(&opened.log, vote(5)).expect("the log it was made with");
+    let good = checkpoint_at("good", EntryId::new(1, 3), last.head_crc);
+    good.check(&opened.log, vote(5)).expect("the original log");
     append(&opened.log, vec![entry(6, 4, 50)]).expect("append");
     good.check(&opened.log, vote(6)).expect("a longer log and a newer vote");
-    for (store, vote, what) in [
+    for (store, vote, context) in [
         (&good, vote(4), "an older vote"),
         (&good, None, "no vote"),
-        (&made("chain", EntryId::new(1, 3), !last.head_crc), vote(5), "another entry there"),
-        (&made("term", EntryId::new(2, 3), last.head_crc), vote(5), "an entry of another term"),
-        (&made("end", EntryId::new(6, 5), last.head_crc), vote(5), "a log that ends before it"),
+        (&checkpoint_at("chain", EntryId::new(1, 3), !last.head_crc), vote(5), "a different chain value"),
+        (&checkpoint_at("term", EntryId::new(2, 3), last.head_crc), vote(5), "an entry of another term"),
+        (&checkpoint_at("end", EntryId::new(6, 5), last.head_crc), vote(5), "a log that ends before it"),
     ] {
-        let rejected = store.check(&opened.log, vote).expect_err(what);
-        assert!(rejected.to_string().contains("record"), "{what}: {rejected}");
+        let rejected = store.check(&opened.log, vote).expect_err(context);
+        assert!(rejected.to_string().contains("record"), "{context}: {rejected}");
     }
 }

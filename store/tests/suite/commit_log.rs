@@ -8,13 +8,13 @@ use mq_store::{
     LogIndex, LogOffset, OsFileSystem, StoreError, VoteRecord, items,
 };
 
-use crate::support::{Open, append, config, entry, open_with, read_all, truncate, wait};
+use crate::support::{OpenLog, append, config, entry, open_with, read_all, truncate, wait};
 
-fn reopen(dir: &tempfile::TempDir) -> Open {
+fn reopen(dir: &tempfile::TempDir) -> OpenLog {
     open_with(Arc::new(OsFileSystem), dir.path(), config(), None).expect("the log opens")
 }
 
-fn new_log() -> (tempfile::TempDir, Open) {
+fn new_log() -> (tempfile::TempDir, OpenLog) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let open = reopen(&dir);
     (dir, open)
@@ -27,8 +27,8 @@ fn fill(log: &CommitLog, term: u64, indexes: std::ops::Range<u64>) {
 }
 
 #[test]
-fn appended_entries_are_readable_at_once_and_after_a_restart_at_the_same_place() {
-    let (dir, Open { log, .. }) = new_log();
+fn entries_keep_their_offsets_across_restart() {
+    let (dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..30);
     let before = read_all(&log).expect("reads");
     assert_eq!(before.len(), 30);
@@ -37,16 +37,16 @@ fn appended_entries_are_readable_at_once_and_after_a_restart_at_the_same_place()
     }
     let last_byte = |e: &mq_store::PlacedEntry| e.offset.0 + 71 + e.entry.body.len() as u64;
     assert!(before.iter().all(|e| e.offset.0 / 4096 == last_byte(e) / 4096), "no frame spans segments");
-    assert!(log.end().0 > 2 * 4096, "it rolled");
+    assert!(log.end().0 > 2 * 4096, "a second segment");
     let (end, chain) = (log.end(), log.chain_at_end());
     drop(log);
-    let again = reopen(&dir);
-    assert_eq!(read_all(&again.log).expect("reads"), before);
-    assert_eq!((again.log.end(), again.log.chain_at_end()), (end, chain));
-    assert_eq!(again.report.last, Some(EntryId::new(1, 29)));
-    assert_eq!(again.log.watermark().flushed(), Some(EntryId::new(1, 29)));
-    fill(&again.log, 2, 30..33);
-    assert_eq!(again.log.last(), Some(EntryId::new(2, 32)));
+    let reopened = reopen(&dir);
+    assert_eq!(read_all(&reopened.log).expect("reads"), before);
+    assert_eq!((reopened.log.end(), reopened.log.chain_at_end()), (end, chain));
+    assert_eq!(reopened.report.last, Some(EntryId::new(1, 29)));
+    assert_eq!(reopened.log.watermark().flushed(), Some(EntryId::new(1, 29)));
+    fill(&reopened.log, 2, 30..33);
+    assert_eq!(reopened.log.last(), Some(EntryId::new(2, 32)));
 }
 
 #[test]
@@ -60,14 +60,14 @@ fn offsets_do_not_depend_on_batching() {
 }
 
 #[test]
-fn a_follower_that_differs_appends_nothing() {
-    let (_dir, Open { log, .. }) = new_log();
+fn diverged_follower_appends_nothing() {
+    let (_dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..2);
     let (end, chain) = (log.end(), log.chain_at_end());
     let mut wrong = entry(1, 3, 10);
     wrong.expected_head_crc = Some(7);
     let rejected =
-        log.append(vec![entry(1, 2, 10), wrong], Box::new(|_| panic!("told of a rejected append")));
+        log.append(vec![entry(1, 2, 10), wrong], Box::new(|_| panic!("callback ran for a rejected append")));
     assert!(
         matches!(rejected, Err(StoreError::Divergence { index: LogIndex(3), expected: 7, .. })),
         "{rejected:?}"
@@ -86,7 +86,7 @@ fn a_follower_that_differs_appends_nothing() {
 
 #[test]
 fn nonconsecutive_or_oversized_entries_are_rejected() {
-    let (_dir, Open { log, .. }) = new_log();
+    let (_dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..3);
     let gap = log.append(vec![entry(1, 4, 1)], Box::new(|_| ()));
     assert!(matches!(gap, Err(StoreError::NotNext { expected: LogIndex(3), found: LogIndex(4) })), "{gap:?}");
@@ -98,9 +98,9 @@ fn nonconsecutive_or_oversized_entries_are_rejected() {
 }
 
 #[test]
-fn truncation_takes_entries_away_for_good() {
+fn truncation_is_durable() {
     for keep in [None, Some(0), Some(4), Some(12), Some(18), Some(19), Some(50)] {
-        let (dir, Open { log, .. }) = new_log();
+        let (dir, OpenLog { log, .. }) = new_log();
         fill(&log, 3, 0..20);
         let before = read_all(&log).expect("reads");
         truncate(&log, keep).expect("truncates");
@@ -108,11 +108,11 @@ fn truncation_takes_entries_away_for_good() {
         assert_eq!(log.watermark().flushed(), before[..kept].last().map(|e| e.entry.id()));
         assert_eq!(read_all(&log).expect("reads"), before[..kept]);
         drop(log);
-        let again = reopen(&dir);
-        assert_eq!(read_all(&again.log).expect("reads"), before[..kept], "after keeping {keep:?}");
-        // Shorter, of a lower term than what was truncated.
-        append(&again.log, vec![entry(2, kept as u64, 3)]).expect("appends");
-        drop(again);
+        let reopened = reopen(&dir);
+        assert_eq!(read_all(&reopened.log).expect("reads"), before[..kept], "after keeping {keep:?}");
+        // Append a shorter entry with a lower term than the truncated ones.
+        append(&reopened.log, vec![entry(2, kept as u64, 3)]).expect("appends");
+        drop(reopened);
         let last = reopen(&dir);
         assert_eq!(last.log.last(), Some(EntryId::new(2, kept as u64)));
         assert_eq!(last.report.frames, kept as u64 + 1);
@@ -121,33 +121,33 @@ fn truncation_takes_entries_away_for_good() {
 
 #[test]
 fn truncating_queued_entries_preserves_order() {
-    let (dir, Open { log, .. }) = new_log();
-    let (notified, order) = std::sync::mpsc::channel();
-    let note = |what: &'static str| {
-        let notified = notified.clone();
+    let (dir, OpenLog { log, .. }) = new_log();
+    let (sender, order) = std::sync::mpsc::channel();
+    let callback = |context: &'static str| {
+        let sender = sender.clone();
         Box::new(move |result: Result<(), StoreError>| {
             result.expect("succeeds");
-            notified.send(what).expect("the test listens");
+            sender.send(context).expect("the receiver is alive");
         })
     };
-    log.append((0..20).map(|i| entry(5, i, 300)).collect(), note("append")).expect("appends");
-    log.truncate_after(Some(LogIndex(6)), note("truncate"));
+    log.append((0..20).map(|i| entry(5, i, 300)).collect(), callback("append")).expect("appends");
+    log.truncate_after(Some(LogIndex(6)), callback("truncate"));
     assert!(log.watermark().flushed().is_none_or(|f| f.index.0 <= 6));
-    log.append(vec![entry(4, 7, 10), entry(4, 8, 10)], note("append again")).expect("appends");
-    log.save_vote(VoteRecord { term: 6, node: 1, committed: false }, note("vote"));
+    log.append(vec![entry(4, 7, 10), entry(4, 8, 10)], callback("append again")).expect("appends");
+    log.save_vote(VoteRecord { term: 6, node: 1, committed: false }, callback("vote"));
     log.watermark().wait(LogIndex(8)).expect("is flushed");
     drop(log);
-    drop(notified);
+    drop(sender);
     assert_eq!(order.iter().collect::<Vec<_>>(), ["append", "truncate", "append again", "vote"]);
-    let again = reopen(&dir);
-    assert_eq!(again.log.last(), Some(EntryId::new(4, 8)));
-    assert_eq!(again.log.entry_id(LogIndex(6)), Some(EntryId::new(5, 6)));
-    assert_eq!(again.files.vote(), Some(VoteRecord { term: 6, node: 1, committed: false }));
+    let reopened = reopen(&dir);
+    assert_eq!(reopened.log.last(), Some(EntryId::new(4, 8)));
+    assert_eq!(reopened.log.entry_id(LogIndex(6)), Some(EntryId::new(5, 6)));
+    assert_eq!(reopened.files.vote(), Some(VoteRecord { term: 6, node: 1, committed: false }));
 }
 
 #[test]
 fn a_truncation_below_the_checkpoint_is_rejected() {
-    let (dir, Open { log, .. }) = new_log();
+    let (dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..10);
     drop(log);
     let open =
@@ -155,12 +155,12 @@ fn a_truncation_below_the_checkpoint_is_rejected() {
     let rejected = truncate(&open.log, Some(5));
     assert!(matches!(rejected, Err(StoreError::Limit { .. })), "{rejected:?}");
     assert_eq!(open.log.last(), Some(EntryId::new(1, 9)));
-    truncate(&open.log, Some(6)).expect("keeps what the checkpoint covers");
+    truncate(&open.log, Some(6)).expect("checkpointed entries are kept");
 }
 
 #[test]
-fn purged_entries_are_gone_from_the_log_and_their_bytes_stay() {
-    let (dir, Open { log, .. }) = new_log();
+fn purged_entries_stay_readable_only_by_offset() {
+    let (dir, OpenLog { log, .. }) = new_log();
     let mut body = BodyBuilder::new();
     body.push(&EncodedItem::new(1, 0, 1, &[b"kept"]));
     append(&log, vec![items_entry(1, 0, body)]).expect("appends");
@@ -179,10 +179,10 @@ fn purged_entries_are_gone_from_the_log_and_their_bytes_stay() {
         Err(StoreError::Missing { first: LogIndex(5), .. })
     ));
     drop(log);
-    let Open { log, .. } = reopen(&dir);
+    let OpenLog { log, .. } = reopen(&dir);
     assert_eq!((log.first(), log.purged()), (Some(EntryId::new(1, 5)), Some(EntryId::new(1, 4))));
     assert_eq!(&log.read_item(LogOffset(72 + 16)).expect("reads").body[..], b"kept");
-    truncate(&log, None).expect("keeps what is purged");
+    truncate(&log, None).expect("purged entries are kept");
     assert_eq!((log.first(), log.last()), (None, None));
     // After a purge past the end, the log continues at the current offset.
     let end = log.end();
@@ -190,7 +190,7 @@ fn purged_entries_are_gone_from_the_log_and_their_bytes_stay() {
     assert_eq!((log.last(), log.watermark().flushed()), (None, Some(EntryId::new(2, 20))));
     append(&log, vec![entry(2, 21, 40), entry(2, 22, 40)]).expect("appends");
     drop(log);
-    let Open { log, .. } = reopen(&dir);
+    let OpenLog { log, .. } = reopen(&dir);
     assert_eq!((log.first(), log.last()), (Some(EntryId::new(2, 21)), Some(EntryId::new(2, 22))));
     assert_eq!(log.read(LogIndex(21), LogIndex(22), 1).expect("reads")[0].offset, end);
     truncate(&log, Some(20)).expect("truncates");
@@ -199,11 +199,14 @@ fn purged_entries_are_gone_from_the_log_and_their_bytes_stay() {
 
 #[test]
 fn a_log_may_begin_at_any_index() {
-    let (dir, Open { log, .. }) = new_log();
+    let (dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 2..5);
     drop(log);
-    let again = reopen(&dir);
-    assert_eq!((again.log.first(), again.log.last()), (Some(EntryId::new(1, 2)), Some(EntryId::new(1, 4))));
+    let reopened = reopen(&dir);
+    assert_eq!(
+        (reopened.log.first(), reopened.log.last()),
+        (Some(EntryId::new(1, 2)), Some(EntryId::new(1, 4)))
+    );
 }
 
 fn items_entry(term: u64, index: u64, body: BodyBuilder) -> mq_store::AppendEntry {
@@ -216,7 +219,7 @@ fn items_entry(term: u64, index: u64, body: BodyBuilder) -> mq_store::AppendEntr
 
 #[test]
 fn an_item_is_found_by_its_offset_hot_and_cold() {
-    let (dir, Open { log, .. }) = new_log();
+    let (dir, OpenLog { log, .. }) = new_log();
     let bodies: Vec<Vec<u8>> = (0..4u8).map(|i| vec![i + 1; 100 * usize::from(i) + 1]).collect();
     let mut body = BodyBuilder::new();
     for (kind, bytes) in bodies.iter().enumerate() {
@@ -224,7 +227,7 @@ fn an_item_is_found_by_its_offset_hot_and_cold() {
     }
     append(&log, vec![entry(1, 0, 50), items_entry(1, 1, body)]).expect("appends");
     let placed = log.read(LogIndex(1), LogIndex(2), 1).expect("reads").remove(0);
-    let views: Vec<_> = items(&placed.entry.body).collect::<Result<_, _>>().expect("whole");
+    let views: Vec<_> = items(&placed.entry.body).collect::<Result<_, _>>().expect("intact");
     let check = |log: &CommitLog, hot: bool| {
         for (view, bytes) in views.iter().zip(&bodies) {
             let at = LogOffset(placed.offset.0 + u64::from(view.position) + 16);
@@ -252,17 +255,17 @@ fn an_item_is_found_by_its_offset_hot_and_cold() {
 }
 
 #[test]
-fn a_log_of_another_group_or_shape_is_rejected() {
-    let (dir, Open { log, .. }) = new_log();
+fn mismatched_configuration_is_rejected() {
+    let (dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..3);
     drop(log);
-    let shapes = [
+    let configs = [
         CommitLogConfig { segment_size: 8192, ..config() },
         CommitLogConfig { frame_limit: 1024, ..config() },
         CommitLogConfig { chain_start: 1, ..config() },
     ];
-    for shape in shapes {
-        let rejected = open_with(Arc::new(OsFileSystem), dir.path(), shape, None).map(|_| ());
+    for mismatched in configs {
+        let rejected = open_with(Arc::new(OsFileSystem), dir.path(), mismatched, None).map(|_| ());
         assert!(matches!(rejected, Err(StoreError::Identity { .. })), "{rejected:?}");
     }
     let impossible = CommitLogConfig { frame_limit: 8192, ..config() };
@@ -272,7 +275,7 @@ fn a_log_of_another_group_or_shape_is_rejected() {
 }
 
 #[test]
-fn meta_survives_and_one_process_has_the_directory() {
+fn meta_persists_and_data_lock_is_exclusive() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let lock = DataLock::acquire(&OsFileSystem, dir.path()).expect("locks");
     assert!(matches!(DataLock::acquire(&OsFileSystem, dir.path()), Err(StoreError::Locked { .. })));
@@ -291,10 +294,10 @@ fn meta_survives_and_one_process_has_the_directory() {
 
 #[test]
 fn stopped_log_rejects_appends_and_wakes_waiters() {
-    let (_dir, Open { log, .. }) = new_log();
+    let (_dir, OpenLog { log, .. }) = new_log();
     fill(&log, 1, 0..2);
-    let mark = log.watermark();
-    let waiter = std::thread::spawn(move || mark.wait(LogIndex(9)));
+    let watermark = log.watermark();
+    let waiter = std::thread::spawn(move || watermark.wait(LogIndex(9)));
     log.stop();
     assert!(matches!(waiter.join().expect("ends"), Err(StoreError::Stopped)));
     assert!(matches!(append(&log, vec![entry(1, 2, 1)]), Err(StoreError::Stopped)));
@@ -304,13 +307,13 @@ fn stopped_log_rejects_appends_and_wakes_waiters() {
 }
 
 #[test]
-fn empty_bodies_and_blank_frames_are_entries_too() {
-    let (dir, Open { log, .. }) = new_log();
+fn blank_entry_survives_restart() {
+    let (dir, OpenLog { log, .. }) = new_log();
     let blank = LogEntry::new(FrameKind::Blank, EntryId::new(1, 0), Bytes::new());
     append(&log, vec![mq_store::AppendEntry { entry: blank.clone(), expected_head_crc: None }])
         .expect("appends");
     drop(log);
-    let again = reopen(&dir);
-    assert_eq!(read_all(&again.log).expect("reads")[0].entry, blank);
-    assert_eq!(again.log.end(), LogOffset(72));
+    let reopened = reopen(&dir);
+    assert_eq!(read_all(&reopened.log).expect("reads")[0].entry, blank);
+    assert_eq!(reopened.log.end(), LogOffset(72));
 }

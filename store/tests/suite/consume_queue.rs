@@ -32,12 +32,12 @@ fn read(table: &QueueTable, id: QueueId, from: u64, max: usize) -> Vec<Unit> {
     table.read(id, QueueOffset(from), max).expect("read")
 }
 
-fn next(of: &[(QueueId, u64)]) -> BTreeMap<QueueId, QueueOffset> {
-    of.iter().map(|(id, next)| (*id, QueueOffset(*next))).collect()
+fn next(queues: &[(QueueId, u64)]) -> BTreeMap<QueueId, QueueOffset> {
+    queues.iter().map(|(id, next)| (*id, QueueOffset(*next))).collect()
 }
 
 #[test]
-fn units_are_seen_only_when_published() {
+fn units_are_visible_only_after_publish() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
     append(&table, QUEUE, 0, 5);
@@ -92,7 +92,7 @@ fn a_queue_continues_in_the_next_file() {
 
     drop(table);
     let table = open(dir.path());
-    table.truncate(&next(&[(QUEUE, UNITS_PER_FILE)])).expect("cut at the edge of a file");
+    table.truncate(&next(&[(QUEUE, UNITS_PER_FILE)])).expect("truncate at a file boundary");
     assert_eq!(table.range(QUEUE).1, QueueOffset(UNITS_PER_FILE));
     append(&table, QUEUE, UNITS_PER_FILE, UNITS_PER_FILE + 1);
     table.publish().expect("publish");
@@ -138,7 +138,7 @@ fn restart_truncates_to_the_checkpoint() {
     drop(table);
 
     let table = open(dir.path());
-    table.truncate(&next(&[(kept, 5), (QueueId::new(9, 1, 0), 0)])).expect("cut");
+    table.truncate(&next(&[(kept, 5), (QueueId::new(9, 1, 0), 0)])).expect("truncate");
     assert_eq!(table.queues(), vec![kept]);
     assert_eq!(read(&table, kept, 0, 99), (0..5).map(unit).collect::<Vec<_>>());
     // Replay resumes there, and recreates the other queue from offset 0.
@@ -150,8 +150,8 @@ fn restart_truncates_to_the_checkpoint() {
     drop(table);
 
     let table = open(dir.path());
-    table.truncate(&next(&[(kept, 6), (newer, 2)])).expect("cut");
-    assert_eq!(read(&table, newer, 0, 99), vec![unit(0), unit(1)], "what lay after them is truncated");
+    table.truncate(&next(&[(kept, 6), (newer, 2)])).expect("truncate");
+    assert_eq!(read(&table, newer, 0, 99), vec![unit(0), unit(1)], "later units are truncated");
     assert_eq!(std::fs::metadata(dir.path().join("2-1/3/00000000000000000000")).expect("file").len(), 40);
     append(&table, newer, 2, 3);
     table.publish().expect("publish");
@@ -169,7 +169,7 @@ fn a_torn_unit_at_the_end_is_truncated() {
     let file = std::fs::OpenOptions::new().write(true).open(&path).expect("open");
     file.set_len(2 * 20 + 7).expect("tear the last unit");
     let table = open(dir.path());
-    table.truncate(&next(&[(QUEUE, 2)])).expect("cut");
+    table.truncate(&next(&[(QUEUE, 2)])).expect("truncate");
     assert_eq!(std::fs::metadata(&path).expect("file").len(), 40);
     append(&table, QUEUE, 2, 3);
     table.publish().expect("publish");
@@ -189,29 +189,25 @@ fn a_queue_shorter_than_the_checkpoint_is_rejected_and_untouched() {
     for wanted in
         [next(&[(QUEUE, 4), (other, 1)]), next(&[(QUEUE, 3), (other, 1), (QueueId::new(8, 1, 0), 1)])]
     {
-        let rejected = table.truncate(&wanted).expect_err("a lost unit is not started without");
+        let rejected = table.truncate(&wanted).expect_err("a unit is missing");
         assert!(matches!(rejected, StoreError::Corrupt { .. }), "{rejected}");
-        assert_eq!(
-            table.range(other).1,
-            QueueOffset(9),
-            "nothing is truncated before all is known to be there"
-        );
+        assert_eq!(table.range(other).1, QueueOffset(9), "nothing is truncated until all queues are checked");
     }
 }
 
 #[test]
-fn removed_queues_are_gone_for_readers_at_once() {
+fn removed_queues_are_hidden_immediately() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
-    let next_life = QueueId { incarnation: 2, ..QUEUE };
+    let recreated = QueueId { incarnation: 2, ..QUEUE };
     append(&table, QUEUE, 0, 3);
-    append(&table, next_life, 0, 1);
+    append(&table, recreated, 0, 1);
     table.publish().expect("publish");
     append(&table, QUEUE, 3, 4);
     table.remove(QUEUE.topic_id, QUEUE.incarnation).expect("remove");
     table.publish().expect("publish");
     assert!(read(&table, QUEUE, 0, 9).is_empty());
-    assert_eq!(table.queues(), vec![next_life]);
+    assert_eq!(table.queues(), vec![recreated]);
     assert!(dir.path().join("1-1/0").exists(), "files stay for the checkpoints");
     table.sync().expect("sync of a removed queue's files");
 }
@@ -225,21 +221,18 @@ fn concurrent_readers_see_complete_prefixes() {
         .map(|start| {
             let (table, done) = (table.clone(), done.clone());
             std::thread::spawn(move || {
-                let mut most = 0;
-                // On a busy machine a reader may begin when all is written.
-                while !done.load(Ordering::Acquire) || most == 0 {
+                let mut longest = 0;
+                // On a busy machine, a reader may start after the writer has finished.
+                while !done.load(Ordering::Acquire) || longest == 0 {
                     let (_, max) = table.range(QUEUE);
                     let units = read(&table, QUEUE, start, 1000);
-                    assert!(
-                        units.len() as u64 + start >= max.0.min(1000),
-                        "what was published stays readable"
-                    );
-                    for (place, found) in units.iter().enumerate() {
-                        assert_eq!(*found, unit(start + place as u64));
+                    assert!(units.len() as u64 + start >= max.0.min(1000), "published units stay readable");
+                    for (i, found) in units.iter().enumerate() {
+                        assert_eq!(*found, unit(start + i as u64));
                     }
-                    most = most.max(units.len());
+                    longest = longest.max(units.len());
                 }
-                most
+                longest
             })
         })
         .collect();

@@ -1,13 +1,13 @@
-//! Any mix of append, roll, truncate, purge and vote, then kills, reopens and power cuts, also inside of recovery:
-//! no acknowledged entry is lost, votes never regress, and truncated entries never reappear.
+//! Random operations followed by kills and power loss, also during recovery: no acknowledged entry is lost,
+//! votes never regress, and truncated entries never reappear.
 
 use crate::support::history::History;
-use crate::support::{Seed, seeds};
+use crate::support::{SeedGuard, seeds};
 
 #[test]
-fn nothing_acknowledged_is_lost_and_nothing_truncated_comes_back() {
+fn acknowledged_operations_survive_crashes() {
     for seed in seeds(1_000) {
-        let _seed = Seed(seed, "--test suite crash::");
+        let _seed = SeedGuard(seed, "--test suite crash::");
         if let Err(error) = History::new(seed, false).run() {
             panic!("{error}");
         }
@@ -15,10 +15,7 @@ fn nothing_acknowledged_is_lost_and_nothing_truncated_comes_back() {
 }
 
 #[test]
-fn the_bug_of_reporting_before_the_sync_is_found() {
+fn acknowledging_before_sync_is_detected() {
     let found = (0..300).find(|seed| History::new(*seed, true).run().is_err());
-    assert!(
-        found.is_some(),
-        "300 histories with the bug in, and none lost anything: the test proves nothing"
-    );
+    assert!(found.is_some(), "the injected bug was not detected in 300 histories");
 }

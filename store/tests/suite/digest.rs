@@ -14,16 +14,16 @@ use mq_store::{
 
 use crate::support::{append, entry, open};
 
-fn until(what: &str, mut done: impl FnMut() -> bool) {
+fn wait_until(context: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(8);
     while !done() {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "{context}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn the_state_is_free_while_the_log_is_still_being_read() {
+fn state_is_released_before_the_log_is_read() {
     let fs = Arc::new(CrashingFs::new());
     let opened = open(fs.clone()).expect("opens");
     append(&opened.log, vec![entry(1, 0, 10)]).expect("appends");
@@ -32,7 +32,7 @@ fn the_state_is_free_while_the_log_is_still_being_read() {
     batch.put(0, b"key", b"value");
     state.write(&batch).expect("writes");
     let digests = Arc::new(Digests::default());
-    // The entry of the mark is not in the files yet: it is waited for.
+    // The mark's entry is not in the log yet, so the digest waits for it.
     let (index, log) = (LogIndex(1), opened.log.clone());
     let source = DigestSource {
         index,
@@ -43,19 +43,19 @@ fn the_state_is_free_while_the_log_is_still_being_read() {
         queues: None,
     };
     digests.take(&[7], source);
-    until("the state is held", || Arc::strong_count(&state) == 1);
+    wait_until("the state was not released", || Arc::strong_count(&state) == 1);
     assert_eq!(digests.report(7), None, "the log is still being read");
     assert!(digests.is_computing(7) && !digests.is_computing(8));
     append(&opened.log, vec![entry(1, 1, 10)]).expect("appends");
-    until("no report", || digests.report(7).is_some());
-    let report = digests.report(7).expect("there it is");
+    wait_until("no report", || digests.report(7).is_some());
+    let report = digests.report(7).expect("report");
     let names: Vec<_> = report.parts.iter().map(|part| (part.name.as_str(), part.count)).collect();
     assert_eq!(names, [("log/00000000000000000000", 2), ("state/rows", 1)]);
     opened.log.stop();
 }
 
 #[test]
-fn a_range_of_the_log_is_the_segments_that_hold_a_byte_of_it() {
+fn log_range_selects_overlapping_segments() {
     let fs = Arc::new(CrashingFs::new());
     let log = open(fs.clone()).expect("opens").log;
     for index in 0..8 {
@@ -67,9 +67,8 @@ fn a_range_of_the_log_is_the_segments_that_hold_a_byte_of_it() {
         &[7],
         DigestSource { index: LogIndex(7), state, families: &[], log: log.clone(), log_range, queues: None },
     );
-    until("no report", || !digests.is_computing(7));
-    let names: Vec<_> =
-        digests.report(7).expect("there it is").parts.into_iter().map(|part| part.name).collect();
+    wait_until("no report", || !digests.is_computing(7));
+    let names: Vec<_> = digests.report(7).expect("report").parts.into_iter().map(|part| part.name).collect();
     assert_eq!(names, ["log/00000000000000004096", "log/00000000000000008192"]);
     log.stop();
 }
@@ -140,13 +139,13 @@ fn digest_queue(next: u64, change: impl FnOnce(&QueueTable)) -> Arc<Digests> {
     digests.take(&[7], source);
     change(&queues);
     resume.send(()).expect("the digest thread waits");
-    until("still computing", || !digests.is_computing(7));
+    wait_until("still computing", || !digests.is_computing(7));
     log.stop();
     digests
 }
 
 #[test]
-fn a_queue_that_was_trimmed_or_removed_after_the_mark_makes_it_outdated() {
+fn trimming_or_removing_a_queue_outdates_the_mark() {
     let trimmed = digest_queue(4, |queues| queues.drop_below(LogOffset(200)).expect("trims"));
     let removed = digest_queue(4, |queues| queues.remove(1, 1).expect("removes"));
     for digests in [trimmed, removed] {
@@ -156,7 +155,7 @@ fn a_queue_that_was_trimmed_or_removed_after_the_mark_makes_it_outdated() {
 }
 
 #[test]
-fn a_queue_that_lacks_units_at_the_mark_has_a_lower_count() {
+fn short_queue_reports_a_lower_count() {
     let report = digest_queue(6, |_| {}).report(7).expect("computed");
     let part = report.parts.iter().find(|part| part.name == "queue/1-1/0").expect("the queue");
     assert_eq!(part.count, 4);

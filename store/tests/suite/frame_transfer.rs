@@ -14,13 +14,13 @@ use mq_store::{
 };
 
 use crate::support::{
-    self, CHAIN_START, GROUP, Open, append, config, entry, open, open_with, read_all, segment, wait,
+    self, CHAIN_START, GROUP, OpenLog, append, config, entry, open, open_with, read_all, segment, wait,
 };
 
 const ENTRIES: u64 = 60;
 
-/// A log of several segments, written in batches of `batch` entries.
-fn filled(fs: &CrashingFs, batch: u64) -> Open {
+/// Creates a log of several segments, written in batches of `batch` entries.
+fn filled(fs: &CrashingFs, batch: u64) -> OpenLog {
     let open = open(Arc::new(fs.clone())).expect("opens");
     for from in (0..ENTRIES).step_by(batch as usize) {
         let upto = (from + batch).min(ENTRIES);
@@ -49,27 +49,27 @@ fn purge(log: &CommitLog, id: EntryId) {
 }
 
 #[test]
-fn runs_and_digests_are_equal_on_replicas_that_wrote_in_other_batches() {
+fn runs_and_digests_do_not_depend_on_batching() {
     let (one, other) = (filled(&CrashingFs::new(), 1), filled(&CrashingFs::new(), 7));
     let upto = LogIndex(ENTRIES - 1);
-    let sums = one.log.segment_summaries(upto).expect("reads");
-    assert_eq!(sums, other.log.segment_summaries(upto).expect("reads"));
-    let sums: Vec<_> = sums.into_iter().map(|sum| sum.outline).collect();
-    assert_eq!(sums, one.log.outline(upto).expect("reads"));
-    assert!(sums.len() > 2);
-    assert_eq!(sums[0].prev_crc, CHAIN_START);
-    for pair in sums.windows(2) {
+    let summaries = one.log.segment_summaries(upto).expect("reads");
+    assert_eq!(summaries, other.log.segment_summaries(upto).expect("reads"));
+    let summaries: Vec<_> = summaries.into_iter().map(|summary| summary.outline).collect();
+    assert_eq!(summaries, one.log.outline(upto).expect("reads"));
+    assert!(summaries.len() > 2);
+    assert_eq!(summaries[0].prev_crc, CHAIN_START);
+    for pair in summaries.windows(2) {
         assert_eq!((pair[0].chain, pair[0].last.index.0 + 1), (pair[1].prev_crc, pair[1].first.index.0));
     }
-    assert_eq!(sums.last().map(|s| (s.end, s.chain)), Some((one.log.end(), one.log.chain_at_end())));
+    assert_eq!(summaries.last().map(|s| (s.end, s.chain)), Some((one.log.end(), one.log.chain_at_end())));
     let part = one.log.segment_summaries(LogIndex(3)).expect("reads");
     assert_eq!((part.len(), part[0].outline.last), (1, EntryId::new(1, 3)));
     for max in [1, 700, 1 << 20] {
-        let (mine, theirs) = (runs(&one.log, max), runs(&other.log, max));
-        assert_eq!(mine, theirs);
+        let (runs_a, runs_b) = (runs(&one.log, max), runs(&other.log, max));
+        assert_eq!(runs_a, runs_b);
         let (mut chain, mut seen) = (CHAIN_START, Vec::new());
-        for run in &mine {
-            let frames = check_frames(&run.bytes, run.start, chain).expect("fits");
+        for run in &runs_a {
+            let frames = check_frames(&run.bytes, run.start, chain).expect("valid frames");
             chain = frames.last().expect("at least one").head_crc;
             seen.extend(frames);
         }
@@ -80,13 +80,13 @@ fn runs_and_digests_are_equal_on_replicas_that_wrote_in_other_batches() {
 }
 
 #[test]
-fn any_flipped_bit_of_a_run_is_noticed() {
-    let Open { log, .. } = filled(&CrashingFs::new(), 5);
+fn bit_flip_in_a_run_is_detected() {
+    let OpenLog { log, .. } = filled(&CrashingFs::new(), 5);
     let run = log.read_frames(LogOffset(0), 400).expect("reads");
-    // The node-local field says nothing about the content.
+    // The node-local field is not verified.
     let local = |at: usize| {
         check_frames(&run.bytes, run.start, CHAIN_START)
-            .expect("whole")
+            .expect("intact")
             .iter()
             .any(|f| (28..32).contains(&(at - (f.offset.0 as usize).min(at))))
     };
@@ -100,56 +100,57 @@ fn any_flipped_bit_of_a_run_is_noticed() {
 
 #[test]
 fn staged_segments_match_the_source_and_resume() {
-    let Open { log, .. } = filled(&CrashingFs::new(), 3);
+    let OpenLog { log, .. } = filled(&CrashingFs::new(), 3);
     let target = CrashingFs::new();
     let files = mq_store::GroupFiles::open(Arc::new(target.clone()), Path::new(GROUP)).expect("opens");
     drop(files);
     mq_store::fs::create_dir_durably(&target, &Path::new(GROUP).join("commitlog")).expect("creates");
-    let sums = log.outline(LogIndex(ENTRIES - 1)).expect("reads");
-    for sum in &sums {
-        let path = segment(sum.base.0);
-        let mut from = sum.base;
-        for cut in [true, false] {
-            let mut writer = SegmentWriter::open(&target, &path, sum.base, sum.prev_crc).expect("opens");
+    let summaries = log.outline(LogIndex(ENTRIES - 1)).expect("reads");
+    for outline in &summaries {
+        let path = segment(outline.base.0);
+        let mut from = outline.base;
+        for interrupted in [true, false] {
+            let mut writer =
+                SegmentWriter::open(&target, &path, outline.base, outline.prev_crc).expect("opens");
             assert_eq!(writer.end(), from);
-            while from < sum.end {
+            while from < outline.end {
                 let run = log.read_frames(from, 600).expect("reads");
                 writer.write(&run.bytes).expect("writes");
                 from = run.next;
-                if cut {
+                if interrupted {
                     break;
                 }
             }
             writer.sync().expect("syncs");
-            if !cut {
+            if !interrupted {
                 assert_eq!(
                     (writer.end(), writer.chain(), writer.last()),
-                    (sum.end, sum.chain, Some(sum.last))
+                    (outline.end, outline.chain, Some(outline.last))
                 );
             }
         }
-        let mut writer = SegmentWriter::open(&target, &path, sum.base, sum.prev_crc).expect("opens");
+        let mut writer = SegmentWriter::open(&target, &path, outline.base, outline.prev_crc).expect("opens");
         let stray = log.read_frames(LogOffset(0), 600).expect("reads");
-        assert!(writer.write(&stray.bytes).is_err(), "frames of another place");
+        assert!(writer.write(&stray.bytes).is_err(), "frames at the wrong offset");
     }
-    let again = open(Arc::new(target.kill())).expect("opens");
-    assert_eq!(read_all(&again.log).expect("reads"), read_all(&log).expect("reads"));
+    let reopened = open(Arc::new(target.kill())).expect("opens");
+    assert_eq!(read_all(&reopened.log).expect("reads"), read_all(&log).expect("reads"));
 }
 
 /// Opens with a checkpoint at the last entry, so that bodies are verified only on read.
-fn open_covered(fs: &CrashingFs) -> Result<Open, StoreError> {
+fn open_covered(fs: &CrashingFs) -> Result<OpenLog, StoreError> {
     open_with(Arc::new(fs.clone()), Path::new(GROUP), config(), Some(EntryId::new(1, ENTRIES - 1)))
 }
 
-/// Returns a log with an undetected bit flip in its third entry, and an intact copy.
-struct Rotten {
+/// A log with an undetected bit flip in its third entry, and an intact copy.
+struct CorruptLog {
     donor: CommitLog,
     all: Vec<PlacedEntry>,
     fs: CrashingFs,
-    open: Open,
+    open: OpenLog,
 }
 
-impl Rotten {
+impl CorruptLog {
     fn new() -> Self {
         let donor = filled(&CrashingFs::new(), 1).log;
         let fs = CrashingFs::new();
@@ -177,10 +178,10 @@ fn donor_bytes(log: &CommitLog, range: &CorruptRange) -> Bytes {
 
 #[test]
 fn read_records_and_reports_corruption_and_peer_frames_repair_it() {
-    let Rotten { donor, all, fs, open: Open { log, files, .. } } = Rotten::new();
+    let CorruptLog { donor, all, fs, open: OpenLog { log, files, .. } } = CorruptLog::new();
     let notified = Arc::new(parking_lot::Mutex::new(Vec::new()));
-    let tell = Arc::clone(&notified);
-    log.on_corruption(Box::new(move |range| tell.lock().push(*range)));
+    let sink = Arc::clone(&notified);
+    log.on_corruption(Box::new(move |range| sink.lock().push(*range)));
     for _ in 0..2 {
         let rejected = log.read(LogIndex(2), LogIndex(3), 1).map(|_| ());
         assert!(
@@ -191,7 +192,7 @@ fn read_records_and_reports_corruption_and_peer_frames_repair_it() {
     assert!(log.read_frames(all[2].offset, 1).is_err() && log.segment_summaries(LogIndex(5)).is_err());
     let recorded = log.corrupt_ranges();
     assert_eq!((recorded.len(), notified.lock().clone()), (1, recorded.clone()));
-    assert_eq!(files.meta().expect("has one").damage, recorded);
+    assert_eq!(files.meta().expect("meta").damage, recorded);
     let good = donor_bytes(&donor, &recorded[0]);
     let mut bad = good.to_vec();
     bad[80] ^= 1;
@@ -201,19 +202,19 @@ fn read_records_and_reports_corruption_and_peer_frames_repair_it() {
         donor_bytes(&donor, &CorruptRange { offset: LogOffset(0), ..recorded[0] }),
     ];
     for bytes in wrong {
-        repair(&files, &recorded[0], &bytes).expect_err("does not fit");
+        repair(&files, &recorded[0], &bytes).expect_err("invalid frames");
     }
-    repair(&files, &recorded[0], &good).expect("fits");
+    repair(&files, &recorded[0], &good).expect("valid frames");
     assert!(log.corrupt_ranges().is_empty());
     assert_eq!(read_all(&log).expect("reads"), all);
     drop((log, files));
-    let again = open(Arc::new(fs.kill().power_cut(7))).expect("opens");
-    assert_eq!(read_all(&again.log).expect("reads"), all);
+    let reopened = open(Arc::new(fs.kill().power_cut(7))).expect("opens");
+    assert_eq!(read_all(&reopened.log).expect("reads"), all);
 }
 
 #[test]
 fn digests_complete_after_repair() {
-    let Rotten { donor, all: _, fs, open: Open { log, files, .. } } = Rotten::new();
+    let CorruptLog { donor, all: _, fs, open: OpenLog { log, files, .. } } = CorruptLog::new();
     let digests = Arc::new(Digests::default());
     let state = Arc::new(MemoryState::new(Arc::new(fs.clone()), &[]));
     let source = DigestSource {
@@ -231,7 +232,7 @@ fn digests_complete_after_repair() {
     }
     let recorded = log.corrupt_ranges();
     assert_eq!((recorded.len(), digests.report(7)), (1, None));
-    repair(&files, &recorded[0], &donor_bytes(&donor, &recorded[0])).expect("fits");
+    repair(&files, &recorded[0], &donor_bytes(&donor, &recorded[0])).expect("valid frames");
     while digests.report(7).is_none() && Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -243,13 +244,13 @@ fn digests_complete_after_repair() {
 fn corruption_that_recovery_finds_is_repaired_before_the_log_opens() {
     let donor = filled(&CrashingFs::new(), 1).log;
     let all = read_all(&donor).expect("reads");
-    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
-    type Break = Box<dyn Fn(&CrashingFs)>;
-    let flip = |at: usize, byte: u64| -> Break {
+    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("a second segment");
+    type Fault = Box<dyn Fn(&CrashingFs)>;
+    let flip = |at: usize, byte: u64| -> Fault {
         let offset = all[at].offset.0;
         Box::new(move |fs| fs.flip_bit(&segment(offset / 4096 * 4096), offset % 4096 + byte, 2))
     };
-    let cases: Vec<(&str, Break)> = vec![
+    let cases: Vec<(&str, Fault)> = vec![
         ("a body", flip(4, 80)),
         ("a header", flip(4, 20)),
         ("the first frame of all", flip(0, 9)),
@@ -258,29 +259,29 @@ fn corruption_that_recovery_finds_is_repaired_before_the_log_opens() {
         ("a missing segment", Box::new(|fs| fs.remove_file(&segment(4096)).expect("removes"))),
         ("the oldest segment missing", Box::new(|fs| fs.remove_file(&segment(0)).expect("removes"))),
     ];
-    for (what, damage) in cases {
+    for (context, corrupt) in cases {
         let fs = CrashingFs::new();
         filled(&fs, 1).log.stop();
-        damage(&fs);
+        corrupt(&fs);
         let fs = fs.kill();
         let Err(StoreError::Damaged { from, to, chain_before, chain_after, .. }) =
             open(Arc::new(fs.clone())).map(|_| ())
         else {
-            panic!("{what}: not noticed");
+            panic!("{context}: not detected");
         };
         let range = CorruptRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
         let files = mq_store::GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
-        repair(&files, &range, &donor_bytes(&donor, &range)).unwrap_or_else(|e| panic!("{what}: {e}"));
+        repair(&files, &range, &donor_bytes(&donor, &range)).unwrap_or_else(|e| panic!("{context}: {e}"));
         drop(files);
-        let again = open(Arc::new(fs.kill().power_cut(3))).unwrap_or_else(|e| panic!("{what}: {e}"));
-        assert_eq!(read_all(&again.log).expect("reads"), all, "{what}");
+        let reopened = open(Arc::new(fs.kill().power_cut(3))).unwrap_or_else(|e| panic!("{context}: {e}"));
+        assert_eq!(read_all(&reopened.log).expect("reads"), all, "{context}");
     }
 }
 
 #[test]
 fn only_purged_segments_are_deleted_and_durably() {
     let fs = CrashingFs::new();
-    let Open { log, .. } = filled(&fs, 4);
+    let OpenLog { log, .. } = filled(&fs, 4);
     let all = read_all(&log).expect("reads");
     log.drop_below(log.end()).expect("nothing is purged");
     assert_eq!((log.physical_start(), log.droppable_below(log.end())), (LogOffset(0), None));
@@ -293,66 +294,70 @@ fn only_purged_segments_are_deleted_and_durably() {
     assert_eq!(log.physical_start(), LogOffset(4096));
     log.drop_below(log.end()).expect("drops");
     assert_eq!(log.physical_start(), LogOffset(8192));
-    assert!(!fs.exists(&segment(4096)).expect("looks") && fs.exists(&segment(8192)).expect("looks"));
+    assert!(!fs.exists(&segment(4096)).expect("stat") && fs.exists(&segment(8192)).expect("stat"));
     let rejected = log.read_item(LogOffset(72 + 16)).map(|_| ());
     assert!(matches!(rejected, Err(StoreError::Limit { .. })), "{rejected:?}");
     assert_eq!(read_all(&log).expect("reads"), all[purged + 1..]);
     append(&log, vec![entry(2, ENTRIES, 50)]).expect("continues");
     log.stop();
-    let again = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
-    assert_eq!(again.log.physical_start(), LogOffset(8192));
-    assert_eq!(read_all(&again.log).expect("reads")[..all.len() - purged - 1], all[purged + 1..]);
-    assert_eq!(again.log.last(), Some(EntryId::new(2, ENTRIES)));
-    let sums = again.log.segment_summaries(LogIndex(ENTRIES)).expect("reads");
-    assert_eq!(sums[0].outline.base, LogOffset(8192));
+    let reopened = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
+    assert_eq!(reopened.log.physical_start(), LogOffset(8192));
+    assert_eq!(read_all(&reopened.log).expect("reads")[..all.len() - purged - 1], all[purged + 1..]);
+    assert_eq!(reopened.log.last(), Some(EntryId::new(2, ENTRIES)));
+    let summaries = reopened.log.segment_summaries(LogIndex(ENTRIES)).expect("reads");
+    assert_eq!(summaries[0].outline.base, LogOffset(8192));
 }
 
 /// Retention purges up to a segment's last entry and deletes up to its end.
 #[test]
 fn segment_is_deleted_once_fully_purged() {
     let fs = CrashingFs::new();
-    let Open { log, .. } = filled(&fs, 4);
+    let OpenLog { log, .. } = filled(&fs, 4);
     let all = read_all(&log).expect("reads");
-    let next = all.iter().position(|e| e.offset.0 == 4096).expect("it rolled");
+    let next = all.iter().position(|e| e.offset.0 == 4096).expect("a second segment");
     purge(&log, all[next - 1].entry.id());
-    assert_eq!(log.droppable_below(LogOffset(4096)), None, "what follows could still be truncated");
+    assert_eq!(log.droppable_below(LogOffset(4096)), None, "the next entry could still be truncated");
     log.checkpointed(all[next].entry.id().index);
     log.drop_below(LogOffset(4096)).expect("drops");
     assert_eq!(log.physical_start(), LogOffset(4096));
     log.stop();
-    let again = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
-    assert_eq!(read_all(&again.log).expect("reads"), all[next..]);
+    let reopened = open(Arc::new(fs.kill().power_cut(5))).expect("opens");
+    assert_eq!(read_all(&reopened.log).expect("reads"), all[next..]);
 }
 
 #[test]
 fn crash_during_deletion_leaves_the_log_intact() {
     for (at, seed) in (0..12).flat_map(|at| (0..4).map(move |seed| (at, seed))) {
         let fs = CrashingFs::new();
-        let Open { log, .. } = filled(&fs, 4);
+        let OpenLog { log, .. } = filled(&fs, 4);
         let all = read_all(&log).expect("reads");
         purge(&log, all[40].entry.id());
         fs.fail(mq_store::fs::Failure::ForEver(at));
         let dropped = log.drop_below(log.end());
         log.stop();
         drop(log);
-        let again = open(Arc::new(fs.power_cut(seed))).unwrap_or_else(|e| panic!("call {at}: {e}"));
-        assert_eq!(read_all(&again.log).expect("reads"), all[41..], "call {at}");
+        let reopened = open(Arc::new(fs.power_cut(seed))).unwrap_or_else(|e| panic!("operation {at}: {e}"));
+        assert_eq!(read_all(&reopened.log).expect("reads"), all[41..], "operation {at}");
         if dropped.is_ok() {
-            assert!(again.log.physical_start() > LogOffset(0), "call {at}");
+            assert!(reopened.log.physical_start() > LogOffset(0), "operation {at}");
         }
     }
 }
 
-/// Copies the donor's log and calls `damage` with the last segment's path and the offset of the entry `back`
+/// Copies the donor's log and calls `corrupt` with the last segment's path and the offset of the entry `back`
 /// from the end.
-fn broken(all: &[PlacedEntry], back: usize, damage: impl Fn(&dyn mq_store::fs::File, u64)) -> CrashingFs {
+fn corrupt_copy(
+    all: &[PlacedEntry],
+    back: usize,
+    corrupt: impl Fn(&dyn mq_store::fs::File, u64),
+) -> CrashingFs {
     let fs = CrashingFs::new();
     filled(&fs, 1).log.stop();
     let fs = fs.kill();
     let at = all[all.len() - 1 - back].offset.0;
     let path = segment(at / 4096 * 4096);
     let file = fs.open(&path, mq_store::fs::OpenMode::ReadWrite).expect("opens");
-    damage(file.as_ref(), at % 4096);
+    corrupt(file.as_ref(), at % 4096);
     fs
 }
 
@@ -364,17 +369,17 @@ fn partial_record_is_truncated_or_refetched() {
     let all = read_all(&donor).expect("reads");
     let newest = all.last().expect("has entries");
     let len = 72 + newest.entry.body.len() as u64;
-    let fs = broken(&all, 0, |file, at| {
+    let fs = corrupt_copy(&all, 0, |file, at| {
         file.write_at(&[std::io::IoSlice::new(&[0; 16])], at + len - 16).expect("writes");
     });
-    let cut = open(Arc::new(fs.fork())).expect("cuts");
-    assert_eq!(read_all(&cut.log).expect("reads"), all[..all.len() - 1]);
-    let Open { log, files, .. } = open_covered(&fs).expect("bodies are checked when they are read");
+    let truncated = open(Arc::new(fs.fork())).expect("truncate");
+    assert_eq!(read_all(&truncated.log).expect("reads"), all[..all.len() - 1]);
+    let OpenLog { log, files, .. } = open_covered(&fs).expect("bodies are checked when they are read");
     let index = newest.entry.index;
     let rejected = log.read(index, LogIndex(index.0 + 1), 1).map(|_| ());
     assert!(matches!(rejected, Err(StoreError::Damaged { .. })), "{rejected:?}");
     for range in log.corrupt_ranges() {
-        repair(&files, &range, &donor_bytes(&donor, &range)).expect("fits");
+        repair(&files, &range, &donor_bytes(&donor, &range)).expect("valid frames");
     }
     assert_eq!(read_all(&log).expect("reads"), all);
 }
@@ -389,7 +394,7 @@ fn short_log_is_repaired_up_to_its_checkpoint() {
     let inside = all.iter().filter(|e| e.offset.0 / 4096 == last / 4096).count();
     for back in 0..inside {
         for byte in [0, 40, 72] {
-            let fs = broken(&all, back, |file, at| file.set_len(at + byte).expect("cuts"));
+            let fs = corrupt_copy(&all, back, |file, at| file.set_len(at + byte).expect("truncate"));
             let open = || {
                 let files =
                     mq_store::GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
@@ -402,7 +407,7 @@ fn short_log_is_repaired_up_to_its_checkpoint() {
             };
             assert_eq!((to, chain_after), end);
             let range = CorruptRange { offset: from, len: to.0 - from.0, chain_before, chain_after };
-            repair(&files, &range, &donor_bytes(&donor, &range)).expect("fits");
+            repair(&files, &range, &donor_bytes(&donor, &range)).expect("valid frames");
             let (_, opened) = open();
             assert_eq!(read_all(&opened.expect("opens").0).expect("reads"), all, "{back} {byte}");
         }
@@ -410,24 +415,27 @@ fn short_log_is_repaired_up_to_its_checkpoint() {
 }
 
 #[test]
-fn a_log_that_has_stopped_drops_nothing_any_more() {
+fn stopped_log_rejects_segment_deletion() {
     let fs = CrashingFs::new();
-    let Open { log, .. } = filled(&fs, 4);
+    let OpenLog { log, .. } = filled(&fs, 4);
     let last = log.last().expect("entries");
     purge(&log, last);
     log.stop();
     let rejected = log.drop_below(log.end());
-    assert!(matches!(rejected, Err(StoreError::Stopped)), "its files are somebody else's now: {rejected:?}");
-    assert!(fs.exists(&segment(0)).expect("looks"));
+    assert!(
+        matches!(rejected, Err(StoreError::Stopped)),
+        "a stopped log no longer owns its files: {rejected:?}"
+    );
+    assert!(fs.exists(&segment(0)).expect("stat"));
 }
 
 /// A repair in flight when the group stopped must not modify a log installed since.
 #[test]
-fn a_recorded_range_is_repaired_only_while_it_is_recorded_and_no_install_is_open() {
+fn repair_is_skipped_if_unrecorded_or_during_install() {
     let fs = CrashingFs::new();
-    let Open { log, files, .. } = filled(&fs, 1);
-    let whole = read_all(&log).expect("reads");
-    let (from, to) = (&whole[3], &whole[5]);
+    let OpenLog { log, files, .. } = filled(&fs, 1);
+    let entries = read_all(&log).expect("reads");
+    let (from, to) = (&entries[3], &entries[5]);
     let range = CorruptRange {
         offset: from.offset,
         len: to.offset.0 - from.offset.0,
@@ -438,7 +446,7 @@ fn a_recorded_range_is_repaired_only_while_it_is_recorded_and_no_install_is_open
     fs.flip_bit(&segment(0), from.offset.0 + 80, 1);
     let corrupted = || log.read_frames(from.offset, 1).is_err();
     repair_recorded(&files, &range, &bytes).expect("nothing to do");
-    assert!(fs_bytes(&fs, from.offset.0 + 80) != whole[3].entry.body[8], "not recorded");
+    assert!(byte_at(&fs, from.offset.0 + 80) != entries[3].entry.body[8], "not recorded");
     assert!(corrupted(), "recorded by this read");
     assert_eq!(files.corrupt_ranges().len(), 1);
     let install =
@@ -447,14 +455,14 @@ fn a_recorded_range_is_repaired_only_while_it_is_recorded_and_no_install_is_open
     let recorded = files.corrupt_ranges()[0];
     let bytes = bytes.slice(..recorded.len as usize);
     repair_recorded(&files, &recorded, &bytes).expect("nothing to do");
-    assert!(corrupted() && files.corrupt_ranges().len() == 1, "the files are being exchanged");
+    assert!(corrupted() && files.corrupt_ranges().len() == 1, "an install is in progress");
     files.update_meta(|meta| meta.intent = None).expect("saved");
     repair_recorded(&files, &recorded, &bytes).expect("repairs");
     assert!(!corrupted() && files.corrupt_ranges().is_empty());
     log.stop();
 }
 
-fn fs_bytes(fs: &CrashingFs, at: u64) -> u8 {
+fn byte_at(fs: &CrashingFs, at: u64) -> u8 {
     let mut byte = [0];
     let file = fs.open(&segment(0), mq_store::fs::OpenMode::Read).expect("opens");
     file.read_at(&mut byte, at).expect("reads");
@@ -464,10 +472,10 @@ fn fs_bytes(fs: &CrashingFs, at: u64) -> u8 {
 #[test]
 fn truncation_clears_corrupt_ranges_it_removes() {
     let fs = CrashingFs::new();
-    let Open { log, files, .. } = filled(&fs, 1);
-    let whole = read_all(&log).expect("reads");
-    let (kept, cut) = (&whole[3], &whole[40]);
-    for frame in [kept, cut] {
+    let OpenLog { log, files, .. } = filled(&fs, 1);
+    let entries = read_all(&log).expect("reads");
+    let (kept, removed) = (&entries[3], &entries[40]);
+    for frame in [kept, removed] {
         let base = frame.offset.0 - frame.offset.0 % config().segment_size;
         fs.flip_bit(&segment(base), frame.offset.0 - base + 80, 1);
         log.read_frames(frame.offset, 1).expect_err("corrupt");

@@ -7,59 +7,62 @@ use std::time::{Duration, Instant};
 use mq_store::fs::{CrashingFs, Event, Failure, RecordingFs};
 use mq_store::{EntryId, LogIndex, VoteRecord};
 
-use crate::support::model::{Issued, Model, Op};
+use crate::support::model::{Model, Op, Submitted};
 use crate::support::{self, entry, open};
 
-/// A bit of everything: rolls, votes, a truncation over a roll, an overwrite, a purge.
+/// Returns operations that cover segment rolls, votes, a truncation across segments, an overwrite and a
+/// purge.
 fn script() -> Vec<Op> {
     let vote = |term| Op::Vote(VoteRecord { term, node: 2, committed: true });
-    let some =
+    let append =
         |term, from: u64, count, len| Op::Append((from..from + count).map(|i| entry(term, i, len)).collect());
     vec![
         vote(1),
-        some(1, 0, 3, 100),
-        some(1, 3, 6, 900),
+        append(1, 0, 3, 100),
+        append(1, 3, 6, 900),
         vote(2),
         Op::Truncate(Some(2)),
-        some(2, 3, 2, 20),
-        some(2, 5, 4, 1500),
+        append(2, 3, 2, 20),
+        append(2, 5, 4, 1500),
         Op::Purge(EntryId::new(1, 1)),
         vote(3),
-        some(2, 9, 1, 10),
+        append(2, 9, 1, 10),
     ]
 }
 
 #[test]
 fn every_io_error_is_reported_and_loses_nothing_acknowledged() {
-    let calls = {
+    let operations = {
         let fs = CrashingFs::new();
         fs.fail(Failure::Once(u64::MAX));
         run(&fs, None).expect("nothing fails");
         fs.calls()
     };
-    assert!(calls > 40, "{calls} calls are too few for this script");
-    for failure in (0..calls).flat_map(|call| [Failure::Once(call), Failure::LostSync(call)]) {
+    assert!(operations > 40, "only {operations} operations");
+    for failure in
+        (0..operations).flat_map(|operation| [Failure::Once(operation), Failure::LostSync(operation)])
+    {
         let fs = CrashingFs::new();
         fs.fail(failure);
-        let (certain, pending) =
+        let (durable, pending) =
             run(&fs, Some(failure)).unwrap_or_else(|error| panic!("{failure:?}: {error}"));
         for seed in 0..6 {
-            let what = format!("{failure:?}, seed {seed}");
+            let context = format!("{failure:?}, seed {seed}");
             let after = fs.fork().kill();
             let after = if seed == 0 { after } else { after.power_cut(seed) };
-            let found = content(&after, &what);
-            let outcomes = certain.outcomes(&pending);
+            let found = content(&after, &context);
+            let outcomes = durable.outcomes(&pending);
             assert!(
                 outcomes.contains(&found),
-                "{what}: found {}\nconfirmed {}",
-                found.short(),
-                certain.short()
+                "{context}: found {}\nacknowledged {}",
+                found.summary(),
+                durable.summary()
             );
             // Recovered entries count as flushed from here on.
             assert_eq!(
-                content(&after.power_cut(seed), &what).short(),
-                found.short(),
-                "{what}: power cut after it"
+                content(&after.power_cut(seed), &context).summary(),
+                found.summary(),
+                "{context}: power cut after it"
             );
         }
     }
@@ -78,7 +81,9 @@ fn read_error_fails_startup_without_loss() {
     };
     assert!(reads > 20, "{reads} reads are too few");
     let mut rejected = 0;
-    for failure in (0..reads).flat_map(|call| [Failure::Read(call), Failure::ReadForEver(call)]) {
+    for failure in
+        (0..reads).flat_map(|operation| [Failure::Read(operation), Failure::ReadForEver(operation)])
+    {
         let disk = fs.fork();
         disk.fail(failure);
         let opened = open(Arc::new(disk.clone()));
@@ -86,13 +91,17 @@ fn read_error_fails_startup_without_loss() {
         if let Err(error) = &opened {
             assert!(
                 !matches!(error, mq_store::StoreError::Corrupt { .. }),
-                "{failure:?}: taken for corruption: {error}"
+                "{failure:?}: mistaken for corruption: {error}"
             );
         }
         drop(opened);
         for seed in 0..3 {
-            let what = format!("{failure:?}, seed {seed}");
-            assert_eq!(content(&disk.fork().power_cut(seed), &what).short(), expected.short(), "{what}");
+            let context = format!("{failure:?}, seed {seed}");
+            assert_eq!(
+                content(&disk.fork().power_cut(seed), &context).summary(),
+                expected.summary(),
+                "{context}"
+            );
         }
     }
     assert!(u64::from(rejected) > reads / 2, "{rejected} of {} starts were rejected", 2 * reads);
@@ -100,54 +109,55 @@ fn read_error_fails_startup_without_loss() {
 
 #[test]
 fn read_error_at_runtime_is_reported_without_loss() {
-    let (mut notified, mut cases) = (0, 0);
-    for call in 0..400 {
+    let (mut failed_reads, mut cases) = (0, 0);
+    for operation in 0..400 {
         let fs = CrashingFs::new();
         let opened = open(Arc::new(fs.clone())).expect("opens");
-        fs.fail(Failure::Read(call));
-        let mut issued = Issued::default();
+        fs.fail(Failure::Read(operation));
+        let mut submitted = Submitted::default();
         for op in script() {
-            issued.issue(&opened.log, op);
-            while !issued.settled() {
+            submitted.submit(&opened.log, op);
+            while !submitted.settled() {
                 std::thread::yield_now();
             }
-            notified += u32::from(support::read_all(&opened.log).is_err());
-            // Raft ends with the first call that fails.
-            if issued.failed() {
+            failed_reads += u32::from(support::read_all(&opened.log).is_err());
+            // Raft stops at the first failed operation.
+            if submitted.failed() {
                 break;
             }
         }
         opened.log.stop();
-        let over = fs.reads() <= call;
+        let exhausted = fs.reads() <= operation;
         drop(opened);
-        let (acknowledged, pending) = issued.outcome().unwrap_or_else(|error| panic!("read {call}: {error}"));
-        let mut certain = Model::default();
-        acknowledged.iter().for_each(|op| certain.apply(op));
-        let found = content(&fs.power_cut(call), &format!("read {call}"));
-        assert!(certain.outcomes(&pending).contains(&found), "read {call}: {}", found.short());
-        if over {
+        let (acknowledged, pending) =
+            submitted.outcome().unwrap_or_else(|error| panic!("read {operation}: {error}"));
+        let mut durable = Model::default();
+        acknowledged.iter().for_each(|op| durable.apply(op));
+        let found = content(&fs.power_cut(operation), &format!("read {operation}"));
+        assert!(durable.outcomes(&pending).contains(&found), "read {operation}: {}", found.summary());
+        if exhausted {
             break;
         }
         cases += 1;
     }
-    assert!(notified > 20 && cases > 40, "{notified} failed reads told in {cases} cases");
+    assert!(failed_reads > 20 && cases > 40, "{failed_reads} failed reads reported in {cases} cases");
 }
 
 #[test]
 fn stalled_disk_delays_acknowledgments() {
     let fs = CrashingFs::new();
-    let (opened, issued) = stalled(&fs);
-    let mark = opened.log.watermark();
+    let (opened, submitted) = stalled(&fs);
+    let watermark = opened.log.watermark();
     std::thread::sleep(Duration::from_millis(100));
-    let meanwhile = (issued.notified(), mark.flushed());
+    let during_stall = (submitted.notified(), watermark.flushed());
     // Release before asserting: the log cannot stop while its writer is blocked.
     fs.release();
-    assert_eq!(meanwhile, (1, Some(EntryId::new(1, 0))), "only what came before the stall");
-    until("all calls are told", || issued.settled());
-    until("all is flushed", || mark.flushed() == Some(EntryId::new(1, 3)));
+    assert_eq!(during_stall, (1, Some(EntryId::new(1, 0))), "only the append before the stall completes");
+    wait_until("all operations complete", || submitted.settled());
+    wait_until("all entries are flushed", || watermark.flushed() == Some(EntryId::new(1, 3)));
     let after = fs.power_cut(1);
     opened.log.stop();
-    let (acknowledged, pending) = issued.outcome().expect("told in order");
+    let (acknowledged, pending) = submitted.outcome().expect("completed in order");
     assert_eq!((acknowledged.len(), pending.len()), (4, 0));
     assert_eq!(content(&after, "after the stall").entries.len(), 4);
 }
@@ -156,44 +166,44 @@ fn stalled_disk_delays_acknowledgments() {
 fn power_loss_during_a_stall_loses_nothing_acknowledged() {
     for seed in 0..20 {
         let fs = CrashingFs::new();
-        let (opened, issued) = stalled(&fs);
+        let (opened, submitted) = stalled(&fs);
         let after = fs.power_cut(seed);
-        until("all calls are told", || issued.settled());
+        wait_until("all operations complete", || submitted.settled());
         opened.log.stop();
-        let (acknowledged, pending) = issued.outcome().expect("told in order");
+        let (acknowledged, pending) = submitted.outcome().expect("completed in order");
         assert_eq!((acknowledged.len(), pending.len()), (1, 3), "seed {seed}");
-        let mut certain = Model::default();
-        certain.apply(&acknowledged[0]);
+        let mut durable = Model::default();
+        durable.apply(&acknowledged[0]);
         let found = content(&after, &format!("seed {seed}"));
-        assert!(certain.outcomes(&pending).contains(&found), "seed {seed}: {}", found.short());
+        assert!(durable.outcomes(&pending).contains(&found), "seed {seed}: {}", found.summary());
     }
 }
 
-/// A log with one acknowledged entry, and three more after a sync that hangs.
-fn stalled(fs: &CrashingFs) -> (support::Open, Issued) {
+/// Returns a log with one acknowledged entry and three more behind a stalled sync.
+fn stalled(fs: &CrashingFs) -> (support::OpenLog, Submitted) {
     let opened = open(Arc::new(fs.clone())).expect("opens");
-    let mut issued = Issued::default();
-    issued.issue(&opened.log, Op::Append(vec![entry(1, 0, 100)]));
-    until("the first entry is acknowledged", || issued.settled());
+    let mut submitted = Submitted::default();
+    submitted.submit(&opened.log, Op::Append(vec![entry(1, 0, 100)]));
+    wait_until("the first entry is acknowledged", || submitted.settled());
     fs.stall();
     for index in 1..=3 {
-        issued.issue(&opened.log, Op::Append(vec![entry(1, index, 150)]));
+        submitted.submit(&opened.log, Op::Append(vec![entry(1, index, 150)]));
     }
-    until("a sync hangs", || fs.stalled_syncs() > 0);
-    (opened, issued)
+    wait_until("a sync hangs", || fs.stalled_syncs() > 0);
+    (opened, submitted)
 }
 
-fn until(what: &str, holds: impl Fn() -> bool) {
+fn wait_until(context: &str, holds: impl Fn() -> bool) {
     let end = Instant::now() + Duration::from_secs(30);
     while !holds() {
-        assert!(Instant::now() < end, "waited 30 s until {what}");
+        assert!(Instant::now() < end, "waited 30 s until {context}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-fn content(fs: &CrashingFs, what: &str) -> Model {
-    let open = open(Arc::new(fs.clone())).unwrap_or_else(|e| panic!("{what}: {e}"));
-    Model::of(&open.log, &open.files).expect("reads")
+fn content(fs: &CrashingFs, context: &str) -> Model {
+    let open = open(Arc::new(fs.clone())).unwrap_or_else(|e| panic!("{context}: {e}"));
+    Model::from_log(&open.log, &open.files).expect("reads")
 }
 
 /// Runs the script and returns the acknowledged and unacknowledged operations.
@@ -208,48 +218,48 @@ fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), Stri
         Err(error) => return Err(error.to_string()),
     };
     let log = opened.log;
-    let mut issued = Issued::default();
+    let mut submitted = Submitted::default();
     for op in script() {
-        issued.issue(&log, op);
-        while !issued.settled() {
+        submitted.submit(&log, op);
+        while !submitted.settled() {
             std::thread::yield_now();
         }
     }
-    let mark = log.watermark();
+    let watermark = log.watermark();
     log.stop();
     let failed = log.failed().is_some();
-    let (acknowledged, pending) = issued.outcome()?;
-    tried_again(&journal.events())?;
+    let (acknowledged, pending) = submitted.outcome()?;
+    check_no_retry(&journal.events())?;
     if failed {
         if fails.is_none() {
-            return Err("it failed without a reason".into());
+            return Err("the log failed without an injected error".into());
         }
-        if mark.wait(LogIndex(1_000)).is_ok() {
-            return Err("a waiter was told of entries that never came".into());
+        if watermark.wait(LogIndex(1_000)).is_ok() {
+            return Err("a wait succeeded for entries that were never appended".into());
         }
     } else if !pending.is_empty() {
-        return Err("calls failed, the log did not".into());
+        return Err("operations failed but the log did not".into());
     }
-    let mut certain = Model::default();
+    let mut durable = Model::default();
     for op in &acknowledged {
-        certain.apply(op);
+        durable.apply(op);
     }
-    Ok((certain, pending))
+    Ok((durable, pending))
 }
 
 /// After a failed log operation the writer does no more I/O; likewise the sealer after a failed sparse index
 /// write.
-fn tried_again(events: &[Event]) -> Result<(), String> {
-    let of_index = |op: &mq_store::fs::Op| format!("{op:?}").contains("sparse");
+fn check_no_retry(events: &[Event]) -> Result<(), String> {
+    let is_sparse_index = |op: &mq_store::fs::Op| format!("{op:?}").contains("sparse");
     for (at, event) in events.iter().enumerate() {
         let Event::End(number, false) = event else { continue };
         let failed = events.iter().find_map(|event| match event {
             Event::Begin(begun, op) if begun == number => Some(op),
             _ => None,
         });
-        let index = failed.is_some_and(of_index);
+        let index = failed.is_some_and(is_sparse_index);
         let later = events[at..].iter().find_map(|event| match event {
-            Event::Begin(_, op) if of_index(op) == index => Some(op),
+            Event::Begin(_, op) if is_sparse_index(op) == index => Some(op),
             _ => None,
         });
         if let Some(later) = later {

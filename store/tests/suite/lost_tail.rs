@@ -8,7 +8,7 @@ use mq_store::{EntryId, FileSystem, LostTail};
 
 use crate::support::{GROUP, append, entry, open, segment, truncate};
 
-/// A synced log whose last batch holds entries 1 to 3; returns the batch's offsets.
+/// Creates a synced log whose last batch holds entries 1 to 3, and returns that batch's offsets.
 fn written() -> (CrashingFs, std::ops::Range<u64>) {
     let fs = CrashingFs::new();
     let log = open(Arc::new(fs.clone())).expect("opens").log;
@@ -56,21 +56,21 @@ fn a_missing_segment_is_recorded_and_a_requested_truncation_is_not() {
 }
 
 #[test]
-fn the_record_and_the_corrupt_bytes_survive_a_power_truncated_at_any_step_of_recovery() {
+fn loss_record_and_copy_survive_power_loss_during_recovery() {
     let (fs, batch) = written();
     fs.flip_bit(&segment(0), batch.start + 100, 3);
     let copy = Path::new(GROUP).join(format!("raft/corrupt-{:020}", batch.start));
-    for call in 0..200 {
+    for operation in 0..200 {
         let crashed = fs.fork();
-        crashed.fail(Failure::ForEver(call));
+        crashed.fail(Failure::ForEver(operation));
         let finished = open(Arc::new(crashed.clone())).is_ok();
         for seed in 0..8 {
             let restarted = crashed.fork().power_cut(seed);
-            let lost =
-                recover(&restarted).unwrap_or_else(|| panic!("call {call}, seed {seed}: not recorded"));
+            let lost = recover(&restarted)
+                .unwrap_or_else(|| panic!("operation {operation}, seed {seed}: not recorded"));
             assert!(
                 lost.upto >= EntryId::new(1, 3) && lost.synced.is_some(),
-                "call {call}, seed {seed}: {lost:?}"
+                "operation {operation}, seed {seed}: {lost:?}"
             );
             assert_eq!(restarted.len(&copy).expect("a copy"), batch.end - batch.start);
         }

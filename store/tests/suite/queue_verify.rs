@@ -13,24 +13,24 @@ use mq_store::{
 
 const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
 const OTHER: QueueId = QueueId { topic_id: 2, incarnation: 1, queue: 3 };
-/// Units of each segment of the log.
+/// Units per log segment.
 const PER_SEGMENT: u64 = 130_000;
 const SEGMENT: u64 = PER_SEGMENT * 8;
-/// Three files of units, and a rest in the fourth.
+/// Three full files and part of a fourth.
 const UNITS: u64 = 3 * UNITS_PER_FILE + 777;
 
 fn unit(at: u64) -> Unit {
     Unit { offset: LogOffset(at * 8), size: at as u32 + 1, tag_hash: -(at as i64) }
 }
 
-/// Knows every queue up to `UNITS`; the log is the function [`unit`].
+/// A source that rebuilds any queue up to `UNITS` from [`unit`].
 #[derive(Debug, Default)]
 struct Log {
-    made: AtomicUsize,
+    rebuilt_runs: AtomicUsize,
     wrong: bool,
 }
 
-fn run_of(id: QueueId, segment: u64) -> QueueRun {
+fn queue_run(id: QueueId, segment: u64) -> QueueRun {
     let (first, next) = (segment * PER_SEGMENT, ((segment + 1) * PER_SEGMENT).min(UNITS));
     let digest_before = (0..first).map(unit).fold(0, |digest, unit| running_digest(digest, &unit));
     let digest = (first..next).map(unit).fold(digest_before, |digest, unit| running_digest(digest, &unit));
@@ -40,7 +40,7 @@ fn run_of(id: QueueId, segment: u64) -> QueueRun {
 
 impl QueueSource for Log {
     fn run(&self, id: QueueId, position: QueueOffset) -> Result<Option<QueueRun>, StoreError> {
-        Ok(Some(run_of(id, position.0 / PER_SEGMENT)))
+        Ok(Some(queue_run(id, position.0 / PER_SEGMENT)))
     }
 
     fn first_at(&self, _: QueueId, floor: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
@@ -52,13 +52,13 @@ impl QueueSource for Log {
         runs: &[QueueRun],
         put: &mut dyn FnMut(usize, &[Unit]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        for (which, run) in runs.iter().enumerate() {
-            self.made.fetch_add(1, Ordering::Relaxed);
+        for (index, run) in runs.iter().enumerate() {
+            self.rebuilt_runs.fetch_add(1, Ordering::Relaxed);
             let mut units: Vec<Unit> = (run.first.0..run.next.0).map(unit).collect();
             if self.wrong {
                 units[5].size += 1;
             }
-            units.chunks(10_000).try_for_each(|units| put(which, units))?;
+            units.chunks(10_000).try_for_each(|units| put(index, units))?;
         }
         Ok(())
     }
@@ -81,14 +81,13 @@ fn reopened(dir: &Path, min: u64, log: Arc<Log>) -> (QueueTable, mq_store::consu
     let config = QueueConfig { open_files: 4, hot_units: 10, read_units: 50_000 };
     let table = QueueTable::open_with(Arc::new(OsFileSystem), dir, config).expect("open");
     let ranges = [QUEUE, OTHER].map(|id| QueueRange { id, min: QueueOffset(min), next: QueueOffset(UNITS) });
-    let tails = [QUEUE, OTHER].map(|id| run_of(id, UNITS / PER_SEGMENT));
-    let missing = table
-        .truncate_and_verify(&tails, &ranges, log)
-        .expect("a restart never fails for what can be rebuilt");
+    let tails = [QUEUE, OTHER].map(|id| queue_run(id, UNITS / PER_SEGMENT));
+    let missing =
+        table.truncate_and_verify(&tails, &ranges, log).expect("missing units do not fail a restart");
     (table, missing)
 }
 
-fn all(table: &QueueTable, id: QueueId, from: u64) -> Result<(), StoreError> {
+fn assert_units(table: &QueueTable, id: QueueId, from: u64) -> Result<(), StoreError> {
     let mut next = from;
     table.for_each_unit(id, &mut |at, found| {
         assert_eq!((at.0, found), (next, unit(next)), "queue {id}");
@@ -103,18 +102,18 @@ fn file(dir: &Path, id: QueueId, number: u64) -> std::path::PathBuf {
     dir.join(format!("{}-{}/{}/{name}", id.topic_id, id.incarnation, id.queue))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the corruption is done after the file layer's back")]
+#[expect(clippy::disallowed_methods, reason = "corrupts files outside the file layer")]
 fn put(path: &Path, bytes: &[u8]) {
     std::fs::write(path, bytes).expect("written");
 }
 
 #[test]
-fn a_queue_file_that_is_missing_short_or_wrong_is_rebuilt_before_it_is_read() {
+fn bad_queue_file_is_rebuilt_before_it_is_read() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
-    let names = ["missing", "empty", "half", "random", "folder", "swapped", "all queues gone"];
+    let names = ["missing", "empty", "half", "random", "directory", "swapped", "all queues gone"];
     let before: BTreeMap<u64, Vec<u8>> = (0..4)
-        .map(|number| (number, std::fs::read(file(dir.path(), QUEUE, number)).expect("there")))
+        .map(|number| (number, std::fs::read(file(dir.path(), QUEUE, number)).expect("exists")))
         .collect();
     for (case, name) in names.iter().enumerate() {
         for number in [0, 1, 3] {
@@ -149,9 +148,9 @@ fn a_queue_file_that_is_missing_short_or_wrong_is_rebuilt_before_it_is_read() {
                 [unit(at), unit(at + 1), unit(at + 2)]
             );
             table.rebuild(&missing).expect("rebuilt");
-            all(&table, QUEUE, 0).expect("all of it");
-            all(&table, OTHER, 0).expect("all of it");
-            assert!(log.made.load(Ordering::Relaxed) > 0, "{name} {number}: something was rebuilt");
+            assert_units(&table, QUEUE, 0).expect("all units");
+            assert_units(&table, OTHER, 0).expect("all units");
+            assert!(log.rebuilt_runs.load(Ordering::Relaxed) > 0, "{name} {number}: something was rebuilt");
             table.sync().expect("durable");
             // The queue still accepts appends.
             table.append(QUEUE, QueueOffset(UNITS), unit(UNITS)).expect("append");
@@ -160,11 +159,11 @@ fn a_queue_file_that_is_missing_short_or_wrong_is_rebuilt_before_it_is_read() {
             let log = Arc::new(Log::default());
             let (table, missing) = reopened(dir.path(), 0, Arc::clone(&log));
             assert!(missing.is_empty(), "{name} {number}");
-            all(&table, QUEUE, 0).expect("all of it");
+            assert_units(&table, QUEUE, 0).expect("all units");
             assert_eq!(
-                log.made.load(Ordering::Relaxed),
+                log.rebuilt_runs.load(Ordering::Relaxed),
                 0,
-                "{name} {number}: whole again, nothing is made twice"
+                "{name} {number}: intact files are not rebuilt"
             );
             if case == 6 {
                 break;
@@ -178,25 +177,25 @@ fn units_with_a_wrong_digest_are_never_returned() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     let path = file(dir.path(), QUEUE, 1);
-    let mut bytes = std::fs::read(&path).expect("there");
+    let mut bytes = std::fs::read(&path).expect("exists");
     bytes[1_000_000] ^= 1;
     put(&path, &bytes);
     let (table, _) = reopened(dir.path(), 0, Arc::new(Log { wrong: true, ..Log::default() }));
     let at = UNITS_PER_FILE + 50_000;
     for _ in 0..2 {
         let rejected =
-            table.read(QUEUE, QueueOffset(at), 1).expect_err("neither the file nor the log is right");
+            table.read(QUEUE, QueueOffset(at), 1).expect_err("both the file and the log are wrong");
         assert!(matches!(rejected, StoreError::Corrupt { .. }), "{rejected}");
     }
     assert_eq!(table.read(QUEUE, QueueOffset(0), 1).expect("another run"), [unit(0)]);
-    all(&table, OTHER, 0).expect("another queue");
+    assert_units(&table, OTHER, 0).expect("another queue");
     drop(table);
     let (table, _) = reopened(dir.path(), 0, Arc::default());
-    all(&table, QUEUE, 0).expect("the log is right after all");
+    assert_units(&table, QUEUE, 0).expect("rebuilt from a correct log");
 }
 
 #[test]
-fn a_dropped_head_is_not_rebuilt() {
+fn units_below_the_minimum_are_not_rebuilt() {
     let dir = tempfile::tempdir().expect("temp dir");
     fill(dir.path());
     let log = Arc::new(Log::default());
@@ -208,9 +207,9 @@ fn a_dropped_head_is_not_rebuilt() {
     std::fs::remove_dir_all(dir.path().join("1-1")).expect("removed");
     let (table, missing) = reopened(dir.path(), min, Arc::clone(&log));
     table.rebuild(&missing).expect("rebuilt");
-    all(&table, QUEUE, min).expect("from the minimum on");
+    assert_units(&table, QUEUE, min).expect("from the minimum on");
     assert!(!file(dir.path(), QUEUE, 0).exists(), "nothing below the minimum");
-    assert_eq!(log.made.load(Ordering::Relaxed), 3, "segments 4 to 6 hold what is left");
+    assert_eq!(log.rebuilt_runs.load(Ordering::Relaxed), 3, "only segments 4 to 6 are rebuilt");
 }
 
 #[test]
@@ -223,6 +222,6 @@ fn closed_table_stops_rebuilding() {
     table.close();
     table.rebuild(&missing).expect("ends early");
     table.read(OTHER, QueueOffset(0), 1).expect_err("not verified any more");
-    let written = std::fs::read(file(dir.path(), OTHER, 0)).expect("made room for");
+    let written = std::fs::read(file(dir.path(), OTHER, 0)).expect("created empty");
     assert!(written.iter().all(|byte| *byte == 0), "no unit was written");
 }

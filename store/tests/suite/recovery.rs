@@ -8,17 +8,17 @@ use mq_store::fs::{CrashingFs, File, FileSystem, OpenMode};
 use mq_store::{CommitLogConfig, EntryId, Intent, LogOffset, PlacedEntry, StoreError};
 
 use crate::support::{
-    self, GROUP, Open, append, config, entry, open, open_with, read_all, segment, truncate,
+    self, GROUP, OpenLog, append, config, entry, open, open_with, read_all, segment, truncate,
 };
 
-/// Bodies without padding, so that every byte of the log has a meaning.
+/// A body length that needs no padding, so that every byte of the log is verified.
 const BODY: usize = 104;
 const FRAME: u64 = 72 + BODY as u64;
 
-/// Batches of three entries each, all synced.
+/// Writes and syncs batches of three entries.
 fn written(batches: u64) -> (CrashingFs, Vec<PlacedEntry>) {
     let fs = CrashingFs::new();
-    let Open { log, .. } = open(Arc::new(fs.clone())).expect("opens");
+    let OpenLog { log, .. } = open(Arc::new(fs.clone())).expect("opens");
     for batch in 0..batches {
         append(&log, (0..3).map(|at| entry(1, batch * 3 + at, BODY)).collect()).expect("appends");
     }
@@ -28,7 +28,7 @@ fn written(batches: u64) -> (CrashingFs, Vec<PlacedEntry>) {
 }
 
 fn file(fs: &CrashingFs, path: &Path) -> Arc<dyn File> {
-    fs.open(path, OpenMode::ReadWrite).expect("the file is there")
+    fs.open(path, OpenMode::ReadWrite).expect("the file exists")
 }
 
 fn bytes(fs: &CrashingFs, path: &Path) -> Vec<u8> {
@@ -43,45 +43,45 @@ fn zero(fs: &CrashingFs, path: &Path, from: u64, to: u64) {
     file(fs, path).write_at(&[IoSlice::new(&zeros)], from).expect("writes");
 }
 
-fn reopen(fs: &CrashingFs) -> Result<Open, StoreError> {
+fn reopen(fs: &CrashingFs) -> Result<OpenLog, StoreError> {
     open(Arc::new(fs.clone()))
 }
 
-/// The log opens with the first `kept` entries, continues, and opens again.
-fn goes_on_after(fs: &CrashingFs, all: &[PlacedEntry], kept: usize, what: &str) {
-    let Open { log, report, .. } = reopen(fs).unwrap_or_else(|e| panic!("{what}: {e}"));
-    assert_eq!(read_all(&log).expect("reads"), all[..kept], "{what}");
-    assert_eq!(report.frames, kept as u64, "{what}");
+/// Asserts that the log recovers the first `kept` entries, accepts an append and reopens.
+fn assert_recovers(fs: &CrashingFs, all: &[PlacedEntry], kept: usize, context: &str) {
+    let OpenLog { log, report, .. } = reopen(fs).unwrap_or_else(|e| panic!("{context}: {e}"));
+    assert_eq!(read_all(&log).expect("reads"), all[..kept], "{context}");
+    assert_eq!(report.frames, kept as u64, "{context}");
     append(&log, vec![entry(9, kept as u64, 5)]).expect("continues");
     log.stop();
-    let again = fs.kill().power_cut(1);
-    let Open { log, report, .. } = reopen(&again).unwrap_or_else(|e| panic!("{what}, again: {e}"));
-    assert_eq!(log.last(), Some(EntryId::new(9, kept as u64)), "{what}");
-    assert_eq!(report.torn_bytes, 0, "{what}: the torn tail was zeroed the first time");
+    let restarted = fs.kill().power_cut(1);
+    let OpenLog { log, report, .. } = reopen(&restarted).unwrap_or_else(|e| panic!("{context}, again: {e}"));
+    assert_eq!(log.last(), Some(EntryId::new(9, kept as u64)), "{context}");
+    assert_eq!(report.torn_bytes, 0, "{context}: the torn tail was zeroed the first time");
 }
 
-fn is_damage(fs: &CrashingFs, what: &str) {
+fn assert_corrupt(fs: &CrashingFs, context: &str) {
     let rejected = reopen(fs).map(|open| open.log.last());
     assert!(
         matches!(rejected, Err(StoreError::Corrupt { .. } | StoreError::Damaged { .. })),
-        "{what}: {rejected:?}"
+        "{context}: {rejected:?}"
     );
 }
 
 #[test]
-fn a_last_batch_truncated_at_any_byte_is_truncated_to_whole_frames() {
+fn torn_last_batch_recovers_its_complete_frames() {
     let (fs, all) = written(3);
     let path = segment(0);
     let start = all[6].offset.0;
     let end = start + 3 * FRAME;
     for at in start..end {
-        let whole = 6 + ((at - start) / FRAME) as usize;
+        let intact = 6 + ((at - start) / FRAME) as usize;
         let short = fs.fork();
-        file(&short, &path).set_len(at).expect("cuts");
-        goes_on_after(&short, &all, whole, &format!("file truncated to {at} bytes"));
+        file(&short, &path).set_len(at).expect("truncate");
+        assert_recovers(&short, &all, intact, &format!("file truncated to {at} bytes"));
         let zeroed = fs.fork();
         zero(&zeroed, &path, at, end);
-        goes_on_after(&zeroed, &all, whole, &format!("zeros from {at}"));
+        assert_recovers(&zeroed, &all, intact, &format!("zeros from {at}"));
     }
 }
 
@@ -92,8 +92,8 @@ fn lost_sector_truncates_the_rest_of_the_last_batch() {
     for sector in start / 512 + 1..=(start + 3 * FRAME - 1) / 512 {
         let lost = fs.fork();
         zero(&lost, &segment(0), sector * 512, (sector + 1) * 512);
-        let whole = 6 + ((sector * 512 - start) / FRAME) as usize;
-        goes_on_after(&lost, &all, whole, &format!("sector {sector} lost"));
+        let intact = 6 + ((sector * 512 - start) / FRAME) as usize;
+        assert_recovers(&lost, &all, intact, &format!("sector {sector} lost"));
     }
 }
 
@@ -105,7 +105,7 @@ fn a_flipped_bit_before_the_last_batch_is_corruption_and_nothing_is_touched() {
         let flipped = fs.fork();
         flipped.flip_bit(&path, bit / 8, (bit % 8) as u8);
         let before = bytes(&flipped, &path);
-        is_damage(&flipped, &format!("bit {bit}"));
+        assert_corrupt(&flipped, &format!("bit {bit}"));
         assert_eq!(bytes(&flipped.kill(), &path), before, "bit {bit}: the file was changed");
     }
 }
@@ -128,12 +128,12 @@ fn corruption_names_file_offset_expected_and_found() {
 #[test]
 fn a_flipped_bit_in_the_last_batch_is_a_torn_tail_unless_a_checkpoint_covers_it() {
     let (fs, all) = written(3);
-    for (at, whole) in [(6, 6), (7, 7), (8, 8)] {
+    for (at, intact) in [(6, 6), (7, 7), (8, 8)] {
         for byte in [2, 30, 100] {
             let flipped = fs.fork();
             flipped.flip_bit(&segment(0), all[at].offset.0 + byte, 1);
             let covered = flipped.fork();
-            goes_on_after(&flipped, &all, whole, &format!("byte {byte} of entry {at}"));
+            assert_recovers(&flipped, &all, intact, &format!("byte {byte} of entry {at}"));
             if byte < 72 {
                 let id = Some(all[at].entry.id());
                 let rejected = open_with(Arc::new(covered), Path::new(GROUP), config(), id).map(|_| ());
@@ -146,40 +146,40 @@ fn a_flipped_bit_in_the_last_batch_is_a_torn_tail_unless_a_checkpoint_covers_it(
 #[test]
 fn a_later_segment_makes_any_failure_before_it_corruption() {
     let (fs, all) = written(12);
-    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
+    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("a second segment");
     let last_of_first = rolled - 1;
     let flipped = fs.fork();
     flipped.flip_bit(&segment(0), all[last_of_first].offset.0 + 90, 0);
-    is_damage(&flipped, "last frame of the first segment");
+    assert_corrupt(&flipped, "last frame of the first segment");
     let missing = fs.fork();
     missing.remove_file(&segment(0)).expect("removes");
-    is_damage(&missing, "the oldest segment is missing");
+    assert_corrupt(&missing, "the oldest segment is missing");
     let hole = written(24).0;
     hole.remove_file(&segment(4096)).expect("removes");
-    is_damage(&hole, "a segment in the middle is missing");
+    assert_corrupt(&hole, "a segment in the middle is missing");
 }
 
 #[test]
-fn segments_without_a_whole_first_frame_are_removed() {
+fn segments_without_a_valid_first_frame_are_deleted() {
     let (fs, all) = written(3);
     let empty = fs.fork();
     empty.open(&segment(4096), OpenMode::CreateNew).expect("creates");
-    goes_on_after(&empty, &all, 9, "an empty next segment");
+    assert_recovers(&empty, &all, 9, "an empty next segment");
     // The next segment's first batch lost its first frame. It was never acknowledged, so it is removed.
     let (fs, all) = written(12);
-    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("it rolled");
+    let rolled = all.iter().position(|e| e.offset.0 >= 4096).expect("a second segment");
     let batch_end = rolled.next_multiple_of(3);
     let torn = fs.fork();
     let path = segment(4096);
-    file(&torn, &path).set_len((batch_end - rolled) as u64 * FRAME).expect("cuts");
+    file(&torn, &path).set_len((batch_end - rolled) as u64 * FRAME).expect("truncate");
     zero(&torn, &path, 0, 72);
-    let Open { log, .. } = reopen(&torn).expect("opens");
+    let OpenLog { log, .. } = reopen(&torn).expect("opens");
     assert_eq!(log.last(), Some(all[rolled - 1].entry.id()));
-    assert!(!torn.exists(&path).expect("looks"));
+    assert!(!torn.exists(&path).expect("stat"));
     // A later batch shows that it was acknowledged.
     let corrupted = fs.fork();
     zero(&corrupted, &path, 0, 8);
-    is_damage(&corrupted, "first frame of a segment with later batches");
+    assert_corrupt(&corrupted, "first frame of a segment with later batches");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn bodies_below_the_checkpoint_are_checked_when_they_are_read() {
     let (fs, all) = written(3);
     fs.flip_bit(&segment(0), all[1].offset.0 + 90, 0);
     let at = Some(all[8].entry.id());
-    let Open { log, .. } = open_with(Arc::new(fs), Path::new(GROUP), config(), at).expect("opens");
+    let OpenLog { log, .. } = open_with(Arc::new(fs), Path::new(GROUP), config(), at).expect("opens");
     let index = |at: usize| all[at].entry.index;
     assert_eq!(log.read(index(0), index(1), 1).expect("reads"), all[..1]);
     let rejected = log.read(index(1), index(2), 1);
@@ -218,7 +218,7 @@ fn interrupted_truncation_is_finished_and_stale_intent_is_cleared() {
         let files = mq_store::GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
         files.update_meta(|meta| meta.intent = intent(head_crc)).expect("saves");
         drop(files);
-        let Open { log, files, report } = reopen(&fs).expect("opens");
+        let OpenLog { log, files, report } = reopen(&fs).expect("opens");
         assert!(report.finished_truncation);
         assert_eq!(files.meta().and_then(|m| m.intent), None);
         assert_eq!(read_all(&log).expect("reads"), all[..kept]);
@@ -226,12 +226,12 @@ fn interrupted_truncation_is_finished_and_stale_intent_is_cleared() {
 }
 
 #[test]
-fn a_file_that_is_no_segment_is_left_alone() {
+fn foreign_file_is_ignored() {
     let (fs, all) = written(2);
-    let stranger = Path::new(GROUP).join("commitlog").join("notes.txt");
-    fs.open(&stranger, OpenMode::CreateNew).expect("creates");
-    goes_on_after(&fs, &all, 6, "a stranger in the directory");
-    assert!(fs.kill().exists(&stranger).expect("looks"));
+    let foreign = Path::new(GROUP).join("commitlog").join("notes.txt");
+    fs.open(&foreign, OpenMode::CreateNew).expect("creates");
+    assert_recovers(&fs, &all, 6, "a foreign file in the directory");
+    assert!(fs.kill().exists(&foreign).expect("stat"));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn recovery_reads_a_large_log_through_its_window() {
     let open = |fs: &CrashingFs, checkpoint| {
         open_with(Arc::new(fs.clone()), Path::new(GROUP), large.clone(), checkpoint).expect("opens")
     };
-    let Open { log, .. } = open(&fs, None);
+    let OpenLog { log, .. } = open(&fs, None);
     let sizes = [10, 300_000, 900_000, 0, 262_144 - 72, 500_000, 7, 1_000_000, 100];
     let entries = sizes.iter().enumerate().map(|(at, len)| entry(1, at as u64, *len)).collect();
     append(&log, entries).expect("appends");
@@ -256,8 +256,8 @@ fn recovery_reads_a_large_log_through_its_window() {
     log.stop();
     for checkpoint in [None, Some(EntryId::new(1, 1500))] {
         let fs = fs.fork();
-        let again = open(&fs, checkpoint);
-        assert_eq!(again.report.frames, 1901);
-        assert!(read_all(&again.log).expect("reads") == before);
+        let reopened = open(&fs, checkpoint);
+        assert_eq!(reopened.report.frames, 1901);
+        assert!(read_all(&reopened.log).expect("reads") == before);
     }
 }

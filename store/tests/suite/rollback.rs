@@ -11,7 +11,7 @@ use mq_store::{
     StateStore, WriteBatch,
 };
 
-use crate::support::{GROUP, Open, append, entry, open_with, read_all, segment};
+use crate::support::{GROUP, OpenLog, append, entry, open_with, read_all, segment};
 
 const SEGMENT: u64 = 4096;
 
@@ -23,7 +23,7 @@ fn files(fs: &CrashingFs) -> GroupFiles {
     GroupFiles::open(Arc::new(fs.clone()), GROUP.as_ref()).expect("opens")
 }
 
-fn open(fs: &CrashingFs) -> (Open, StateStore) {
+fn open(fs: &CrashingFs) -> (OpenLog, StateStore) {
     let fs = Arc::new(fs.clone());
     let state =
         StateStore::open(fs.clone(), &Path::new(GROUP).join("state"), &[], Backend::Memory).expect("a state");
@@ -33,11 +33,11 @@ fn open(fs: &CrashingFs) -> (Open, StateStore) {
     (open, state)
 }
 
-/// Twelve entries in three segments, with checkpoints at entries 2 and 9.
+/// Writes twelve entries in three segments, with checkpoints at entries 2 and 9.
 fn written() -> (CrashingFs, Vec<PlacedEntry>) {
     let fs = CrashingFs::new();
     files(&fs).save_meta(&meta()).expect("saved");
-    let (Open { log, .. }, state) = open(&fs);
+    let (OpenLog { log, .. }, state) = open(&fs);
     for index in 0..12 {
         append(&log, vec![entry(1, index, 900)]).expect("synced");
         if [2, 9].contains(&index) {
@@ -73,7 +73,7 @@ fn the_log_and_the_state_end_before_the_corrupt_entry() {
         let fs = corrupted(&fs, &entries[corrupt]);
         let saved = plan(&fs).expect("possible").apply().expect("applied");
         let fs = fs.power_cut(1);
-        let (Open { log, files, .. }, state) = open(&fs);
+        let (OpenLog { log, files, .. }, state) = open(&fs);
         assert_eq!(read_all(&log).expect("intact"), entries[..corrupt]);
         let checkpoint = [9, 2].into_iter().find(|index| *index < corrupt as u64);
         assert_eq!(state.checkpointed().map(|id| id.index.0), checkpoint);
@@ -85,7 +85,7 @@ fn the_log_and_the_state_end_before_the_corrupt_entry() {
 #[test]
 fn a_last_segment_whose_only_header_is_corrupt_can_be_discarded() {
     let (fs, entries) = written();
-    let (Open { log, .. }, _) = open(&fs);
+    let (OpenLog { log, .. }, _) = open(&fs);
     append(&log, vec![entry(1, 12, 900)]).expect("synced");
     let last = read_all(&log).expect("intact").pop().expect("appended");
     assert_eq!(last.offset.0 % SEGMENT, 0);
@@ -106,19 +106,25 @@ fn an_intact_log_or_one_without_an_earlier_state_is_rejected() {
 }
 
 #[test]
-fn a_rollback_can_be_repeated_after_a_power_truncated_at_any_step() {
+fn rollback_can_be_retried_after_power_loss_at_any_step() {
     let (fs, entries) = written();
-    for call in 0..500 {
+    for operation in 0..500 {
         let crashed = corrupted(&fs, &entries[5]);
-        crashed.fail(Failure::ForEver(call));
+        crashed.fail(Failure::ForEver(operation));
         let finished = plan(&crashed).is_ok_and(|rollback| rollback.apply().is_ok());
         for seed in 0..4 {
             let restarted = crashed.fork().power_cut(seed);
             match plan(&restarted) {
                 Ok(rollback) => drop(rollback.apply().expect("applied")),
-                Err(error) => assert!(matches!(error, RollbackError::NotCorrupt), "call {call}: {error}"),
+                Err(error) => {
+                    assert!(matches!(error, RollbackError::NotCorrupt), "operation {operation}: {error}")
+                }
             }
-            assert_eq!(read_all(&open(&restarted).0.log).expect("intact"), entries[..5], "call {call}");
+            assert_eq!(
+                read_all(&open(&restarted).0.log).expect("intact"),
+                entries[..5],
+                "operation {operation}"
+            );
         }
         if finished {
             return;
@@ -136,7 +142,7 @@ fn planning_leaves_a_corrupt_last_write_for_recovery() {
 }
 
 #[test]
-fn a_transient_read_error_is_not_taken_for_corruption() {
+fn transient_read_error_is_not_corruption() {
     let (fs, _) = written();
     // The next segment is allocated before its first entry is written.
     let unused = fs.open(&segment(3 * SEGMENT), OpenMode::CreateNew).expect("created");

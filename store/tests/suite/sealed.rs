@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use mq_store::{CommitLogConfig, LogIndex, OsFileSystem, PlacedEntry};
 
-use crate::support::{self, Open, append, entry, open_with, read_all, truncate};
+use crate::support::{self, OpenLog, append, entry, open_with, read_all, truncate};
 
-/// Many small frames per 64 KiB, several segments.
+/// Uses segments large enough for several sparse index marks.
 fn config() -> CommitLogConfig {
     CommitLogConfig { segment_size: 1 << 20, write_batch_bytes: 1 << 20, ..support::config() }
 }
 
-fn open(dir: &Path, checkpointed: Option<mq_store::EntryId>) -> Open {
+fn open(dir: &Path, checkpointed: Option<mq_store::EntryId>) -> OpenLog {
     open_with(Arc::new(OsFileSystem), dir, config(), checkpointed).expect("opens")
 }
 
-/// 3,000 entries of about 1 KiB; returns them as they lie.
+/// Appends and returns 3,000 entries of about 1 KiB.
 fn filled(dir: &Path) -> Vec<PlacedEntry> {
-    let Open { log, .. } = open(dir, None);
+    let OpenLog { log, .. } = open(dir, None);
     for from in (0..3_000).step_by(500) {
         append(&log, (from..from + 500).map(|i| entry(1, i, 900 + (i % 7) as usize * 30)).collect())
             .expect("appends");
@@ -34,7 +34,7 @@ fn every_entry_of_sealed_segments_is_read_by_its_index() {
     let all = filled(dir.path());
     assert_eq!(all.len(), 3_000);
     drop(open(dir.path(), None));
-    let Open { log, report, .. } = open(dir.path(), Some(all[2_990].entry.id()));
+    let OpenLog { log, report, .. } = open(dir.path(), Some(all[2_990].entry.id()));
     assert!(report.skipped >= 2, "{report:?}");
     for (at, expected) in all.iter().enumerate().step_by(13) {
         let from = LogIndex(at as u64);
@@ -50,19 +50,19 @@ fn every_entry_of_sealed_segments_is_read_by_its_index() {
 }
 
 #[test]
-fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_continues() {
+fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
     for keep in [0_u64, 70, 400, 1_100, 1_101, 2_500] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let all = filled(dir.path());
         drop(open(dir.path(), None));
         // Checkpointed entries cannot be truncated, and only they are skipped by recovery.
         let covered = all[2_990].entry.id();
-        let Open { log, .. } = open(dir.path(), Some(covered));
+        let OpenLog { log, .. } = open(dir.path(), Some(covered));
         let rejected = truncate(&log, Some(keep)).map_err(|error| error.to_string());
         assert!(rejected.is_err_and(|error| error.contains("checkpoint")));
         drop(log);
-        let Open { log, .. } = open(dir.path(), None);
-        wait_until_thin(&log);
+        let OpenLog { log, .. } = open(dir.path(), None);
+        wait_until_sealed(&log);
         truncate(&log, Some(keep)).expect("truncates");
         append(&log, vec![entry(2, keep + 1, 33)]).expect("appends");
         let kept = read_all(&log).expect("reads");
@@ -73,11 +73,11 @@ fn a_truncation_into_a_sealed_segment_keeps_what_is_below_and_continues() {
     }
 }
 
-/// The scanned segments had their sparse indexes rewritten.
-fn wait_until_thin(log: &mq_store::CommitLog) {
-    let began = std::time::Instant::now();
+/// Waits until the scanned segments are reduced to sparse indexes.
+fn wait_until_sealed(log: &mq_store::CommitLog) {
+    let started = std::time::Instant::now();
     while log.offsets_in_memory() > 1_500 {
-        assert!(began.elapsed() < std::time::Duration::from_secs(10), "{}", log.offsets_in_memory());
+        assert!(started.elapsed() < std::time::Duration::from_secs(10), "{}", log.offsets_in_memory());
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

@@ -8,11 +8,11 @@ use mq_store::fs::{CrashingFs, Failure, FileSystem, OpenMode};
 use mq_store::snapshot::{Install, finish_install, install};
 use mq_store::{EntryId, GroupFiles, LogOffset, StoreError};
 
-use crate::support::{GROUP, Open, append, config, entry, open, open_with, read_all};
+use crate::support::{GROUP, OpenLog, append, config, entry, open, open_with, read_all};
 
 const SOURCE: &str = "/data/source";
-const OWN: u64 = 10;
-const SHIPPED: u64 = 60;
+const LOCAL_ENTRIES: u64 = 10;
+const SOURCE_ENTRIES: u64 = 60;
 /// The snapshot's last entry. Later entries are the log's tail.
 const SNAPSHOT: u64 = 40;
 
@@ -36,18 +36,18 @@ fn group(name: &str) -> PathBuf {
     Path::new(GROUP).join(name)
 }
 
-/// A group with a log of its own and, staged beside it, all but the first segment of another node's longer one.
+/// Creates a group with its own log, and stages another node's longer log without its first segment.
 fn staged() -> (CrashingFs, Install) {
     let fs = CrashingFs::new();
-    let Open { log, .. } = open(Arc::new(fs.clone())).expect("opens");
-    append(&log, (0..OWN).map(|at| entry(1, at, 104)).collect()).expect("appends");
+    let OpenLog { log, .. } = open(Arc::new(fs.clone())).expect("opens");
+    append(&log, (0..LOCAL_ENTRIES).map(|at| entry(1, at, 104)).collect()).expect("appends");
     log.stop();
     let source = open_with(Arc::new(fs.clone()), Path::new(SOURCE), config(), None).expect("opens");
-    append(&source.log, (0..SHIPPED).map(|at| entry(2, at, 104)).collect()).expect("appends");
+    append(&source.log, (0..SOURCE_ENTRIES).map(|at| entry(2, at, 104)).collect()).expect("appends");
     let all = read_all(&source.log).expect("reads");
     source.log.stop();
     let size = config().segment_size;
-    let first = all.iter().position(|placed| placed.offset.0 >= size).expect("it has rolled");
+    let first = all.iter().position(|placed| placed.offset.0 >= size).expect("a second segment");
     assert!(all[first].entry.index.0 < SNAPSHOT);
     for name in fs.read_dir(&Path::new(SOURCE).join("commitlog")).expect("lists").into_iter().skip(1) {
         let bytes = content(&fs, &Path::new(SOURCE).join("commitlog").join(&name));
@@ -64,29 +64,29 @@ fn staged() -> (CrashingFs, Install) {
 }
 
 /// Reopens the group, checks that it is consistent and usable, and returns whether the snapshot is installed.
-fn installed(fs: &CrashingFs, what: &str) -> bool {
+fn installed(fs: &CrashingFs, context: &str) -> bool {
     let files = GroupFiles::open(Arc::new(fs.clone()), Path::new(GROUP)).expect("opens");
-    finish_install(&files).unwrap_or_else(|e| panic!("{what}: {e}"));
+    finish_install(&files).unwrap_or_else(|e| panic!("{context}: {e}"));
     let marker = content(fs, &group("state").join("marker"));
-    assert_eq!(content(fs, &group("consumequeue").join("marker")), marker, "{what}");
+    assert_eq!(content(fs, &group("consumequeue").join("marker")), marker, "{context}");
     drop(files);
-    let Open { log, files, .. } = open(Arc::new(fs.clone())).unwrap_or_else(|e| panic!("{what}: {e}"));
+    let OpenLog { log, files, .. } = open(Arc::new(fs.clone())).unwrap_or_else(|e| panic!("{context}: {e}"));
     let shipped = marker == b"shipped";
     let (first, last) = if shipped {
-        (EntryId::new(2, SNAPSHOT + 1), EntryId::new(2, SHIPPED - 1))
+        (EntryId::new(2, SNAPSHOT + 1), EntryId::new(2, SOURCE_ENTRIES - 1))
     } else {
-        assert_eq!(marker, b"own", "{what}");
-        (EntryId::new(1, 0), EntryId::new(1, OWN - 1))
+        assert_eq!(marker, b"own", "{context}");
+        (EntryId::new(1, 0), EntryId::new(1, LOCAL_ENTRIES - 1))
     };
-    assert_eq!((log.first(), log.last()), (Some(first), Some(last)), "{what}");
-    assert_eq!(log.purged(), shipped.then_some(EntryId::new(2, SNAPSHOT)), "{what}");
-    assert_eq!(read_all(&log).expect("reads").len() as u64, last.index.0 - first.index.0 + 1, "{what}");
+    assert_eq!((log.first(), log.last()), (Some(first), Some(last)), "{context}");
+    assert_eq!(log.purged(), shipped.then_some(EntryId::new(2, SNAPSHOT)), "{context}");
+    assert_eq!(read_all(&log).expect("reads").len() as u64, last.index.0 - first.index.0 + 1, "{context}");
     append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("continues");
     log.stop();
-    let meta = files.meta().expect("has one");
-    assert_eq!(meta.intent, None, "{what}");
+    let meta = files.meta().expect("present");
+    assert_eq!(meta.intent, None, "{context}");
     for name in fs.read_dir(Path::new(GROUP)).expect("lists") {
-        assert!(!name.ends_with(".old"), "{what}: {name} is left");
+        assert!(!name.ends_with(".old"), "{context}: {name} is left");
     }
     shipped
 }
@@ -106,15 +106,15 @@ fn a_crash_at_every_step_of_an_install_leaves_the_old_or_the_new_group() {
     for at in 0.. {
         let disk = fs.fork();
         let Some(result) = install_until(&disk, staged, at) else {
-            assert!(installed(&disk.kill(), "no crash"), "it was reported");
+            assert!(installed(&disk.kill(), "no crash"), "a reported install is durable");
             break;
         };
         assert!(at < 1_000 && result.is_err());
         for seed in 0..8 {
-            let what = format!("call {at}, seed {seed}");
-            if installed(&disk.fork().power_cut(seed), &what) { new += 1 } else { old += 1 }
+            let context = format!("operation {at}, seed {seed}");
+            if installed(&disk.fork().power_cut(seed), &context) { new += 1 } else { old += 1 }
         }
-        installed(&disk.fork().kill(), &format!("call {at}, killed"));
+        installed(&disk.fork().kill(), &format!("operation {at}, killed"));
     }
     assert!(old > 0 && new > 0, "{old} old, {new} new");
 }
@@ -128,18 +128,18 @@ fn a_crash_inside_the_roll_forward_is_rolled_forward_again() {
         if install_until(&disk, staged, at).is_none() {
             break;
         }
-        for again in 0.. {
-            let disk = disk.fork().power_cut(at * 31 + again);
+        for retry_at in 0.. {
+            let disk = disk.fork().power_cut(at * 31 + retry_at);
             let files = GroupFiles::open(Arc::new(disk.clone()), Path::new(GROUP)).expect("opens");
             let begun = files.meta().is_some_and(|meta| meta.intent.is_some());
-            disk.fail(Failure::ForEver(again));
-            let over = finish_install(&files).is_ok();
+            disk.fail(Failure::ForEver(retry_at));
+            let finished = finish_install(&files).is_ok();
             drop(files);
-            let what = format!("call {at}, then call {again}");
-            let shipped = installed(&disk.fork().power_cut(again), &what);
-            assert!(shipped || !begun, "{what}: it had begun");
+            let context = format!("operation {at}, then operation {retry_at}");
+            let shipped = installed(&disk.fork().power_cut(retry_at), &context);
+            assert!(shipped || !begun, "{context}: the intent was written");
             cases += 1;
-            if over {
+            if finished {
                 break;
             }
         }
@@ -159,14 +159,14 @@ fn invalid_install_is_rejected_without_changes() {
         assert!(!installed(&disk.kill(), missing));
     }
     let disk = fs.fork();
-    let uneven = Install { physical_start: LogOffset(8), ..staged };
-    install(&files(&disk), uneven).expect_err("no segment begins there");
+    let misaligned = Install { physical_start: LogOffset(8), ..staged };
+    install(&files(&disk), misaligned).expect_err("no segment begins there");
     assert!(!installed(&disk.kill(), "uneven"));
     install(&files(&fs), staged).expect("installs");
     for name in ["commitlog.new", "consumequeue.new", "state.new"] {
         put(&fs, &group(name).join("marker"), b"older");
     }
     let older = Install { snapshot: EntryId::new(2, SNAPSHOT - 1), ..staged };
-    install(&files(&fs), older).expect_err("older than what is here");
+    install(&files(&fs), older).expect_err("older than the installed snapshot");
     assert!(installed(&fs.kill(), "older"));
 }

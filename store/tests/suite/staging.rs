@@ -12,22 +12,22 @@ use mq_store::{
     QueueOffset, QueueTable, StateStore, StoreError, Unit, VoteRecord, WriteBatch,
 };
 
-use crate::support::{GROUP, Open, append, config, entry, open_with, wait};
+use crate::support::{GROUP, OpenLog, append, config, entry, open_with, wait};
 
 const SOURCE: &str = "/data/source";
 const FAMILIES: &[&str] = &["f"];
 const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
 /// The snapshot's last entry.
 const SNAPSHOT: u64 = 40;
-const SHIPPED: u64 = 60;
+const SOURCE_ENTRIES: u64 = 60;
 const VOTE: VoteRecord = VoteRecord { term: 2, node: 2, committed: true };
 
 fn unit(at: u64) -> Unit {
     Unit { offset: LogOffset(at * 100), size: 100, tag_hash: 0 }
 }
 
-/// A group in `dir` with entries of `term`, a state after entry `applied` and as many units.
-fn fill(fs: &CrashingFs, dir: &str, term: u64, entries: u64, applied: u64) -> Open {
+/// Creates a group in `dir` with entries of `term`, a checkpoint at entry `applied` and `applied` units.
+fn fill(fs: &CrashingFs, dir: &str, term: u64, entries: u64, applied: u64) -> OpenLog {
     let dir = Path::new(dir);
     let opened = open_with(Arc::new(fs.clone()), dir, config(), None).expect("opens");
     append(&opened.log, (0..entries).map(|at| entry(term, at, 104)).collect()).expect("appends");
@@ -53,7 +53,7 @@ fn fill(fs: &CrashingFs, dir: &str, term: u64, entries: u64, applied: u64) -> Op
     let len = (mq_store::FRAME_HEADER_LEN + last.entry.body.len()).next_multiple_of(8) as u64;
     let log_end = if fits { next.offset } else { LogOffset(last.offset.0 + len) };
     let record = CheckpointRecord { vote: Some(VOTE), log_end, chain: last.head_crc };
-    store.checkpoint(&queues, record).expect("made");
+    store.checkpoint(&queues, record).expect("checkpoint");
     opened
 }
 
@@ -63,7 +63,7 @@ fn open_state(fs: &CrashingFs, dir: &Path) -> Result<(StateStore, QueueTable), S
     Ok((store, queues))
 }
 
-/// The member that ships.
+/// The member that sends the snapshot.
 struct Source {
     log: CommitLog,
     pin: CheckpointPin,
@@ -71,7 +71,7 @@ struct Source {
 }
 
 fn source(fs: &CrashingFs) -> Source {
-    let opened = fill(fs, SOURCE, 2, SHIPPED, SNAPSHOT);
+    let opened = fill(fs, SOURCE, 2, SOURCE_ENTRIES, SNAPSHOT);
     let state = open_state(fs, Path::new(SOURCE)).expect("opens");
     let pin = state.0.pin().expect("a checkpoint");
     Source { log: opened.log, pin, _state: state }
@@ -81,7 +81,7 @@ fn manifest(fs: &CrashingFs, source: &Source) -> Manifest {
     let mut manifest = Manifest::for_checkpoint(&source.log, &source.pin).expect("outlined");
     manifest.files =
         shipped_files(fs, Path::new(SOURCE), &source.pin).map(|file| file.expect("read")).collect();
-    manifest.check(config().segment_size).expect("a good one");
+    manifest.check(config().segment_size).expect("a valid manifest");
     manifest
 }
 
@@ -103,7 +103,7 @@ fn fetch(
                 let mut writer = staging.segment(at)?;
                 while writer.end() < outline.end {
                     let max = 600.min((outline.end.0 - writer.end().0) as usize);
-                    let run = from.log.read_frames(writer.end(), max).expect("the source is whole");
+                    let run = from.log.read_frames(writer.end(), max).expect("the source is intact");
                     fetched.push(format!("{}", writer.end()));
                     writer.write(&run.bytes)?;
                 }
@@ -112,7 +112,7 @@ fn fetch(
             Part::File(at) => {
                 let shipped = staging.manifest().files[at].clone();
                 let mut writer = staging.file(at)?;
-                let file = fs.open(&Path::new(SOURCE).join(&shipped.path), OpenMode::Read).expect("there");
+                let file = fs.open(&Path::new(SOURCE).join(&shipped.path), OpenMode::Read).expect("exists");
                 while writer.at() < shipped.len {
                     let mut bytes = vec![0; 300.min((shipped.len - writer.at()) as usize)];
                     file.read_at(&mut bytes, writer.at()).expect("reads");
@@ -129,8 +129,8 @@ fn fetch(
 
 /// Runs a complete transfer to the group on `disk`.
 fn transfer(fs: &CrashingFs, from: &Source, disk: &CrashingFs) -> Result<Fetched, StoreError> {
-    let layer: Arc<dyn FileSystem> = Arc::new(disk.clone());
-    let files = Arc::new(GroupFiles::open(layer, Path::new(GROUP))?);
+    let disk_fs: Arc<dyn FileSystem> = Arc::new(disk.clone());
+    let files = Arc::new(GroupFiles::open(disk_fs, Path::new(GROUP))?);
     finish_install(&files)?;
     let (log, _) = CommitLog::open(Arc::clone(&files), config(), None)?;
     let staging = Staging::prepare(&files, manifest(fs, from), &log, &AtomicBool::new(false));
@@ -145,29 +145,29 @@ fn transfer(fs: &CrashingFs, from: &Source, disk: &CrashingFs) -> Result<Fetched
 }
 
 /// Reopens the group, checks that state, log and queues agree, and returns whether the snapshot is installed.
-fn opened(disk: &CrashingFs, what: &str) -> (bool, CommitLog) {
-    let layer: Arc<dyn FileSystem> = Arc::new(disk.clone());
-    let files = Arc::new(GroupFiles::open(layer, Path::new(GROUP)).expect("opens"));
-    finish_install(&files).unwrap_or_else(|e| panic!("{what}: {e}"));
+fn opened(disk: &CrashingFs, context: &str) -> (bool, CommitLog) {
+    let disk_fs: Arc<dyn FileSystem> = Arc::new(disk.clone());
+    let files = Arc::new(GroupFiles::open(disk_fs, Path::new(GROUP)).expect("opens"));
+    finish_install(&files).unwrap_or_else(|e| panic!("{context}: {e}"));
     let covered = StateStore::covered_log(disk, &Path::new(GROUP).join("state")).expect("reads");
     let log = CommitLog::open_covered(Arc::clone(&files), config(), covered);
-    let (log, _) = log.unwrap_or_else(|e| panic!("{what}: {e}"));
-    let (store, queues) = open_state(disk, Path::new(GROUP)).unwrap_or_else(|e| panic!("{what}: {e}"));
-    store.check(&log, files.vote()).unwrap_or_else(|e| panic!("{what}: {e}"));
-    let applied = store.applied().expect("reads").expect("has one").index.0;
+    let (log, _) = log.unwrap_or_else(|e| panic!("{context}: {e}"));
+    let (store, queues) = open_state(disk, Path::new(GROUP)).unwrap_or_else(|e| panic!("{context}: {e}"));
+    store.check(&log, files.vote()).unwrap_or_else(|e| panic!("{context}: {e}"));
+    let applied = store.applied().expect("reads").expect("present").index.0;
     let ends = [(QUEUE, QueueOffset(applied))].into();
-    queues.truncate_to_ranges(&ends, &store.queue_ranges()).unwrap_or_else(|e| panic!("{what}: {e}"));
+    queues.truncate_to_ranges(&ends, &store.queue_ranges()).unwrap_or_else(|e| panic!("{context}: {e}"));
     let units = queues.read(QUEUE, QueueOffset(0), 1 << 20).expect("reads");
-    assert_eq!(units, (0..applied).map(unit).collect::<Vec<_>>(), "{what}");
+    assert_eq!(units, (0..applied).map(unit).collect::<Vec<_>>(), "{context}");
     let name = if applied == SNAPSHOT { SOURCE } else { GROUP };
     let expected = format!("{:?} {applied}", Path::new(name));
     let value = store.state().get(0, b"key").expect("reads");
-    assert_eq!(value.as_deref(), Some(expected.as_bytes()), "{what}");
+    assert_eq!(value.as_deref(), Some(expected.as_bytes()), "{context}");
     (applied == SNAPSHOT, log)
 }
 
-/// The frames up to S are those of the source.
-fn same_log(log: &CommitLog, from: &Source) {
+/// Asserts that the frames up to the snapshot match the source's.
+fn assert_same_log(log: &CommitLog, from: &Source) {
     let outline = |log: &CommitLog| log.outline(LogIndex(SNAPSHOT)).expect("has S");
     assert_eq!(outline(log), outline(&from.log));
     log.segment_summaries(LogIndex(SNAPSHOT)).expect("every frame is readable");
@@ -185,31 +185,31 @@ fn transfer_is_atomic_and_resumes_after_a_crash_at_any_step() {
         disk.fail(Failure::ForEver(at));
         let result = transfer(&fs, &from, &disk);
         if at == 0 {
-            result.as_ref().expect_err("nothing works");
+            result.as_ref().expect_err("every operation fails");
         }
         if disk.calls() <= at {
-            first = result.expect("no call failed").len();
+            first = result.expect("no operation failed").len();
             let (shipped, log) = opened(&disk.kill(), "no crash");
-            assert!(shipped, "it was reported");
-            same_log(&log, &from);
+            assert!(shipped, "a reported install is durable");
+            assert_same_log(&log, &from);
             break;
         }
         for seed in 0..3 {
-            let what = format!("call {at}, seed {seed}");
+            let context = format!("operation {at}, seed {seed}");
             let disk = disk.fork().power_cut(seed);
-            let (shipped, log) = opened(&disk, &what);
+            let (shipped, log) = opened(&disk, &context);
             log.stop();
             if shipped {
                 new += 1;
-                same_log(&log, &from);
+                assert_same_log(&log, &from);
                 continue;
             }
             old += 1;
             drop(log);
-            transfer(&fs, &from, &disk).unwrap_or_else(|e| panic!("{what}: {e}"));
-            let (shipped, log) = opened(&disk.kill(), &what);
-            assert!(shipped, "{what}");
-            same_log(&log, &from);
+            transfer(&fs, &from, &disk).unwrap_or_else(|e| panic!("{context}: {e}"));
+            let (shipped, log) = opened(&disk.kill(), &context);
+            assert!(shipped, "{context}");
+            assert_same_log(&log, &from);
             log.stop();
         }
     }
@@ -231,8 +231,8 @@ fn fetched_parts_survive_a_kill() {
     log.stop();
     drop((staging, log, files));
     let disk = disk.kill();
-    let again = transfer(&fs, &from, &disk).expect("continues");
-    assert_eq!(again, Fetched::new(), "everything was there");
+    let refetched = transfer(&fs, &from, &disk).expect("continues");
+    assert_eq!(refetched, Fetched::new(), "nothing is refetched");
     assert!(opened(&disk, "installed").0);
 }
 
@@ -240,21 +240,21 @@ fn fetched_parts_survive_a_kill() {
 fn matching_local_log_is_reused_with_its_tail() {
     let fs = CrashingFs::new();
     let from = source(&fs);
-    for (term, entries, last, what) in [
+    for (term, entries, last, context) in [
         (2, 70, EntryId::new(2, 69), "the same history, longer"),
         (2, 45, EntryId::new(2, 44), "the same history"),
         (1, 70, EntryId::new(2, SNAPSHOT), "another history"),
     ] {
         let disk = CrashingFs::new();
         fill(&disk, GROUP, term, entries, 5).log.stop();
-        let fetched = transfer(&fs, &from, &disk).unwrap_or_else(|e| panic!("{what}: {e}"));
+        let fetched = transfer(&fs, &from, &disk).unwrap_or_else(|e| panic!("{context}: {e}"));
         let frames = fetched.iter().filter(|part| part.parse::<u64>().is_ok()).count();
-        assert_eq!(frames == 0, term == 2, "{what}: {fetched:?}");
-        let (shipped, log) = opened(&disk.kill(), what);
-        assert!(shipped, "{what}");
-        same_log(&log, &from);
-        assert_eq!(log.last().or(log.purged()), Some(last), "{what}");
-        assert_eq!(log.purged(), Some(EntryId::new(2, SNAPSHOT)), "{what}");
+        assert_eq!(frames == 0, term == 2, "{context}: {fetched:?}");
+        let (shipped, log) = opened(&disk.kill(), context);
+        assert!(shipped, "{context}");
+        assert_same_log(&log, &from);
+        assert_eq!(log.last().or(log.purged()), Some(last), "{context}");
+        assert_eq!(log.purged(), Some(EntryId::new(2, SNAPSHOT)), "{context}");
         append(&log, vec![entry(3, last.index.0 + 1, 5)]).expect("continues");
         log.stop();
     }
@@ -273,19 +273,19 @@ fn checkpointed_history_is_never_replaced() {
         Staging::prepare(&files, manifest(&fs, &from), &log, &AtomicBool::new(false)).expect("prepared");
     fetch(&fs, &from, &disk, &staging).expect("fetched");
     log.stop();
-    let rejected = staging.install(&log, files.vote()).expect_err("both are committed, says each");
+    let rejected = staging.install(&log, files.vote()).expect_err("conflicting committed entries");
     assert!(matches!(rejected, StoreError::Divergence { .. }), "{rejected}");
-    assert!(!opened(&disk.kill(), "refused").0);
+    assert!(!opened(&disk.kill(), "rejected").0);
 }
 
 #[test]
 fn invalid_manifest_is_rejected() {
     let fs = CrashingFs::new();
     let good = manifest(&fs, &source(&fs));
-    let rejected = |what: &str, change: &dyn Fn(&mut Manifest)| {
+    let rejected = |context: &str, change: &dyn Fn(&mut Manifest)| {
         let mut bad = good.clone();
         change(&mut bad);
-        bad.check(config().segment_size).expect_err(what);
+        bad.check(config().segment_size).expect_err(context);
     };
     for path in ["../x", "/etc/passwd", "raft/vote", "state/cp-1/state", "consumequeue/../raft/vote"] {
         rejected(path, &|bad| bad.files[0].path = path.into());

@@ -1,4 +1,4 @@
-//! Memory and RocksDB are the same ordered key-value state.
+//! The in-memory and RocksDB states behave identically.
 #![cfg(feature = "rocksdb")]
 
 use std::path::Path;
@@ -65,7 +65,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn memory_and_rocks_show_the_same(
+    fn memory_and_rocksdb_agree(
         steps in proptest::collection::vec(step(), 1..80),
         from in key(),
         to in key(),
@@ -121,5 +121,5 @@ fn checkpoint_includes_memtables_but_no_later_writes() {
 #[test]
 fn an_empty_directory_is_not_opened_as_an_existing_state() {
     let dir = tempfile::tempdir().expect("temp dir");
-    RocksState::open(Arc::new(OsFileSystem), FAMILIES, dir.path(), false).expect_err("nothing there");
+    RocksState::open(Arc::new(OsFileSystem), FAMILIES, dir.path(), false).expect_err("no database");
 }

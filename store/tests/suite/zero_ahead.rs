@@ -8,14 +8,14 @@ use mq_store::{CommitLogConfig, FileSystem};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::support::{self, GROUP, Open, Seed, append, entry, open_with, read_all, seeds, truncate};
+use crate::support::{self, GROUP, OpenLog, SeedGuard, append, entry, open_with, read_all, seeds, truncate};
 
 /// Uses 64 KiB segments, with zeroing from 512 bytes per second.
 fn config() -> CommitLogConfig {
     CommitLogConfig { segment_size: 64 << 10, zero_ahead_bytes: 32 << 10, ..support::config() }
 }
 
-fn open(fs: &CrashingFs) -> Open {
+fn open(fs: &CrashingFs) -> OpenLog {
     let fs: Arc<dyn FileSystem> = Arc::new(fs.clone());
     open_with(fs, Path::new(GROUP), config(), None).expect("opens")
 }
@@ -25,7 +25,7 @@ type Model = Vec<(u64, u64, usize)>;
 
 /// Appends and truncates for `steps` or until a failure, tracking acknowledged entries in the model. Returns
 /// how many must survive: fewer than all after a failed truncation, which may have taken effect.
-fn run(open: &Open, model: &mut Model, rng: &mut StdRng, term: u64, steps: usize) -> usize {
+fn run(open: &OpenLog, model: &mut Model, rng: &mut StdRng, term: u64, steps: usize) -> usize {
     for _ in 0..steps {
         if rng.random_ratio(1, 12) && model.len() > 4 {
             let keep = rng.random_range(model.len() / 2..model.len());
@@ -36,18 +36,18 @@ fn run(open: &Open, model: &mut Model, rng: &mut StdRng, term: u64, steps: usize
             continue;
         }
         let count = rng.random_range(1..5);
-        let some: Model =
+        let batch: Model =
             (0..count).map(|at| (term, (model.len() + at) as u64, rng.random_range(1..1_500))).collect();
-        if append(&open.log, some.iter().map(|(t, i, len)| entry(*t, *i, *len)).collect()).is_err() {
+        if append(&open.log, batch.iter().map(|(t, i, len)| entry(*t, *i, *len)).collect()).is_err() {
             return model.len();
         }
-        model.extend(some);
+        model.extend(batch);
     }
     model.len()
 }
 
 /// Returns the log's entries: the acknowledged ones, possibly followed by unacknowledged ones.
-fn check(open: &Open, model: &Model, certain: usize) -> Model {
+fn check(open: &OpenLog, model: &Model, durable: usize) -> Model {
     let found: Model = read_all(&open.log)
         .expect("reads")
         .iter()
@@ -58,14 +58,14 @@ fn check(open: &Open, model: &Model, certain: usize) -> Model {
         assert_eq!(placed.entry, entry(term, index, placed.entry.body.len()).entry);
     }
     let common = found.iter().zip(model).take_while(|(a, b)| a == b).count();
-    assert!(common >= certain, "{common} of {certain} acknowledged entries");
+    assert!(common >= durable, "{common} of {durable} acknowledged entries");
     found
 }
 
 #[test]
 fn power_loss_loses_no_acknowledged_entry() {
     for seed in seeds(60) {
-        let _seed = Seed(seed, "--test suite zero_ahead::");
+        let _seed = SeedGuard(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut fs = CrashingFs::new();
         let mut model = Model::new();
@@ -75,7 +75,7 @@ fn power_loss_loses_no_acknowledged_entry() {
             let steps = rng.random_range(1..40);
             run(&opened, &mut model, &mut rng, term, steps);
             assert!(opened.log.failed().is_none());
-            // The zeroing thread may be anywhere.
+            // The zeroing thread may be at any step.
             fs = if rng.random() { fs.power_cut(rng.random()) } else { fs.kill() };
         }
         check(&open(&fs), &model, model.len());
@@ -85,7 +85,7 @@ fn power_loss_loses_no_acknowledged_entry() {
 #[test]
 fn io_error_loses_no_acknowledged_entry() {
     for seed in seeds(80) {
-        let _seed = Seed(seed, "--test suite zero_ahead::");
+        let _seed = SeedGuard(seed, "--test suite zero_ahead::");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut fs = CrashingFs::new();
         let opened = open(&fs);
@@ -96,9 +96,9 @@ fn io_error_loses_no_acknowledged_entry() {
             1 => Failure::LostSync(at),
             _ => Failure::ForEver(at),
         });
-        let certain = run(&opened, &mut model, &mut rng, 1, 60);
+        let durable = run(&opened, &mut model, &mut rng, 1, 60);
         drop(opened);
         fs = if rng.random() { fs.power_cut(rng.random()) } else { fs.kill() };
-        check(&open(&fs), &model, certain);
+        check(&open(&fs), &model, durable);
     }
 }

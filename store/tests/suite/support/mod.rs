@@ -16,7 +16,7 @@ use mq_store::{
 pub const GROUP: &str = "/data/group";
 pub const CHAIN_START: u32 = 0x00C0_FFEE;
 
-/// Small, so that a few entries roll.
+/// Uses small segments, so that a few entries fill one.
 pub fn config() -> CommitLogConfig {
     CommitLogConfig {
         segment_size: 4096,
@@ -29,13 +29,13 @@ pub fn config() -> CommitLogConfig {
     }
 }
 
-pub struct Open {
+pub struct OpenLog {
     pub log: CommitLog,
     pub files: Arc<GroupFiles>,
     pub report: RecoveryReport,
 }
 
-pub fn open(fs: Arc<dyn FileSystem>) -> Result<Open> {
+pub fn open(fs: Arc<dyn FileSystem>) -> Result<OpenLog> {
     open_with(fs, Path::new(GROUP), config(), None)
 }
 
@@ -44,10 +44,10 @@ pub fn open_with(
     dir: &Path,
     config: CommitLogConfig,
     checkpointed: Option<EntryId>,
-) -> Result<Open> {
+) -> Result<OpenLog> {
     let files = Arc::new(GroupFiles::open(fs, dir)?);
     let (log, report) = CommitLog::open(Arc::clone(&files), config, checkpointed)?;
-    Ok(Open { log, files, report })
+    Ok(OpenLog { log, files, report })
 }
 
 /// Returns an entry whose body encodes its id.
@@ -61,12 +61,12 @@ pub fn entry(term: u64, index: u64, body_len: usize) -> AppendEntry {
 }
 
 /// Submits an operation and waits for its callback.
-pub fn wait(call: impl FnOnce(FlushCallback) -> Result<()>) -> Result<()> {
+pub fn wait(submit: impl FnOnce(FlushCallback) -> Result<()>) -> Result<()> {
     let (done, notified) = mpsc::channel();
-    call(Box::new(move |result| {
+    submit(Box::new(move |result| {
         let _ = done.send(result);
     }))?;
-    notified.recv_timeout(Duration::from_secs(30)).expect("a callback is acknowledged within 30 s")
+    notified.recv_timeout(Duration::from_secs(30)).expect("the callback runs within 30 s")
 }
 
 pub fn append(log: &CommitLog, entries: Vec<AppendEntry>) -> Result<()> {
@@ -80,16 +80,16 @@ pub fn truncate(log: &CommitLog, last: Option<u64>) -> Result<()> {
     })
 }
 
-/// Every entry that the log holds, read in small steps.
+/// Reads all entries in small batches.
 pub fn read_all(log: &CommitLog) -> Result<Vec<PlacedEntry>> {
     let Some(first) = log.first() else { return Ok(Vec::new()) };
     let end = LogIndex(log.last().ok_or(StoreError::Stopped)?.index.0 + 1);
     let mut all: Vec<PlacedEntry> = Vec::new();
     let mut from = first.index;
     while from < end {
-        let some = log.read(from, end, 700)?;
-        from = LogIndex(from.0 + some.len() as u64);
-        all.extend(some);
+        let entries = log.read(from, end, 700)?;
+        from = LogIndex(from.0 + entries.len() as u64);
+        all.extend(entries);
     }
     Ok(all)
 }
@@ -98,21 +98,21 @@ pub fn segment(base: u64) -> PathBuf {
     Path::new(GROUP).join("commitlog").join(format!("{base:020}"))
 }
 
-/// Says which seed failed.
-pub struct Seed(pub u64, pub &'static str);
+/// Prints the seed if the test panics.
+pub struct SeedGuard(pub u64, pub &'static str);
 
-impl Drop for Seed {
+impl Drop for SeedGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
-                "failed with seed {}; repeat by RAFTMQ_SEED={} cargo test -p mq-store {}",
+                "failed with seed {}; rerun with RAFTMQ_SEED={} cargo test -p mq-store {}",
                 self.0, self.0, self.1
             );
         }
     }
 }
 
-/// The seeds to run: `count` of them, or the one of the environment variable `RAFTMQ_SEED`.
+/// Returns `0..count`, or only the seed in `RAFTMQ_SEED` if set.
 pub fn seeds(count: u64) -> Vec<u64> {
     match std::env::var("RAFTMQ_SEED") {
         Ok(seed) => vec![seed.parse().expect("RAFTMQ_SEED is a number")],

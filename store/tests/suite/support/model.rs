@@ -27,7 +27,7 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn of(log: &CommitLog, files: &GroupFiles) -> Result<Self, StoreError> {
+    pub fn from_log(log: &CommitLog, files: &GroupFiles) -> Result<Self, StoreError> {
         let entries = read_all(log)?.into_iter().map(|e| (e.entry.id(), e.entry.body)).collect();
         Ok(Self { entries, purged: log.purged(), vote: files.vote() })
     }
@@ -38,7 +38,7 @@ impl Model {
 
     pub fn apply(&mut self, op: &Op) {
         match op {
-            Op::Append(entries) => self.entries.extend(entries.iter().map(kept)),
+            Op::Append(entries) => self.entries.extend(entries.iter().map(model_entry)),
             Op::Truncate(last) => self.entries.retain(|(id, _)| last.is_some_and(|l| id.index.0 <= l)),
             Op::Vote(vote) => self.vote = Some(*vote),
             Op::Purge(upto) => {
@@ -52,24 +52,24 @@ impl Model {
 
     /// Returns every state that a crash may leave while `pending` is unacknowledged.
     pub fn outcomes(&self, pending: &[Op]) -> Vec<Self> {
-        let mut now = self.clone();
-        let mut all = vec![now.clone()];
+        let mut state = self.clone();
+        let mut all = vec![state.clone()];
         for op in pending {
             if let Op::Append(entries) = op {
                 for entry in entries {
-                    now.entries.push(kept(entry));
-                    all.push(now.clone());
+                    state.entries.push(model_entry(entry));
+                    all.push(state.clone());
                 }
             } else {
-                now.apply(op);
-                all.push(now.clone());
+                state.apply(op);
+                all.push(state.clone());
             }
         }
         all
     }
 
-    /// For a failure's text.
-    pub fn short(&self) -> String {
+    /// Summarizes the model for failure messages.
+    pub fn summary(&self) -> String {
         let ids: Vec<String> = self
             .entries
             .iter()
@@ -79,20 +79,20 @@ impl Model {
     }
 }
 
-fn kept(entry: &AppendEntry) -> (EntryId, Bytes) {
+fn model_entry(entry: &AppendEntry) -> (EntryId, Bytes) {
     (entry.entry.id(), entry.entry.body.clone())
 }
 
 /// The operations submitted to a log, and their results.
 #[derive(Default)]
-pub struct Issued {
+pub struct Submitted {
     pub ops: Vec<Op>,
     notified: Arc<Mutex<Vec<(usize, bool)>>>,
 }
 
-impl Issued {
-    /// Makes the call without waiting.
-    pub fn issue(&mut self, log: &CommitLog, op: Op) {
+impl Submitted {
+    /// Submits an operation without waiting.
+    pub fn submit(&mut self, log: &CommitLog, op: Op) {
         let number = self.ops.len();
         let notified = Arc::clone(&self.notified);
         let done: FlushCallback = Box::new(move |result| notified.lock().push((number, result.is_ok())));
@@ -128,12 +128,12 @@ impl Issued {
     pub fn outcome(self) -> Result<(Vec<Op>, Vec<Op>), String> {
         let notified = self.notified.lock().clone();
         if notified.len() != self.ops.len() {
-            return Err(format!("{} calls, {} told", self.ops.len(), notified.len()));
+            return Err(format!("{} operations submitted, {} completed", self.ops.len(), notified.len()));
         }
         // Operations submitted after a failure are rejected at once, possibly before pending ones fail.
         let acknowledged = notified.iter().take_while(|(_, ok)| *ok).count();
         if notified[..acknowledged].iter().enumerate().any(|(at, (number, _))| at != *number) {
-            return Err(format!("told out of order: {notified:?}"));
+            return Err(format!("completed out of order: {notified:?}"));
         }
         if notified[acknowledged..].iter().any(|(_, ok)| *ok) {
             return Err(format!("something succeeded after a failure: {notified:?}"));
