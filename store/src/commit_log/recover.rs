@@ -11,7 +11,7 @@
 //!
 //!    Corruption of the last batch is truncated like a torn tail, but may have been acknowledged. Every such
 //!    truncation, and a log that ends before its flush marker, is first recorded in `raft/meta`
-//! (`lost_tail`).
+//!    (`lost_tail`).
 //! 4. Sync the files and directory. Raft treats recovered entries as flushed, but after a process crash they
 //!    may be only in the page cache.
 

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! * `offset`: physical offset of the item's body. The 16-byte header before it marks it as a record or a
-//! pointer.
+//!   pointer.
 //! * `size`: the record's own total size, without item header, trailer and padding; for a pointer that of its target.
 //! * `tag hash`: Java's `String.hashCode` of the tag, 0 without one.
 //!

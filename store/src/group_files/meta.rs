@@ -9,8 +9,7 @@
 //!  physical_start u64 · chain_start u32
 //!  intent                                      0 | 1 (truncation), cut u64, first u64, old_end u64, head_crc u32
 //!                                                | 2 (install), term u64, index u64, physical start u64, chain start u32
-//!  corrupt ranges                              count u16, each: offset u64, len u64, chain_before u32,
-//! chain_after u32
+//!  corrupt ranges                              count u16, each: offset u64, len u64, chain_before u32, chain_after u32
 //!  lost tail, only while there is one          term u64, index u64 · synced: 0 | 1, term u64, index u64
 //!  little-endian, one after the other
 //! ```

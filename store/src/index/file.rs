@@ -6,8 +6,7 @@
 //!            32 tail u64 · chain u32                  offset and head_crc of the last of these frames
 //!            44 first u32 · last u32                  seconds since 1970 of the oldest and the newest entry
 //!            52 zero u32 · entries u64
-//! block k     up to 255 times { hash u64, unit u32, seconds u32 }        unit = (offset of the item's body -
-//! segment) / 8
+//! block k     up to 255 times { hash u64, unit u32, seconds u32 }        unit = (offset of the item's body - segment) / 8
 //! each block: 4,096 bytes, zero after its content, the last 4 bytes crc32c of segment, block number and the rest
 //! little-endian
 //! ```
