@@ -7,8 +7,8 @@
 //! +--------+------+---------------+
 //! ```
 //!
-//! * `offset`: CommitLog offset of the item's body (its header lies 16 bytes before it and says whether the body is a
-//!   record or a pointer).
+//! * `offset`: physical offset of the item's body. The 16-byte header before it marks it as a record or a
+//!   pointer.
 //! * `size`: the record's own total size, without item header, trailer and padding; for a pointer that of its target.
 //! * `tag hash`: Java's `String.hashCode` of the tag, 0 without one.
 //!
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn run_ignores_a_torn_rest() {
+    fn run_ignores_a_partial_unit() {
         let unit = Unit { offset: LogOffset(7), size: 9, tag_hash: 11 };
         let mut bytes = unit.encode().to_vec();
         bytes.extend_from_slice(&[1; UNIT_LEN - 1]);
