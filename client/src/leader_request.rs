@@ -26,6 +26,8 @@ use crate::error::Cause;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// An attempt with less time than this would probably time out, turning a definite failure into an unknown outcome.
+const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(50);
 /// Retries allowed without a backoff, so that two nodes redirecting to each other cannot cause a busy loop.
 const IMMEDIATE_RETRIES_MAX: u32 = 4;
 /// Interval between leader probes while a response is overdue.
@@ -156,10 +158,12 @@ impl<'a> LeaderRequest<'a> {
         }
     }
 
-    /// Sleeps with exponential backoff and jitter, at most until the deadline.
+    /// Sleeps with exponential backoff and jitter, or until the deadline if too little time would remain.
     pub(crate) async fn backoff(&mut self, deadline: Instant) {
         let jitter = Duration::from_micros(random::u64() % 5_000);
-        tokio::time::sleep_until(deadline.min(Instant::now() + self.backoff + jitter)).await;
+        let wake = Instant::now() + self.backoff + jitter;
+        let too_late = wake + LAST_ATTEMPT_MIN.min(self.backoff) > deadline;
+        tokio::time::sleep_until(if too_late { deadline } else { wake }).await;
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.immediate_retries = 0;
     }

@@ -13,6 +13,7 @@ impl BrokerService {
     pub async fn commit_offset(&self, cx: &RequestContext, request: CommitOffsetRequest) -> Result<()> {
         serve::<CommitOffsetRequest>(cx, async {
             let CommitOffsetRequest { group, queue, offset } = &request;
+            validate::topic(&queue.topic)?;
             validate::subscription(group, &queue.topic)?;
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, term| async move {
@@ -33,6 +34,7 @@ impl BrokerService {
     pub async fn get_offset(&self, cx: &RequestContext, request: GetOffsetRequest) -> Result<u64> {
         serve::<GetOffsetRequest>(cx, async {
             let GetOffsetRequest { group, queue } = &request;
+            validate::topic(&queue.topic)?;
             validate::subscription(group, &queue.topic)?;
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, term| async move {

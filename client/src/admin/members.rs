@@ -197,7 +197,7 @@ impl Admin {
         replacement: &Replacement,
         mut progress: impl FnMut(String),
     ) -> Result<u64, AdminError> {
-        let deadline = Instant::now() + replacement.within;
+        let deadline = Instant::now() + replacement.within.min(Duration::from_secs(u32::MAX.into()));
         let (old, mut voter, mut last_report) = (replacement.old, None, String::new());
         let mut report = |text: String| {
             if text != last_report {

@@ -163,10 +163,10 @@ impl BatchSender<'_> {
     /// before them or never.
     async fn fence_abandoned(&mut self) -> bool {
         let next = self.outstanding.front().map_or(u64::MAX, |(sequence, _)| *sequence);
-        let Some(last_error) = self.abandoned.extract_if(.., |sequence| *sequence < next).max() else {
+        let Some(last) = self.abandoned.extract_if(.., |sequence| *sequence < next).max() else {
             return false;
         };
-        self.queue.window.wait_for_floor_above(last_error).await;
+        self.queue.window.wait_for_floor_above(last).await;
         true
     }
 

@@ -10,6 +10,7 @@ use super::language::Language;
 use crate::frontend::context;
 use crate::model::{ClientInfo, ErrorCode, InvalidRequest, RequestContext, Result};
 use crate::service::metrics::Metrics;
+use crate::service::validate;
 
 pub(super) struct Call {
     pub cx: RequestContext,
@@ -24,7 +25,10 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn new<T>(request: Request<T>) -> (Self, T) {
         let (cx, invalid_headers) = match context::parse(&request) {
-            Ok(cx) => (cx, None),
+            Ok(cx) => {
+                let error = validate::context(&cx).err();
+                (cx, error)
+            }
             Err(error) => (RequestContext::new(ClientInfo::default(), None), Some(error)),
         };
         let (language, body) = (Language::detect(&cx.client), request.into_inner());
@@ -33,7 +37,6 @@ impl Call {
             Self {
                 cx,
                 language,
-                headers,
                 invalid_headers,
                 response_headers,
                 code: 0,
@@ -43,7 +46,7 @@ impl Call {
         )
     }
 
-    /// Runs the handler, unless the headers are malformed.
+    /// Runs the handler, unless the headers are invalid, which takes precedence over errors in the payload.
     pub(super) async fn run<T>(&self, handler: impl Future<Output = Result<T>>) -> Result<T> {
         match &self.invalid_headers {
             Some(error) => Err(error.clone().into()),

@@ -87,7 +87,6 @@ impl MessagingService for GrpcFrontend {
         let (call, request) = Call::new(request);
         let result = call.run(async {
             let (topic, group) = (decode_resource(request.topic), decode_resource(request.group));
-            validate::context(&call.cx)?;
             validate::topic(&topic)?;
             validate::group(&group)?;
             let queues = self.queues(&call, topic.clone(), request.endpoints).await?;
@@ -284,8 +283,8 @@ impl MessagingService for GrpcFrontend {
         request: Request<v2::SyncLiteSubscriptionRequest>,
     ) -> Reply<v2::SyncLiteSubscriptionResponse> {
         let ((call, _), rpc) = (Call::new(request), "SyncLiteSubscription");
-        let result = validate::context(&call.cx).and(Err(InvalidRequest::NotOffered(rpc.to_owned())));
-        self.reply(call, rpc, result.map_err(Into::into), |status, ()| v2::SyncLiteSubscriptionResponse {
+        let result = call.run(async { Err(InvalidRequest::NotOffered(rpc.to_owned()).into()) }).await;
+        self.reply(call, rpc, result, |status, ()| v2::SyncLiteSubscriptionResponse {
             status,
         })
     }
