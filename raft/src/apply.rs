@@ -128,41 +128,35 @@ pub struct Floor {
 ///
 /// The log is purged within about a second, but never past the oldest retained checkpoint or past data that a
 /// snapshot transfer needs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RetentionFloor {
-    noted: Arc<watch::Sender<Option<Floor>>>,
-}
-
-impl Default for RetentionFloor {
-    fn default() -> Self {
-        Self { noted: Arc::new(watch::channel(None).0) }
-    }
+    floor: Arc<watch::Sender<Option<Floor>>>,
 }
 
 impl RetentionFloor {
     /// Releases entries up to `upto` and bytes below `offset`. Neither bound ever decreases.
     pub fn raise(&self, upto: LogIndex, offset: LogOffset) {
-        self.noted.send_if_modified(|noted| {
-            let before = noted.unwrap_or(Floor { upto: LogIndex(0), offset: LogOffset(0) });
+        self.floor.send_if_modified(|floor| {
+            let before = floor.unwrap_or(Floor { upto: LogIndex(0), offset: LogOffset(0) });
             let raised = Floor { upto: before.upto.max(upto), offset: before.offset.max(offset) };
-            noted.replace(raised) != Some(raised)
+            floor.replace(raised) != Some(raised)
         });
     }
 
     /// Returns the highest floor so far.
     #[must_use]
     pub fn noted(&self) -> Option<Floor> {
-        *self.noted.borrow()
+        *self.floor.borrow()
     }
 
     /// Returns the physical offset of the floor, if one is set.
     #[must_use]
     pub fn offset(&self) -> Option<LogOffset> {
-        self.watch().borrow().map(|floor| floor.offset)
+        self.noted().map(|floor| floor.offset)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Floor>> {
-        self.noted.subscribe()
+        self.floor.subscribe()
     }
 }
 
@@ -206,6 +200,6 @@ mod tests {
         let mut watched = floor.watch();
         watched.mark_unchanged();
         floor.raise(LogIndex(6), LogOffset(1));
-        assert!(!watched.has_changed().expect("kept"), "nothing was raised");
+        assert!(!watched.has_changed().expect("sender is alive"), "nothing was raised");
     }
 }

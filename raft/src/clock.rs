@@ -24,6 +24,13 @@ use crate::config::NodeId;
 /// network delay.
 const SLEW: u64 = 1_000;
 
+/// The clock values that a leader sends with each append request.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LeaderTimes {
+    pub lease: u64,
+    pub due: u64,
+}
+
 #[derive(Clone)]
 pub(crate) struct GroupClock {
     clock: Arc<dyn Clock>,
@@ -65,8 +72,8 @@ impl GroupClock {
         self.state.lock().raise(lease, now);
     }
 
-    /// Records the lease time and due time from a leader that Raft has accepted.
-    pub(crate) fn observe_leader(&self, (lease, due): (u64, u64)) {
+    /// Records the times from a leader that Raft has accepted.
+    pub(crate) fn observe_leader(&self, LeaderTimes { lease, due }: LeaderTimes) {
         let now = self.clock.monotonic_ms();
         let mut times = self.state.lock();
         times.due = times.due.max(due);
@@ -77,10 +84,9 @@ impl GroupClock {
         }
     }
 
-    /// Returns (lease time, due time) for a request.
-    pub(crate) fn times_to_send(&self) -> (u64, u64) {
+    pub(crate) fn times_to_send(&self) -> LeaderTimes {
         let due = self.due_now();
-        (self.lease_now(), due)
+        LeaderTimes { lease: self.lease_now(), due }
     }
 
     pub(crate) fn wall_now(&self) -> u64 {
@@ -197,7 +203,7 @@ mod tests {
     #[test]
     fn new_leader_continues_from_received_lease_time() {
         let (manual, clock) = clock();
-        clock.observe_leader((5_000, 0));
+        clock.observe_leader(LeaderTimes { lease: 5_000, due: 0 });
         manual.advance(40);
         clock.set_leading(true);
         assert_eq!(clock.next_frame().1, 5_040);
@@ -206,9 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_was_away_does_not_set_the_clock_back() {
+    fn stale_voter_does_not_set_the_clock_back() {
         let (manual, clock) = clock();
-        clock.observe_leader((5_000, 0));
+        clock.observe_leader(LeaderTimes { lease: 5_000, due: 0 });
         manual.advance(600_000);
         clock.observe_voter(5_002);
         assert_eq!(clock.lease_now(), 605_000);
@@ -227,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn store_time_never_falls_when_the_wall_clock_does() {
+    fn store_time_does_not_decrease_with_the_wall_clock() {
         let (manual, clock) = clock();
         let first = clock.next_frame().0;
         manual.set_wall(first - 500);
@@ -276,7 +282,7 @@ mod tests {
             if leader % 2_000_000 == 0 {
                 manual.advance(1);
             }
-            clock.observe_leader((leader / 1_000, 0));
+            clock.observe_leader(LeaderTimes { lease: leader / 1_000, due: 0 });
         }
         let ahead = clock.lease_now() - leader / 1_000;
         assert!(ahead < 20, "{ahead} ms ahead after 5,000 s");
@@ -299,16 +305,16 @@ mod tests {
             let mut last = 0;
             for step in 0..2_000_u64 {
                 manual.advance(50);
-                let right = 100_000_000 + (step + 1) * 50;
-                let wrong = if step % 2 == 0 { right + HOUR } else { right - HOUR };
-                let wall = |id| if id == jumping { wrong } else { right };
+                let correct = 100_000_000 + (step + 1) * 50;
+                let skewed = if step % 2 == 0 { correct + HOUR } else { correct - HOUR };
+                let wall = |id| if id == jumping { skewed } else { correct };
                 manual.set_wall(wall(1));
                 clock.observe_wall(2, wall(2));
                 clock.observe_wall(3, wall(3));
                 let due = clock.due_now();
-                assert!(due <= right, "voter {jumping} jumps: {} ms early", due - right);
+                assert!(due <= correct, "voter {jumping} jumps: {} ms early", due - correct);
                 assert!(due >= last, "due time decreased");
-                assert!(right - due <= 50, "voter {jumping} jumps: {} ms late", right - due);
+                assert!(correct - due <= 50, "voter {jumping} jumps: {} ms late", correct - due);
                 last = due;
             }
         }
@@ -317,7 +323,7 @@ mod tests {
     #[test]
     fn due_time_waits_for_quorum_then_extrapolates() {
         let (manual, clock) = leading(5);
-        clock.observe_leader((0, 90_000_000));
+        clock.observe_leader(LeaderTimes { lease: 0, due: 90_000_000 });
         clock.observe_wall(2, 100_000_000);
         assert_eq!(clock.due_now(), 90_000_000, "2 of 5");
         clock.observe_wall(7, 100_000_000);
@@ -334,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn due_time_does_not_fall_when_the_leader_changes() {
+    fn due_time_does_not_decrease_when_the_leader_changes() {
         let (_, old) = leading(3);
         old.observe_wall(2, 100_000_000);
         let sent = old.times_to_send();
@@ -347,7 +353,7 @@ mod tests {
         new.observe_wall(2, 99_500_000);
         assert_eq!(new.due_now(), 100_000_000);
         manual.advance(2_000_000);
-        assert_eq!(new.due_now(), 101_000_000, "of two clocks the later one waits for the earlier one");
+        assert_eq!(new.due_now(), 101_000_000, "the lower median of two clocks is the earlier one");
     }
 
     #[test]

@@ -164,15 +164,15 @@ pub struct Limits {
     /// Bytes proposed and not yet applied. Above this, or above about one second of throughput, `propose`
     /// returns `Busy`. Default 64 MiB.
     pub uncommitted_bytes: usize,
-    /// Bytes appended here and not yet flushed; above it Busy. Default 32 MiB.
+    /// Bytes appended locally and not yet flushed. Above this, `propose` returns `Busy`. Default 32 MiB.
     pub unflushed_bytes: u64,
-    /// Committed entries that may wait for apply; above it Busy. Default 256.
+    /// Committed entries that may wait for apply. Above this, `propose` returns `Busy`. Default 256.
     pub apply_lag: u64,
     /// Proposals that may be queued. Default 16,384.
     pub waiting_calls: usize,
     /// A batch of this size is proposed even while two frames are in flight. Default 256 KiB.
     pub batch_bytes: usize,
-    /// Likewise by number of items. Default 512.
+    /// Like `batch_bytes`, in items. Default 512.
     pub batch_items: u32,
     /// Bytes of one read of the log for replication or apply. Default 1 MiB.
     pub read_bytes: usize,
@@ -244,7 +244,6 @@ pub struct GroupConfig {
 }
 
 impl GroupConfig {
-    /// Returns this node's entry in the member list.
     pub(crate) fn me(&self) -> Result<&MemberConfig, StartError> {
         self.members.iter().find(|m| m.node == self.node_name).ok_or_else(|| {
             StartError::Config(format!(

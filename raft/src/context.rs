@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use mq_store::fs::FileSystem;
@@ -40,6 +41,14 @@ pub(crate) struct Context {
     /// Held while a snapshot is received. After the disk ran full, holds the earliest time of the next attempt.
     pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub transfers: Transfers,
+    /// The last round of term probes for ReadIndex. Concurrent reads share a round.
+    pub term_round: tokio::sync::Mutex<Option<TermRound>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct TermRound {
+    pub started: Instant,
+    pub confirmed_term: Option<u64>,
 }
 
 /// A change to the group's files that requires Raft, the state and the log to be stopped.

@@ -20,6 +20,11 @@ pub struct IdentityMismatch {
     pub found: String,
 }
 
+/// A decoding error.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("malformed {0}")]
+pub(crate) struct Malformed(pub String);
+
 /// A group did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -337,7 +342,7 @@ pub enum MemberError {
     /// No member has that id.
     #[error("node {id} is not a member")]
     NotMember {
-        /// The id asked for.
+        /// The requested id.
         id: u64,
     },
     /// The node is already a member.
@@ -361,9 +366,9 @@ pub enum MemberError {
     /// The group is full.
     #[error("{members} members, at most {limit} are allowed")]
     TooMany {
-        /// Members now.
+        /// Current number of members.
         members: usize,
-        /// Members allowed.
+        /// Maximum number of members.
         limit: usize,
     },
     /// The node to add is unreachable, has another identity or rejected the invitation.

@@ -64,7 +64,6 @@ impl FatalCell {
         self.shared.first.lock().clone()
     }
 
-    /// Waits for a fatal error.
     pub(crate) async fn wait(&self) {
         let raised = self.shared.raised.notified();
         tokio::pin!(raised);

@@ -38,7 +38,7 @@ pub enum Quorum {
 }
 
 impl Quorum {
-    /// Why the member cannot serve; `None` if it can.
+    /// Returns why the member cannot serve, or `None` if it can.
     #[must_use]
     pub fn problem(self) -> Option<&'static str> {
         match self {
@@ -101,7 +101,7 @@ pub(crate) fn report(cx: &Context, peer: NodeId) -> wire::PeerHealth {
     report
 }
 
-/// Adds the findings to the status of a running member.
+/// Adds the probe results to the status of a running member.
 pub(crate) fn annotate(cx: &Context, health: &Mutex<Health>, view: &mut GroupStatusView) {
     let mut health = health.lock();
     health.update_quorum(cx);
@@ -136,7 +136,8 @@ pub(crate) async fn monitor(cx: &Context, health: &Mutex<Health>) {
 }
 
 impl Health {
-    /// The peers to probe now: every tick while contact is overdue, so that recovery shows promptly.
+    /// Returns the peers to probe now: all of them on every tick while contact is overdue, to detect recovery
+    /// promptly.
     fn start_probes(&mut self, cx: &Context) -> Vec<Peer> {
         let now = Instant::now();
         self.formed.get_or_insert(now);
@@ -179,7 +180,7 @@ impl Health {
                 if state.unreachable.take().is_some() {
                     tracing::info!(%group, peer = peer.node, "peer is reachable again");
                 }
-                // The first release sends no report. While it leads, reaching it has to do.
+                // The first release sends no report. If such a peer leads, reaching it counts as contact.
                 let leads = cx.leadership.borrow().leader.as_ref().is_some_and(|leader| leader.id == peer.id);
                 let assumed =
                     wire::PeerHealth { contact_age_ms: leads.then_some(0), ..wire::PeerHealth::default() };

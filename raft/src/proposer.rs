@@ -247,7 +247,7 @@ fn map_write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
 }
 
 pub(crate) fn leader_info(id: NodeId, node: &Node) -> LeaderInfo {
-    let Node { node, raft_address: _, api_address, client_address, role: _, .. } = node.clone();
+    let Node { node, api_address, client_address, .. } = node.clone();
     LeaderInfo { id, node, api_address, client_address }
 }
 
@@ -306,8 +306,8 @@ mod tests {
 
     fn request(term: u64, bytes: usize) -> (ProposalRequest, oneshot::Receiver<Outcome>) {
         let (response, receiver) = oneshot::channel();
-        let account = crate::uncommitted::Uncommitted::new(u64::MAX);
-        let admitted = account.admit(bytes as u64).expect("no limit");
+        let uncommitted = crate::uncommitted::Uncommitted::new(u64::MAX);
+        let admitted = uncommitted.admit(bytes as u64).expect("no limit");
         let items = vec![EncodedItem::new(1, 0, 1, &[b"x"])];
         let claim = Claim::default();
         (ProposalRequest { term: Term(term), items, bytes, admitted, response, claim }, receiver)
@@ -336,7 +336,7 @@ mod tests {
     fn withdrawn_request_is_not_proposed() {
         let mut queue = BatchQueue::default();
         let (withdrawn, _receiver) = request(5, 10);
-        assert!(withdrawn.claim.take(), "the caller is first");
+        assert!(withdrawn.claim.take(), "the caller withdraws first");
         queue.push(withdrawn);
         assert!(queue.take(&Limits::default(), 400).is_none());
     }

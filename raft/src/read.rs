@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
-use crate::context::Context;
+use crate::context::{Context, TermRound};
 use crate::error::ReadError;
 use crate::network::local::Uuid;
 use crate::network::probe::probe_vote;
@@ -44,25 +44,25 @@ async fn request_read_index(cx: &Context, raft: &Raft) -> Result<LogIndex, ReadE
     let Some(leader) = cx.leadership.borrow().leader.clone() else {
         return Err(ReadError::NotLeader { leader: None });
     };
-    let unknown = || ReadError::NotLeader { leader: Some(leader.clone()) };
+    let not_leader = || ReadError::NotLeader { leader: Some(leader.clone()) };
     let address = {
         let server = raft.server_metrics();
         let server = server.borrow_watched();
         let node = server.membership_config.membership().get_node(&leader.id);
-        node.map(|node| node.raft_address.clone()).ok_or_else(unknown)?
+        node.map(|node| node.raft_address.clone()).ok_or_else(not_leader)?
     };
     let endpoint = &cx.endpoint;
     let request = wire::ReadIndexRequest { header: Some(endpoint.local.header(leader.id)) };
-    let mut control = endpoint.peers.get(&address).map_err(|_| unknown())?.control();
-    endpoint.faults.pass(leader.id).await;
-    let response = control.read_index(request).await.map_err(|_| unknown())?.into_inner();
+    let mut control = endpoint.peers.get(&address).map_err(|_| not_leader())?.control();
+    endpoint.faults.wait_for_link(leader.id).await;
+    let response = control.read_index(request).await.map_err(|_| not_leader())?.into_inner();
     let outcome = response.outcome();
     let wire::ReadIndexResponse { header, outcome: _, read } = response;
-    endpoint.local.check_response(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| unknown())?;
+    endpoint.local.check_response(header.as_ref(), leader.id, Uuid::Equal).map_err(|_| not_leader())?;
     match (outcome, read) {
         (Outcome::Confirmed, Some(read)) => Ok(LogIndex(read.index)),
         (Outcome::NoQuorum, _) => Err(ReadError::NoQuorum),
-        _ => Err(unknown()),
+        _ => Err(not_leader()),
     }
 }
 
@@ -78,49 +78,42 @@ pub(crate) async fn read_index(cx: &Context, raft: &Raft) -> Result<LogId, ReadE
             Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
         }
     };
-    let current = async { Ok(cx.endpoint.term_check.current_term(cx, raft).await) };
+    let current = async { Ok(confirm_term(cx, raft).await) };
     let (read, current) = tokio::try_join!(linearized, current)?;
     if current.is_some_and(|term| term <= read.leader_id.term) { Ok(read) } else { Err(ReadError::NoQuorum) }
 }
 
-/// Confirms the leader's term with requests that were sent after a read began.
+/// Returns this node's term if no later one had a leader when the read began, using only requests sent after
+/// that.
 ///
-/// Before 0.10.2, openraft credits an append response to the newest pipelined request that ends at the same entry. A leader
-/// that was paused and deposed could therefore pass ReadIndex on responses from before the pause.
-#[derive(Default)]
-pub(crate) struct TermCheck {
-    /// Start and result of the last round. Concurrent reads share a round.
-    last: tokio::sync::Mutex<Option<(Instant, Option<u64>)>>,
+/// Before 0.10.2, openraft credits an append response to the newest pipelined request that ends at the same
+/// entry. A leader that was paused and deposed could therefore pass ReadIndex on responses from before the
+/// pause.
+async fn confirm_term(cx: &Context, raft: &Raft) -> Option<u64> {
+    let read_started = Instant::now();
+    let mut last = cx.term_round.lock().await;
+    if last.is_none_or(|round| round.started <= read_started) {
+        *last = Some(TermRound { started: Instant::now(), confirmed_term: probe_quorum(cx, raft).await });
+    }
+    last.and_then(|round| round.confirmed_term)
 }
 
-impl TermCheck {
-    /// Returns this node's term if no later one had a leader when the call began.
-    async fn current_term(&self, cx: &Context, raft: &Raft) -> Option<u64> {
-        let called = Instant::now();
-        let mut last = self.last.lock().await;
-        if last.is_none_or(|(started, _)| started <= called) {
-            *last = Some((Instant::now(), Self::round(cx, raft).await));
-        }
-        last.and_then(|(_, term)| term)
+async fn probe_quorum(cx: &Context, raft: &Raft) -> Option<u64> {
+    let server = raft.server_metrics().borrow_watched().clone();
+    let (term, members) = (server.vote.leader_id.term, server.membership_config.membership());
+    let (me, timeout) = (cx.endpoint.local.me(), cx.config.timers.election_max);
+    let others = members.voter_ids().filter(|id| *id != me);
+    let mut probes: FuturesUnordered<_> = others
+        .map(|id| async move {
+            let response =
+                probe_vote(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
+            (response.vote?.term <= term).then_some(id)
+        })
+        .collect();
+    let mut confirmed = BTreeSet::from([me]);
+    let configs = members.get_joint_config();
+    while configs.iter().any(|voters| voters.intersection(&confirmed).count() <= voters.len() / 2) {
+        confirmed.extend(probes.next().await?);
     }
-
-    async fn round(cx: &Context, raft: &Raft) -> Option<u64> {
-        let server = raft.server_metrics().borrow_watched().clone();
-        let (term, members) = (server.vote.leader_id.term, server.membership_config.membership());
-        let (me, timeout) = (cx.endpoint.local.me(), cx.config.timers.election_max);
-        let others = members.voter_ids().filter(|id| *id != me);
-        let mut probes: FuturesUnordered<_> = others
-            .map(|id| async move {
-                let response =
-                    probe_vote(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
-                (response.vote?.term <= term).then_some(id)
-            })
-            .collect();
-        let mut confirmed = BTreeSet::from([me]);
-        let configs = members.get_joint_config();
-        while configs.iter().any(|voters| voters.intersection(&confirmed).count() <= voters.len() / 2) {
-            confirmed.extend(probes.next().await?);
-        }
-        Some(term)
-    }
+    Some(term)
 }

@@ -65,7 +65,6 @@ pub(crate) struct ApplyThread {
 }
 
 impl ApplyThread {
-    /// Starts the thread around `apply`.
     pub(crate) fn start(
         group: &str,
         apply: Box<dyn Apply>,
@@ -224,34 +223,25 @@ fn committed_frame(entry: Entry) -> CommittedFrame {
         Location::Peer { head_crc } => (LogOffset(0), head_crc),
         Location::New => (LogOffset(0), 0),
     };
-    // Assigned on the apply thread.
-    let feature_level = 0;
+    let blank = CommittedFrame {
+        kind: FrameKind::Blank,
+        id,
+        offset,
+        store_time: 0,
+        lease_time: 0,
+        count: 0,
+        body: bytes::Bytes::new(),
+        head_crc,
+        feature_level: 0, // assigned on the apply thread
+    };
     match entry.payload {
-        Payload::Blank => CommittedFrame {
-            kind: FrameKind::Blank,
-            id,
-            offset,
-            store_time: 0,
-            lease_time: 0,
-            count: 0,
-            body: bytes::Bytes::new(),
-            head_crc,
-            feature_level,
-        },
+        Payload::Blank => blank,
         Payload::Items(Proposal { kind, flags: _, count, store_time, lease_time, body, body_crc: _ }) => {
-            CommittedFrame { kind, id, offset, store_time, lease_time, count, body, head_crc, feature_level }
+            CommittedFrame { kind, store_time, lease_time, count, body, ..blank }
         }
-        Payload::Membership(EncodedMembers { members: _, bytes, crc: _ }) => CommittedFrame {
-            kind: FrameKind::Membership,
-            id,
-            offset,
-            store_time: 0,
-            lease_time: 0,
-            count: 0,
-            body: bytes,
-            head_crc,
-            feature_level,
-        },
+        Payload::Membership(EncodedMembers { bytes, .. }) => {
+            CommittedFrame { kind: FrameKind::Membership, body: bytes, ..blank }
+        }
     }
 }
 

@@ -1,7 +1,7 @@
-//! The one type configuration of openraft, for all groups of both servers.
+//! The openraft type configuration, shared by all groups of both servers.
 //!
-//! An entry's payload keeps the bytes that are stored and sent: a proposal is never encoded twice, a membership
-//! keeps its bytes as they came, so that a frame is the same on every replica.
+//! A payload keeps the bytes that are stored and sent. Proposals and memberships are never re-encoded, so a
+//! frame is identical on every replica.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::impls::leader_id_std;
 
 use crate::config::{NodeId, Role};
+use crate::error::Malformed;
 use crate::membership::codec;
 use crate::responder::FrameResponder;
 
@@ -55,7 +56,6 @@ pub(crate) struct FrameResponse {
     pub items: Vec<Bytes>,
 }
 
-/// NodeId u64, one leader per term, own entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
@@ -115,7 +115,7 @@ impl EncodedMembers {
         Self { members: Arc::new(members), bytes, crc }
     }
 
-    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, codec::Malformed> {
+    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, Malformed> {
         let members = codec::decode(&bytes)?;
         Ok(Self { members: Arc::new(members), bytes, crc })
     }
@@ -183,7 +183,7 @@ impl Location {
     }
 }
 
-/// One Raft entry = one frame.
+/// A Raft entry, stored as one frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub log_id: LogId,
@@ -247,12 +247,12 @@ impl Entry {
         AppendEntry { entry, expected_head_crc: self.location.head_crc() }
     }
 
-    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, codec::Malformed> {
+    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, Malformed> {
         let PlacedEntry { entry, offset, prev_crc: _, head_crc } = placed;
         Self::from_log_entry(entry, Location::Local { offset, head_crc })
     }
 
-    pub(crate) fn from_log_entry(entry: LogEntry, location: Location) -> Result<Self, codec::Malformed> {
+    pub(crate) fn from_log_entry(entry: LogEntry, location: Location) -> Result<Self, Malformed> {
         let LogEntry { kind, flags, term, index, store_time, lease_time, count, body, body_crc } = entry;
         let payload = match kind {
             FrameKind::Items => {

@@ -24,7 +24,7 @@ const IN_FLIGHT_DIVISOR: u64 = 8;
 #[derive(Debug)]
 pub(crate) struct Uncommitted {
     limit: u64,
-    account: Mutex<Usage>,
+    usage: Mutex<Usage>,
 }
 
 #[derive(Debug)]
@@ -39,16 +39,16 @@ struct Usage {
 
 impl Uncommitted {
     pub(crate) fn new(limit: u64) -> Arc<Self> {
-        let account = Usage { bytes: 0, window: INITIAL_WINDOW.min(limit), halved: None, acknowledged: None };
-        Arc::new(Self { limit, account: Mutex::new(account) })
+        let usage = Usage { bytes: 0, window: INITIAL_WINDOW.min(limit), halved: None, acknowledged: None };
+        Arc::new(Self { limit, usage: Mutex::new(usage) })
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.account.lock().bytes
+        self.usage.lock().bytes
     }
 
     pub(crate) fn window(&self) -> u64 {
-        self.account.lock().window
+        self.usage.lock().window
     }
 
     /// Returns the limit on bytes in flight. A single frame may exceed it.
@@ -58,52 +58,52 @@ impl Uncommitted {
 
     /// Returns whether a quorum acknowledged a proposal within the last `time`.
     pub(crate) fn acknowledged_within(&self, time: Duration) -> bool {
-        self.account.lock().acknowledged.is_some_and(|at| at.elapsed() < time)
+        self.usage.lock().acknowledged.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Reserves `bytes` until the result is dropped.
     pub(crate) fn admit(self: &Arc<Self>, bytes: u64) -> Result<Admitted, ProposeError> {
-        let mut account = self.account.lock();
-        let (value, limit) = (account.bytes + bytes, account.window);
+        let mut usage = self.usage.lock();
+        let (value, limit) = (usage.bytes + bytes, usage.window);
         // A single request is always admitted when nothing is pending.
-        if account.bytes > 0 && value > limit {
+        if usage.bytes > 0 && value > limit {
             return Err(ProposeError::Busy { what: "uncommitted bytes", value, limit });
         }
-        account.bytes = value;
-        drop(account);
-        Ok(Admitted { account: self.clone(), bytes, at: Instant::now() })
+        usage.bytes = value;
+        drop(usage);
+        Ok(Admitted { owner: self.clone(), bytes, at: Instant::now() })
     }
 
     /// Releases a reservation made `at` and adapts the window.
     fn release(&self, bytes: u64, at: Instant, latency: Duration) {
-        let mut account = self.account.lock();
-        let used = account.bytes;
-        account.bytes -= bytes;
-        if latency > SLOW && account.halved.is_none_or(|halved| halved < at) {
-            account.window = (account.window.min(used) / 2).max(MIN_WINDOW.min(self.limit));
-            account.halved = Some(at + latency);
-        } else if latency < FAST && 2 * used > account.window {
-            account.window = (account.window + bytes).min(self.limit);
+        let mut usage = self.usage.lock();
+        let used = usage.bytes;
+        usage.bytes -= bytes;
+        if latency > SLOW && usage.halved.is_none_or(|halved| halved < at) {
+            usage.window = (usage.window.min(used) / 2).max(MIN_WINDOW.min(self.limit));
+            usage.halved = Some(at + latency);
+        } else if latency < FAST && 2 * used > usage.window {
+            usage.window = (usage.window + bytes).min(self.limit);
         }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Admitted {
-    account: Arc<Uncommitted>,
+    owner: Arc<Uncommitted>,
     bytes: u64,
     at: Instant,
 }
 
 impl Admitted {
     pub(crate) fn acknowledged(self) {
-        self.account.account.lock().acknowledged = Some(Instant::now());
+        self.owner.usage.lock().acknowledged = Some(Instant::now());
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        self.account.release(self.bytes, self.at, self.at.elapsed());
+        self.owner.release(self.bytes, self.at, self.at.elapsed());
     }
 }
 
@@ -115,46 +115,46 @@ mod tests {
 
     #[test]
     fn admission_counts_bytes_until_the_outcome() {
-        let account = Uncommitted::new(100);
-        let first = account.admit(60).expect("fits");
-        assert!(matches!(account.admit(60), Err(ProposeError::Busy { value: 120, limit: 100, .. })));
+        let uncommitted = Uncommitted::new(100);
+        let first = uncommitted.admit(60).expect("fits");
+        assert!(matches!(uncommitted.admit(60), Err(ProposeError::Busy { value: 120, limit: 100, .. })));
         drop(first);
-        assert_eq!(account.bytes(), 0);
-        drop(account.admit(500).expect("alone"));
+        assert_eq!(uncommitted.bytes(), 0);
+        drop(uncommitted.admit(500).expect("a single request is always admitted"));
     }
 
     /// Simulates a request that is admitted `now` and completes after `latency`.
-    fn complete(account: &Arc<Uncommitted>, bytes: u64, latency: Duration, now: Instant) {
-        let admitted = account.admit(bytes).expect("fits");
+    fn complete(uncommitted: &Arc<Uncommitted>, bytes: u64, latency: Duration, now: Instant) {
+        let admitted = uncommitted.admit(bytes).expect("fits");
         std::mem::forget(admitted);
-        account.release(bytes, now, latency);
+        uncommitted.release(bytes, now, latency);
     }
 
     #[test]
     fn window_shrinks_when_slow_and_grows_to_limit_when_fast() {
-        let account = Uncommitted::new(64 * MIB);
+        let uncommitted = Uncommitted::new(64 * MIB);
         let now = Instant::now();
-        assert_eq!(account.window(), 8 * MIB);
-        complete(&account, 8 * MIB, SLOW * 2, now);
-        assert_eq!(account.window(), 4 * MIB, "half of the bytes in use");
-        complete(&account, 4 * MIB, SLOW * 2, now + SLOW);
-        assert_eq!(account.window(), 4 * MIB, "that was admitted before the window was halved");
+        assert_eq!(uncommitted.window(), 8 * MIB);
+        complete(&uncommitted, 8 * MIB, SLOW * 2, now);
+        assert_eq!(uncommitted.window(), 4 * MIB, "half of the bytes in use");
+        complete(&uncommitted, 4 * MIB, SLOW * 2, now + SLOW);
+        assert_eq!(uncommitted.window(), 4 * MIB, "admitted before the window was halved");
         for round in 2..9 {
-            complete(&account, 2 * MIB, SLOW * 2, now + SLOW * 4 * round);
+            complete(&uncommitted, 2 * MIB, SLOW * 2, now + SLOW * 4 * round);
         }
-        assert_eq!(account.window(), MIN_WINDOW);
+        assert_eq!(uncommitted.window(), MIN_WINDOW);
         let later = now + SLOW * 100;
-        complete(&account, MIB / 2, FAST / 2, later);
-        assert_eq!(account.window(), MIN_WINDOW, "an underused window does not grow");
-        complete(&account, 2 * MIB, (FAST + SLOW) / 2, later);
-        assert_eq!(account.window(), MIN_WINDOW, "neither slow nor fast");
+        complete(&uncommitted, MIB / 2, FAST / 2, later);
+        assert_eq!(uncommitted.window(), MIN_WINDOW, "an underused window does not grow");
+        complete(&uncommitted, 2 * MIB, (FAST + SLOW) / 2, later);
+        assert_eq!(uncommitted.window(), MIN_WINDOW, "neither slow nor fast");
         let mut before = 0;
-        while account.window() < 64 * MIB {
-            assert!(account.window() > before, "it grows");
-            before = account.window();
-            complete(&account, before, FAST / 2, later);
+        while uncommitted.window() < 64 * MIB {
+            assert!(uncommitted.window() > before, "the window grows");
+            before = uncommitted.window();
+            complete(&uncommitted, before, FAST / 2, later);
         }
-        complete(&account, 64 * MIB, FAST / 2, later);
-        assert_eq!(account.window(), 64 * MIB, "the setting");
+        complete(&uncommitted, 64 * MIB, FAST / 2, later);
+        assert_eq!(uncommitted.window(), 64 * MIB, "capped at the configured limit");
     }
 }

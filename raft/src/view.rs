@@ -161,26 +161,15 @@ impl MemberView {
     /// Converts to the message for administrators and name servers.
     #[must_use]
     pub fn to_wire(&self) -> wire::MemberStatus {
-        let Self {
-            id,
-            node,
-            raft_address,
-            api_address,
-            client_address,
-            role,
-            voter,
-            matched,
-            in_flight_bytes: _,
-        } = self.clone();
         wire::MemberStatus {
-            node_id: id,
-            raft_address,
-            api_address,
-            client_address,
-            role: role.as_str().to_owned(),
-            voter,
-            matched_index: matched.map(|index| index.0),
-            node,
+            node_id: self.id,
+            node: self.node.clone(),
+            raft_address: self.raft_address.clone(),
+            api_address: self.api_address.clone(),
+            client_address: self.client_address.clone(),
+            role: self.role.as_str().to_owned(),
+            voter: self.voter,
+            matched_index: self.matched.map(|index| index.0),
         }
     }
 }

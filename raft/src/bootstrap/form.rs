@@ -95,11 +95,11 @@ pub(crate) async fn form(
         if !first && *formed.borrow_and_update() {
             return Ok(Start::Join);
         }
-        if bootstrap.waits_to_be_added() {
+        if bootstrap.awaits_invitation() {
             let own = bootstrap.own_record();
-            let waiting =
+            let waiting_for =
                 format!("the leader to add it (mqadmin addMember: {} at {})", own.node, own.raft_address);
-            bootstrap.set_waiting_for(waiting);
+            bootstrap.set_waiting_for(waiting_for);
             formed.changed().await.ok();
             continue;
         }
@@ -111,8 +111,8 @@ pub(crate) async fn form(
             }
         }
         let own = bootstrap.identity().map(|i| i.group_uuid);
-        let waiting = match decide(own.as_deref(), first, &bootstrap.members, &responses) {
-            Decision::Wait(waiting) => waiting,
+        let waiting_for = match decide(own.as_deref(), first, &bootstrap.members, &responses) {
+            Decision::Wait(waiting_for) => waiting_for,
             Decision::Join => return Ok(Start::Join),
             Decision::Reject(what, expected, found) => {
                 let place = config.dir.display().to_string();
@@ -126,11 +126,11 @@ pub(crate) async fn form(
                 let uuid = uuid.unwrap_or_else(|| random.uuid());
                 match propose(endpoint, config, uuid).await {
                     Ok(start) => return Ok(start),
-                    Err(waiting) => waiting,
+                    Err(waiting_for) => waiting_for,
                 }
             }
         };
-        bootstrap.set_waiting_for(waiting);
+        bootstrap.set_waiting_for(waiting_for);
         tokio::time::timeout(RETRY_INTERVAL, formed.changed()).await.ok();
     }
 }
@@ -160,7 +160,7 @@ async fn probe(endpoint: &Endpoint, member: &wire::Member) -> Result<wire::Probe
     let header = Some(endpoint.local.header(member.id));
     let request = wire::ProbeRequest { header, members: endpoint.bootstrap.members.clone() };
     let rpc = async {
-        endpoint.faults.pass(member.id).await;
+        endpoint.faults.wait_for_link(member.id).await;
         endpoint
             .peers
             .get(&member.raft_address)?
@@ -195,8 +195,8 @@ async fn propose(endpoint: &Arc<Endpoint>, config: &GroupConfig, uuid: String) -
         segment_size: config.segment_size,
         frame_limit: config.frame_limit,
     });
-    if let Some(refused) = bootstrap.accept(identity.clone(), &endpoint.local).await {
-        return Err(format!("itself ({refused})"));
+    if let Some(reason) = bootstrap.accept(identity.clone(), &endpoint.local).await {
+        return Err(format!("itself ({reason})"));
     }
     let mut level = endpoint.local.max_feature_level;
     let mut stores = BTreeMap::from([(endpoint.local.me(), endpoint.local.store_id.clone())]);
@@ -220,7 +220,7 @@ async fn propose_to(
     let header = Some(endpoint.local.header(member.id));
     let request = wire::ProposeIdentityRequest { header, identity: Some(identity.clone()) };
     let rpc = async {
-        endpoint.faults.pass(member.id).await;
+        endpoint.faults.wait_for_link(member.id).await;
         let mut control = endpoint.peers.get(&member.raft_address)?.control();
         control.propose_identity(request).await.map_err(|e| failure_reason(&e))
     };

@@ -13,15 +13,18 @@ use crate::config::LATER_IDS;
 use crate::network::local::Local;
 
 impl Bootstrap {
-    /// Handles an invitation. A *ready* response with an id means that the id is durable.
+    /// Handles the leader's invitation, which gives this node its id and the group's identity.
+    ///
+    /// Both are durable before the node responds *ready*, and a directory holds one id for its whole
+    /// lifetime. When invited again, after a leader crash or after being removed with its log and vote
+    /// intact, the node returns that id.
     pub(crate) async fn handle_invite(
         self: &Arc<Self>,
         request: wire::InviteRequest,
         local: &Arc<Local>,
     ) -> wire::InviteResponse {
-        let (this, inviting) = (self.clone(), local.clone());
-        let result =
-            tokio::task::spawn_blocking(move || this.handle_invite_blocking(&request, &inviting)).await;
+        let (this, local) = (self.clone(), local.clone());
+        let result = tokio::task::spawn_blocking(move || this.handle_invite_blocking(&request, &local)).await;
         let refused = result.unwrap_or_else(|error| Err(error.to_string())).err();
         wire::InviteResponse {
             header: None,

@@ -124,12 +124,11 @@ impl Bootstrap {
         self.files.clone()
     }
 
-    /// Returns the configured members.
-    pub(crate) fn listed(&self) -> Vec<wire::Member> {
+    pub(crate) fn configured_members(&self) -> Vec<wire::Member> {
         self.members.clone()
     }
 
-    pub(crate) fn waits_to_be_added(&self) -> bool {
+    pub(crate) fn awaits_invitation(&self) -> bool {
         self.join && self.meta().group_uuid.is_empty()
     }
 
@@ -190,11 +189,7 @@ impl Bootstrap {
     ) -> Option<String> {
         let (this, local) = (self.clone(), local.clone());
         let accepted = tokio::task::spawn_blocking(move || this.accept_blocking(&identity, &local)).await;
-        match accepted {
-            Ok(Ok(())) => None,
-            Ok(Err(reason)) => Some(reason),
-            Err(error) => Some(error.to_string()),
-        }
+        accepted.unwrap_or_else(|error| Err(error.to_string())).err()
     }
 
     fn accept_blocking(&self, identity: &wire::GroupIdentity, local: &Local) -> Result<(), String> {
@@ -313,16 +308,16 @@ fn check_meta(
     if meta.group != config.group {
         return Err(mismatch(files, "group", &config.group, &meta.group).into());
     }
-    let later = meta.node_id > LATER_IDS;
-    if later && meta.node != config.node_name {
+    let added_later = meta.node_id > LATER_IDS;
+    if added_later && meta.node != config.node_name {
         return Err(mismatch(files, "node", &config.node_name, &meta.node).into());
     }
-    if !later && !meta.group_uuid.is_empty() && meta.node_id != me {
+    let founding_member = !added_later && !meta.group_uuid.is_empty();
+    if founding_member && meta.node_id != me {
         return Err(mismatch(files, "node id", me, meta.node_id).into());
     }
     let names = config.member_names();
-    // The bootstrap member list does not apply to members added later.
-    if !later && !meta.group_uuid.is_empty() && meta.members != names {
+    if founding_member && meta.members != names {
         let found = format!("[{}]", meta.members.join(", "));
         return Err(mismatch(files, "member list", format!("[{}]", names.join(", ")), found).into());
     }

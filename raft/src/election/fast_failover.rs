@@ -25,12 +25,16 @@ const DETECTION_GRACE: Duration = Duration::from_millis(50);
 const CANDIDATE_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns whether this voter also saw the leader of `vote` die, and its last log id.
-pub(crate) async fn confirm_gone(endpoint: &Endpoint, raft: &Raft, vote: Vote) -> (bool, Option<LogId>) {
+pub(crate) async fn confirm_leader_down(
+    endpoint: &Endpoint,
+    raft: &Raft,
+    vote: Vote,
+) -> (bool, Option<LogId>) {
     let leader = vote.leader_id.voted_for;
     let same = |raft: &Raft| current(raft).vote == vote;
     let gone = leader != endpoint.local.me()
         && same(raft)
-        && endpoint.presence.wait_gone(leader, CONFIRMATION_TTL, DETECTION_GRACE).await
+        && endpoint.presence.wait_down(leader, CONFIRMATION_TTL, DETECTION_GRACE).await
         && same(raft);
     (gone, endpoint.last())
 }
@@ -83,12 +87,12 @@ async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Re
     let requests = others.map(|(id, node)| request_confirmation(endpoint, *id, node, vote, last));
     let responses = futures::future::join_all(requests).await;
     let confirmed_at = Instant::now();
-    let mut agreeing: Vec<_> = responses.into_iter().flatten().collect();
-    agreeing.push((me, last));
-    if agreeing.len() <= voters.len() / 2 {
+    let mut confirmations: Vec<_> = responses.into_iter().flatten().collect();
+    confirmations.push((me, last));
+    if confirmations.len() <= voters.len() / 2 {
         return Err("no quorum confirmed the failure");
     }
-    tokio::time::sleep(CANDIDATE_DELAY * rank(&agreeing, me)).await;
+    tokio::time::sleep(CANDIDATE_DELAY * rank(&confirmations, me)).await;
     if confirmed_at.elapsed() > CONFIRMATION_TTL {
         return Err("the confirmations expired");
     }
@@ -104,8 +108,8 @@ async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Re
 }
 
 /// Returns this node's position among the candidates: longest log first, then lowest id.
-fn rank(agreeing: &[(NodeId, Option<LogId>)], me: NodeId) -> u32 {
-    let mut order: Vec<_> = agreeing.iter().collect();
+fn rank(confirmations: &[(NodeId, Option<LogId>)], me: NodeId) -> u32 {
+    let mut order: Vec<_> = confirmations.iter().collect();
     order.sort_by(|(a, a_last), (b, b_last)| b_last.cmp(a_last).then(a.cmp(b)));
     order
         .iter()
@@ -131,7 +135,7 @@ async fn request_confirmation(
         last: last.as_ref().map(convert::log_id_to_wire),
     };
     let rpc = async {
-        endpoint.faults.pass(member).await;
+        endpoint.faults.wait_for_link(member).await;
         endpoint.peers.get(&node.raft_address).ok()?.control().leader_gone(request).await.ok()
     };
     let response = tokio::time::timeout(DETECTION_GRACE + CANDIDATE_DELAY, rpc).await.ok()??.into_inner();
@@ -152,7 +156,7 @@ mod tests {
     #[test]
     fn candidates_rank_by_log_length_then_id() {
         let at = |term, index| Some(LogId::new_term_index(term, index));
-        let agreeing = [(3, at(2, 9)), (1, at(2, 8)), (2, at(2, 9)), (4, None)];
-        assert_eq!([2, 3, 1, 4].map(|id| rank(&agreeing, id)), [0, 1, 2, 3]);
+        let confirmations = [(3, at(2, 9)), (1, at(2, 8)), (2, at(2, 9)), (4, None)];
+        assert_eq!([2, 3, 1, 4].map(|id| rank(&confirmations, id)), [0, 1, 2, 3]);
     }
 }

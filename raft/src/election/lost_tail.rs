@@ -10,10 +10,10 @@ use crate::error::MemberError;
 use crate::network::probe::probe_vote;
 use crate::types::Raft;
 
-const RETRY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Asks all voters for their logs.
-async fn survey(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String, Option<Report>)> {
+/// Queries the log position of every voter.
+async fn poll_voters(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String, Option<Report>)> {
     let endpoint = &cx.endpoint;
     let mut voters = crate::status::running(&cx.config, endpoint, raft, log, &Default::default()).members;
     // A log without a membership has no voters; then these are the members from the settings.
@@ -26,7 +26,7 @@ async fn survey(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String, Opti
     let reports = voters.into_iter().map(|voter| async move {
         if voter.id == endpoint.local.me() {
             let (last, lost_synced) = (log.last().or(log.purged()), endpoint.vote_guard.lost_synced());
-            return (voter.node, Some(Report { last, lost_synced, leads: None }));
+            return (voter.node, Some(Report { last, lost_synced, leader_term: None }));
         }
         let response =
             probe_vote(endpoint, voter.id, &voter.raft_address, cx.config.timers.election_max).await;
@@ -41,7 +41,7 @@ pub(crate) async fn resolve(cx: &Context, raft: Raft, log: CommitLog) {
     let term = cx.files.vote().map_or(0, |vote| vote.term);
     let mut logged = None;
     while guard.is_active() {
-        guard.update(decide(&survey(cx, &raft, &log).await, term));
+        guard.update(decide(&poll_voters(cx, &raft, &log).await, term));
         if guard.is_active() && guard.allows(log.watermark().flushed()) {
             if lift(cx).await.is_ok() {
                 tracing::info!(%group, "the log is complete again; this member votes normally");
@@ -52,7 +52,7 @@ pub(crate) async fn resolve(cx: &Context, raft: Raft, log: CommitLog) {
             tracing::warn!(%group, "waiting for {reason}");
             logged = Some(reason);
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -59,8 +59,8 @@ pub(crate) async fn transfer_leadership(
     let chosen =
         wait_for_target(deadline.min(Instant::now() + MAX_BLOCK), || choose(raft, cx, target, 0)).await?;
     raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
-    let moved = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
-    match tokio::time::timeout_at(deadline, moved).await {
+    let new_leader = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
+    match tokio::time::timeout_at(deadline, new_leader).await {
         Ok(Ok(now)) if now.me => Err(TransferError::NoTarget("this node was elected again".to_owned())),
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(TransferError::Stopped),
@@ -92,9 +92,9 @@ fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result
     let membership = metrics.membership_config.membership();
     let (endpoint, last) = (&cx.endpoint, metrics.last_log_index.unwrap_or(0));
     let ack_age = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
-    let current = membership
+    let candidates = membership
         .voter_ids()
-        .filter(|id| *id != endpoint.local.me() && !endpoint.unfit.is(*id))
+        .filter(|id| *id != endpoint.local.me() && !endpoint.ineligible.lock().contains(id))
         .filter(|id| target.is_none_or(|target| target == *id))
         .filter(|id| {
             let matched = replication.get(id).and_then(|matched| matched.as_ref());
@@ -102,7 +102,7 @@ fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result
         })
         .filter(|id| ack_age(id).is_some_and(|ack_age| ack_age < cx.config.timers.election_max));
     let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
-    current.min_by_key(|id| (role(id) != Role::Data, ack_age(id))).ok_or_else(|| {
+    candidates.min_by_key(|id| (role(id) != Role::Data, ack_age(id))).ok_or_else(|| {
         let target = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
         TransferError::NoTarget(format!(
             "{target} has not matched entry {last}, is unresponsive, or is not eligible to lead"

@@ -85,7 +85,7 @@ pub(super) struct Report {
     pub last: Option<EntryId>,
     pub lost_synced: Option<EntryId>,
     /// The term in which it leads.
-    pub leads: Option<u64>,
+    pub leader_term: Option<u64>,
 }
 
 impl Report {
@@ -95,7 +95,10 @@ impl Report {
             last: response.last.map(id),
             lost_synced: response.lost_synced.map(id),
             // A leader that restarts reports its vote as uncommitted.
-            leads: response.vote.filter(|vote| vote.committed && vote.node == member).map(|vote| vote.term),
+            leader_term: response
+                .vote
+                .filter(|vote| vote.committed && vote.node == member)
+                .map(|vote| vote.term),
         }
     }
 }
@@ -113,7 +116,7 @@ pub(super) enum Verdict {
 /// Decides from the reports of all voters, by name. `term` is the latest term this member had seen when it started.
 pub(super) fn decide(voters: &[(String, Option<Report>)], term: u64) -> Verdict {
     let reports = || voters.iter().filter_map(|(_, report)| *report);
-    if let Some(leader) = reports().find(|report| report.leads >= Some(term)) {
+    if let Some(leader) = reports().find(|report| report.leader_term >= Some(term)) {
         return Verdict::Covered(leader.last);
     }
     let unreachable: Vec<_> =
@@ -147,7 +150,7 @@ mod tests {
 
     #[test]
     fn only_a_current_leader_replaces_an_unreachable_voter() {
-        let leader = |term| Some(Report { leads: Some(term), ..log(9) });
+        let leader = |term| Some(Report { leader_term: Some(term), ..log(9) });
         let waits = Verdict::Unreachable(vec!["b3".to_owned()]);
         assert_eq!(verdict(&[Some(log(7)), Some(log(9)), None]), waits);
         assert_eq!(verdict(&[Some(log(7)), leader(1), None]), waits);

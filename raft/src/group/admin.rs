@@ -38,23 +38,16 @@ pub struct MemberAdminApi {
 /// The affected member and the index of the membership entry.
 type AdminResult = Result<(NodeId, LogIndex), AdminError>;
 
+#[derive(Debug, thiserror::Error)]
 enum AdminError {
-    Member(MemberError),
-    Transfer(TransferError),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error("no group {0:?} here")]
     NoGroup(String),
+    #[error("{0}")]
     BadRequest(&'static str),
-}
-
-impl From<MemberError> for AdminError {
-    fn from(error: MemberError) -> Self {
-        Self::Member(error)
-    }
-}
-
-impl From<TransferError> for AdminError {
-    fn from(error: TransferError) -> Self {
-        Self::Transfer(error)
-    }
 }
 
 impl MemberAdminApi {
@@ -63,7 +56,7 @@ impl MemberAdminApi {
     }
 }
 
-fn deadline(headers: &MetadataMap) -> Result<Instant, AdminError> {
+fn parse_deadline(headers: &MetadataMap) -> Result<Instant, AdminError> {
     let timeout = match headers.get(headers::TIMEOUT) {
         None => DEFAULT_TIMEOUT,
         Some(value) => {
@@ -119,38 +112,23 @@ fn error_code(error: &AdminError) -> Code {
 }
 
 fn respond(outcome: AdminResult) -> RpcResult<wire::MemberResponse> {
-    let (id, index) = match outcome {
-        Ok((id, index)) => (id, index.0),
-        Err(error) => {
-            let code = error_code(&error);
-            let (text, leader) = match error {
-                AdminError::Member(error) => (error.to_string(), leader_hint(error)),
-                AdminError::Transfer(error) => {
-                    let leader = match &error {
-                        TransferError::NotLeader { leader } => leader.clone(),
-                        _ => None,
-                    };
-                    (error.to_string(), leader)
-                }
-                AdminError::NoGroup(name) => (format!("no group {name:?} here"), None),
-                AdminError::BadRequest(text) => (text.to_owned(), None),
-            };
-            return Ok(Response::new(wire::MemberResponse {
-                result: result(code, text, false),
-                leader_address: leader.map(|leader| leader.api_address).unwrap_or_default(),
-                ..wire::MemberResponse::default()
-            }));
+    Ok(Response::new(match outcome {
+        Ok((id, index)) => {
+            let result = result(Code::Ok, "OK", true);
+            wire::MemberResponse { result, id, index: index.0, leader_address: String::new() }
         }
-    };
-    let result = result(Code::Ok, "OK", true);
-    Ok(Response::new(wire::MemberResponse { result, id, index, leader_address: String::new() }))
-}
-
-fn leader_hint(error: MemberError) -> Option<crate::view::LeaderInfo> {
-    match error {
-        MemberError::NotLeader { leader } => leader,
-        _ => None,
-    }
+        Err(error) => {
+            let result = result(error_code(&error), &error, false);
+            let leader_address = match error {
+                AdminError::Member(MemberError::NotLeader { leader: Some(leader) })
+                | AdminError::Transfer(TransferError::NotLeader { leader: Some(leader) }) => {
+                    leader.api_address
+                }
+                _ => String::new(),
+            };
+            wire::MemberResponse { result, leader_address, ..Default::default() }
+        }
+    }))
 }
 
 #[tonic::async_trait]
@@ -174,46 +152,46 @@ impl MemberAdmin for MemberAdminApi {
     }
 
     async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::AddMemberRequest { group, node, raft_address } = request.into_inner();
         let added = async {
             if node.is_empty() {
                 return Err(AdminError::BadRequest("the node has no name"));
             }
             let added =
-                self.group(&group)?.add_learner(&node, check_address(&raft_address)?, deadline_at?).await?;
+                self.group(&group)?.add_learner(&node, check_address(&raft_address)?, deadline?).await?;
             Ok((added.id, added.index))
         };
         respond(added.await)
     }
 
     async fn promote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        respond(async { Ok((id, self.group(&group)?.promote(id, deadline_at?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.promote(id, deadline?).await?)) }.await)
     }
 
     async fn demote_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        respond(async { Ok((id, self.group(&group)?.demote(id, deadline_at?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.demote(id, deadline?).await?)) }.await)
     }
 
     async fn remove_member(&self, request: Request<wire::MemberRequest>) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        respond(async { Ok((id, self.group(&group)?.remove(id, deadline_at?).await?)) }.await)
+        respond(async { Ok((id, self.group(&group)?.remove(id, deadline?).await?)) }.await)
     }
 
     async fn update_member_address(
         &self,
         request: Request<wire::UpdateMemberAddressRequest>,
     ) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::UpdateMemberAddressRequest { group, id, raft_address } = request.into_inner();
         let changed = async {
             let index =
-                self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline_at?).await?;
+                self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline?).await?;
             Ok((id, index))
         };
         respond(changed.await)
@@ -223,9 +201,9 @@ impl MemberAdmin for MemberAdminApi {
         &self,
         request: Request<wire::RaiseFeatureLevelRequest>,
     ) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::RaiseFeatureLevelRequest { group, level } = request.into_inner();
-        respond(async { Ok((0, self.group(&group)?.raise_feature_level(level, deadline_at?).await?)) }.await)
+        respond(async { Ok((0, self.group(&group)?.raise_feature_level(level, deadline?).await?)) }.await)
     }
 
     async fn accept_data_loss(
@@ -248,14 +226,14 @@ impl MemberAdmin for MemberAdminApi {
         &self,
         request: Request<wire::MemberRequest>,
     ) -> RpcResult<wire::MemberResponse> {
-        let deadline_at = deadline(request.metadata());
+        let deadline = parse_deadline(request.metadata());
         let wire::MemberRequest { group, id } = request.into_inner();
-        let moved = async {
+        let transferred = async {
             let group = self.group(&group)?;
-            group.transfer_leadership(Some(id).filter(|id| *id != 0), deadline_at?).await?;
+            group.transfer_leadership(Some(id).filter(|id| *id != 0), deadline?).await?;
             let leader = group.leadership().borrow().leader.as_ref().map_or(id, |leader| leader.id);
             Ok((leader, LogIndex(0)))
         };
-        respond(moved.await)
+        respond(transferred.await)
     }
 }

@@ -30,7 +30,7 @@ use crate::error::{ReadError, StartError, TransferError};
 use crate::fatal::FatalCell;
 use crate::health::{self, Health};
 use crate::membership::peers_file;
-use crate::network::endpoint::{Endpoint, Parts};
+use crate::network::endpoint::Endpoint;
 use crate::network::local::Local;
 use crate::network::transport::Transport;
 use crate::snapshot::offers::Offers;
@@ -131,17 +131,9 @@ impl RaftGroup {
         );
         let (rate, ttl) = (config.limits.snapshot_bytes_per_second, config.timers.offer_unused);
         let offers = Offers::new(deps.random.u64(), rate, ttl);
-        let endpoint = Arc::new(Endpoint::new(Parts {
-            local: Arc::new(local),
-            clock: clock.clone(),
-            faults: transport.faults.clone(),
-            peers: transport.peers.clone(),
-            bootstrap,
-            append_stall: config.timers.append_stall(),
-            append_window: config.limits.append_window,
-            follower_bytes: config.limits.follower_bytes,
-            offers,
-        }));
+        let (faults, peers) = (transport.faults.clone(), transport.peers.clone());
+        let endpoint =
+            Arc::new(Endpoint::new(&config, local, clock.clone(), faults, peers, bootstrap, offers));
         endpoint.local.set_members(known);
         let cx = Context {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),
@@ -156,6 +148,7 @@ impl RaftGroup {
             running: RwLock::new(None),
             installing: tokio::sync::Mutex::default(),
             transfers: Transfers::default(),
+            term_round: tokio::sync::Mutex::default(),
         };
         let inner = Arc::new(Inner {
             uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
@@ -174,11 +167,11 @@ impl RaftGroup {
         endpoint.set_owner(Arc::<Inner>::downgrade(&inner));
         inner.transport.register(endpoint)?;
         let group = Self { inner };
-        group.begin(meta.joined).await?;
+        group.launch(meta.joined).await?;
         Ok(group)
     }
 
-    async fn begin(&self, joined: bool) -> Result<(), StartError> {
+    async fn launch(&self, joined: bool) -> Result<(), StartError> {
         self.inner.spawn(stop::stop_on_fatal(self.inner.clone()));
         self.inner.spawn(watchdog::watch(self.inner.clone(), self.inner.transport.clone()));
         let inner = self.inner.clone();
@@ -216,20 +209,14 @@ impl RaftGroup {
     /// Returns the status of this member.
     #[must_use]
     pub fn status(&self) -> GroupStatusView {
-        let inner = &self.inner;
-        let running = inner.cx.running();
+        let (inner, cx) = (&self.inner, &self.inner.cx);
+        let running = cx.running();
         let mut view = match &running {
             Some(running) => {
-                let leadership = inner.cx.leadership.borrow().clone();
-                status::running(
-                    &inner.cx.config,
-                    &inner.cx.endpoint,
-                    &running.raft,
-                    &running.log,
-                    &leadership,
-                )
+                let leadership = cx.leadership.borrow().clone();
+                status::running(&cx.config, &cx.endpoint, &running.raft, &running.log, &leadership)
             }
-            None => status::waiting(&inner.cx.config, &inner.cx.endpoint),
+            None => status::waiting(&cx.config, &cx.endpoint),
         };
         if running.is_some() && !inner.cx.stopped() {
             health::annotate(&inner.cx, &inner.health, &mut view);

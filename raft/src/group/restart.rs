@@ -73,7 +73,7 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     let Some(running) = inner.cx.take_running() else {
         return Err(StartError::Raft(format!("group {} is not formed", inner.cx.config.group)));
     };
-    let held = inner.cx.endpoint.checkpoints();
+    let state_store = inner.cx.endpoint.checkpoints();
     inner.cx.endpoint.take_raft();
     inner.running_tasks.lock().abort_all();
     inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
@@ -100,7 +100,7 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
         return Err(error.into());
     }
     drop(running);
-    if tokio::time::timeout(STATE_TIMEOUT, close_state(held)).await.is_err() {
+    if tokio::time::timeout(STATE_TIMEOUT, close_state(state_store)).await.is_err() {
         let error = StartError::Raft(format!("the state is still in use after {STATE_TIMEOUT:?}"));
         inner.cx.raise(&error);
         return Err(error);
@@ -110,22 +110,22 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
 
 /// Waits for all other references to the state, then closes it. RocksDB writes files while it closes, which
 /// must not overlap with moving or reopening its directory.
-pub(crate) async fn close_state(held: Option<Arc<StateStore>>) {
-    let Some(checkpoints) = held else { return };
+pub(crate) async fn close_state(state_store: Option<Arc<StateStore>>) {
+    let Some(checkpoints) = state_store else { return };
     let state = checkpoints.state();
     drop_when_unique(checkpoints).await;
     drop_when_unique(state).await;
 }
 
-async fn drop_when_unique<T: ?Sized + Send + Sync + 'static>(held: Arc<T>) {
-    let weak = Arc::downgrade(&held);
-    let mut held = Some(held);
+async fn drop_when_unique<T: ?Sized + Send + Sync + 'static>(shared: Arc<T>) {
+    let weak = Arc::downgrade(&shared);
+    let mut shared = Some(shared);
     // Repeat if a reader upgraded a weak reference in between.
-    while let Some(last) = held {
+    while let Some(last) = shared {
         while Arc::strong_count(&last) > 1 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(tokio::task::spawn_blocking(move || drop(last)).await);
-        held = weak.upgrade();
+        shared = weak.upgrade();
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Inner;
 use crate::apply::ApplyDeps;
 use crate::bootstrap::{Start, form};
-use crate::config::{GroupConfig, LATER_IDS, NodeId, Timers};
+use crate::config::{GroupConfig, LATER_IDS, NodeId};
 use crate::context::Running;
 use crate::election::{fast_failover, leadership, lost_tail};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
@@ -91,7 +91,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let new = Raft::new(me, config, network, storage, machine);
     let corruption = inner.cx.endpoint.corruption.clone();
     log.on_corruption(Box::new(move |_| corruption.report()));
-    // After a fallback to the older checkpoint, it reads entries whose bodies recovery has not checked.
+    // After a fallback to the older checkpoint, Raft reads entries whose bodies recovery has not checked.
     let raft = tokio::select! {
         biased;
         () = repair::run(&inner.cx, None) => return Err(StoreError::Stopped.into()),
@@ -142,13 +142,8 @@ fn spawn_tasks(
     me: NodeId,
     checkpoints: Option<Arc<StateStore>>,
 ) {
-    inner.spawn_running(leadership::follow(
-        raft.clone(),
-        me,
-        inner.clock.clone(),
-        inner.cx.endpoint.clone(),
-        inner.cx.leadership.clone(),
-    ));
+    let (clock, endpoint) = (inner.clock.clone(), inner.cx.endpoint.clone());
+    inner.spawn_running(leadership::follow(raft.clone(), me, clock, endpoint, inner.cx.leadership.clone()));
     if let Some(checkpoints) = checkpoints {
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         inner.clone().spawn_running(async move {
@@ -159,12 +154,8 @@ fn spawn_tasks(
         let (inner, raft) = (inner.clone(), raft.clone());
         async move { repair::run(&inner.cx, Some(raft)).await }
     });
-    let interval = inner.cx.config.timers.heartbeat;
-    inner.spawn_running(heartbeat::send_periodically(
-        raft.clone(),
-        inner.cx.leadership.subscribe(),
-        interval,
-    ));
+    let (receiver, interval) = (inner.cx.leadership.subscribe(), inner.cx.config.timers.heartbeat);
+    inner.spawn_running(heartbeat::send_periodically(raft.clone(), receiver, interval));
     inner.spawn_running({
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         async move { lost_tail::resolve(&inner.cx, raft, log).await }
@@ -295,25 +286,17 @@ fn raft_error(error: impl std::fmt::Display) -> StartError {
 }
 
 fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
-    let Timers {
-        heartbeat: _,
-        election_min,
-        election_max,
-        quorum_loss_probe,
-        backoff,
-        transfer_silence: _,
-        offer_unused: _,
-    } = &config.timers;
-    let ms = |time: &std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let timers = &config.timers;
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),
         // `heartbeat::send_periodically` is the timer. This interval is the response timeout: the longest that is valid.
         enable_heartbeat: false,
-        heartbeat_interval: ms(election_min).saturating_sub(1),
-        election_timeout_min: ms(election_min),
-        election_timeout_max: ms(election_max),
-        quorum_loss_probe_interval: Some(ms(quorum_loss_probe)),
-        backoff: (*backoff).to_owned(),
+        heartbeat_interval: ms(timers.election_min).saturating_sub(1),
+        election_timeout_min: ms(timers.election_min),
+        election_timeout_max: ms(timers.election_max),
+        quorum_loss_probe_interval: Some(ms(timers.quorum_loss_probe)),
+        backoff: timers.backoff.to_owned(),
         // A snapshot transfer detects stalls itself; its total duration is not limited.
         install_snapshot_timeout: 3_600_000,
         snapshot_policy: SnapshotPolicy::Never,

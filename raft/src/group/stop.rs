@@ -51,7 +51,7 @@ impl RaftGroup {
         // Wait for a restart in place, then stop the instance that it started.
         let _lifecycle = inner.lifecycle.lock().await;
         let running = inner.cx.take_running();
-        let held = running.as_ref().and_then(|running| running.state.upgrade());
+        let state_store = running.as_ref().and_then(|running| running.state.upgrade());
         inner.tasks.lock().abort_all();
         inner.running_tasks.lock().abort_all();
         if let Some(running) = running {
@@ -66,7 +66,7 @@ impl RaftGroup {
         }
         inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
         inner.transport.deregister(&inner.cx.endpoint);
-        if tokio::time::timeout(STOP_TIMEOUT, close_state(held)).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, close_state(state_store)).await.is_err() {
             tracing::warn!(group = %inner.cx.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
         }
     }

@@ -48,7 +48,7 @@ pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
         let elapsed = last_poll.elapsed();
         last_poll = Instant::now();
         let age = stall.poll(log.oldest_unflushed(), elapsed);
-        cx.endpoint.set_disk_hangs(age > TRANSFER_AFTER);
+        cx.endpoint.set_disk_hung(age > TRANSFER_AFTER);
         // A node that left the network must restart, even if the disk recovers.
         if age > FAIL_AFTER || (disconnected && age < DISCONNECT_AFTER) {
             let text = format!("a write was not flushed for {} s", age.max(DISCONNECT_AFTER).as_secs());

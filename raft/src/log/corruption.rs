@@ -1,6 +1,6 @@
 //! Tracks log corruption that reads find at run time.
 //!
-//! The member gives up leadership and keeps following while the range is repaired from a peer. Invariant: it
+//! The member transfers leadership and keeps following while the range is repaired from a peer. Invariant: it
 //! starts no election while `raft/meta` records a corrupt range that another member could supply.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,13 +50,13 @@ impl Corruption {
         self.blocked.subscribe().wait_for(Option::is_some).await.ok();
     }
 
-    /// Waits up to `at_most` for any repair. Returns false if none is pending.
-    pub(crate) async fn wait_repaired(&self, at_most: Duration) -> bool {
+    /// Waits up to `timeout` for any repair. Returns false if none is pending.
+    pub(crate) async fn wait_repaired(&self, timeout: Duration) -> bool {
         let repaired = self.repaired.notified();
         if !self.present() {
             return false;
         }
-        tokio::time::timeout(at_most, repaired).await.ok();
+        tokio::time::timeout(timeout, repaired).await.ok();
         true
     }
 }

@@ -100,7 +100,7 @@ pub(crate) async fn repair(cx: &Context, corruption: &StoreError) -> Result<(), 
     Err(StartError::Store(StoreError::Stopped))
 }
 
-/// Shows in the status, and once in the log, that no member supplied `range`.
+/// Reports in the status, and once in the log, that no member supplied `range`.
 fn report_waiting(cx: &Context, range: &CorruptRange, responses: &str) {
     let peers: Vec<_> = cx.peers().into_iter().map(|peer| peer.node).collect();
     let (peers, from, to) = (peers.join(" or "), range.offset, range.end());

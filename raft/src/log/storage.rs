@@ -85,13 +85,9 @@ impl LogStorage {
         Ok(())
     }
 
-    fn joined(&self) -> bool {
-        *self.shared.joined.lock()
-    }
-
     /// Persists `joined`. From then on, missing files mean that the directory was wiped.
-    async fn join(&self) -> Result<(), io::Error> {
-        if self.joined() {
+    async fn persist_joined(&self) -> Result<(), io::Error> {
+        if *self.shared.joined.lock() {
             return Ok(());
         }
         let files = self.files.clone();
@@ -101,12 +97,12 @@ impl LogStorage {
                 *self.shared.joined.lock() = true;
                 Ok(())
             }
-            Ok(Err(error)) => Err(self.failed(&error)),
+            Ok(Err(error)) => Err(self.fail(&error)),
             Err(stopped) => Err(io::Error::other(stopped)),
         }
     }
 
-    fn failed(&self, error: &StoreError) -> io::Error {
+    fn fail(&self, error: &StoreError) -> io::Error {
         self.fatal.raise_store(error);
         io::Error::other(error.clone())
     }
@@ -116,7 +112,7 @@ impl LogStorage {
         let (done, outcome) = oneshot::channel();
         issue(Box::new(move |result| drop(done.send(result))));
         match outcome.await {
-            Ok(result) => result.map_err(|e| self.failed(&e)),
+            Ok(result) => result.map_err(|e| self.fail(&e)),
             Err(_) => Err(io::Error::other("the log writer stopped")),
         }
     }
@@ -129,27 +125,20 @@ impl LogStorage {
         }
         let (from, to) = (LogIndex(from), LogIndex(to));
         let hot = self.shared.window.lock().contains(from);
-        let placed = match hot.then(|| self.log.read(from, to, max_bytes)) {
-            Some(Ok(placed)) => placed,
-            Some(Err(StoreError::Missing { .. })) => Vec::new(),
-            Some(Err(StoreError::Damaged { .. })) if self.corruption.wait_repaired(REPAIR_POLL).await => {
-                Vec::new()
-            }
-            Some(Err(error)) => return Err(self.failed(&error)),
-            None => {
-                let log = self.log.clone();
-                let read = tokio::task::spawn_blocking(move || log.read(from, to, max_bytes)).await;
-                match read.map_err(io::Error::other)? {
-                    Ok(placed) => placed,
-                    // Truncated concurrently: this reader belongs to a deposed leader and is about to be
-                    // stopped.
-                    Err(StoreError::Missing { .. }) => Vec::new(),
-                    Err(StoreError::Damaged { .. }) if self.corruption.wait_repaired(REPAIR_POLL).await => {
-                        Vec::new()
-                    }
-                    Err(error) => return Err(self.failed(&error)),
-                }
-            }
+        let read = if hot {
+            self.log.read(from, to, max_bytes)
+        } else {
+            let log = self.log.clone();
+            tokio::task::spawn_blocking(move || log.read(from, to, max_bytes))
+                .await
+                .map_err(io::Error::other)?
+        };
+        let placed = match read {
+            Ok(placed) => placed,
+            // Truncated concurrently: this reader belongs to a deposed leader and is about to be stopped.
+            Err(StoreError::Missing { .. }) => Vec::new(),
+            Err(StoreError::Damaged { .. }) if self.corruption.wait_repaired(REPAIR_POLL).await => Vec::new(),
+            Err(error) => return Err(self.fail(&error)),
         };
         placed.into_iter().map(Entry::from_placed).collect::<Result<_, _>>().map_err(io::Error::other)
     }
@@ -168,7 +157,7 @@ impl LogStorage {
             let log = self.log.clone();
             let read = move || log.read(LogIndex(from), LogIndex(to), 1);
             if let Err(error) = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)? {
-                return Err(self.failed(&error));
+                return Err(self.fail(&error));
             }
         }
         Ok(entries)
@@ -276,7 +265,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.join().await?;
+        self.persist_joined().await?;
         let record = vote::to_record(vote);
         self.await_write(|done| self.log.save_vote(record, done)).await?;
         *self.shared.vote.lock() = Some(*vote);
@@ -299,7 +288,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I::IntoIter: OptionalSend,
     {
         let frames: Vec<_> = entries.into_iter().map(Entry::into_append).collect();
-        self.join().await?;
+        self.persist_joined().await?;
         seeded::set_following(frames.iter().any(|frame| frame.expected_head_crc.is_some()));
         let times = frames.iter().map(|frame| &frame.entry).rev().find(|e| e.kind == FrameKind::Items);
         let times = times.map(|LogEntry { store_time, lease_time, .. }| (*store_time, *lease_time));
@@ -311,7 +300,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             callback.io_completed(result.map_err(io::Error::other));
         };
         let sizes: Vec<_> = frames.iter().map(|f| (f.entry.index, f.entry.body.len())).collect();
-        self.log.append(frames, Box::new(done)).map_err(|e| self.failed(&e))?;
+        self.log.append(frames, Box::new(done)).map_err(|e| self.fail(&e))?;
         self.shared.window.lock().extend(&sizes);
         if let Some((store_time, lease_time)) = times {
             self.clock.observe_frame(store_time, lease_time);

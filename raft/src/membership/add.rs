@@ -39,7 +39,7 @@ impl Reconfiguration<'_> {
         raft_address: &str,
         deadline: Instant,
     ) -> Result<Added, MemberError> {
-        let ReadyLeader { running, view, .. } = self.leading()?;
+        let ReadyLeader { running, view, .. } = self.ready_leader()?;
         let feature_level = crate::membership::feature_level::from_members(&view.members);
         let mut found = self.invite(name, raft_address, None, feature_level, deadline).await?;
         if view.members.get_node(&found.id).is_none() {
@@ -82,7 +82,7 @@ impl Reconfiguration<'_> {
             id: id.unwrap_or(0),
             identity: id.and_then(|_| endpoint.bootstrap.identity()),
         };
-        let peer = endpoint.peers.unlisted(address).map_err(reject)?;
+        let peer = endpoint.peers.connect_uncached(address).map_err(reject)?;
         let deadline = deadline.min(Instant::now() + INVITE_TIMEOUT);
         let rpc = async { peer.control().invite(request).await };
         let response = tokio::time::timeout_at(deadline.into(), rpc).await;

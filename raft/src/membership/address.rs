@@ -23,7 +23,7 @@ impl Reconfiguration<'_> {
         raft_address: &str,
         deadline: Instant,
     ) -> Result<LogIndex, MemberError> {
-        let ReadyLeader { running, view, membership_id } = self.leading()?;
+        let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
         let Some(known) = view.members.get_node(&id).cloned() else {
             return Err(MemberError::NotMember { id });
         };
@@ -54,8 +54,8 @@ impl Reconfiguration<'_> {
         let endpoint = &self.cx.endpoint;
         let reject = |why: String| MemberError::NotThatMember { id, address: address.to_owned(), why };
         let header = Some(endpoint.local.header(id));
-        let request = wire::ProbeRequest { header, members: endpoint.bootstrap.listed() };
-        let peer = endpoint.peers.unlisted(address).map_err(reject)?;
+        let request = wire::ProbeRequest { header, members: endpoint.bootstrap.configured_members() };
+        let peer = endpoint.peers.connect_uncached(address).map_err(reject)?;
         let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT);
         let rpc = async { peer.control().probe(request).await };
         let response = tokio::time::timeout_at(deadline.into(), rpc).await;

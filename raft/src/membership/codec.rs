@@ -9,15 +9,10 @@ use bytes::Bytes;
 use mq_protocol::cluster as wire;
 use mq_protocol::feature_level::BASE;
 use prost::Message;
-use thiserror::Error;
 
 use crate::config::{NodeId, Role};
+use crate::error::Malformed;
 use crate::types::{Members, Node};
-
-/// A decoding error.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("malformed {0}")]
-pub(crate) struct Malformed(pub String);
 
 pub(crate) fn encode(members: &Members) -> Bytes {
     let configs = members
@@ -101,7 +96,7 @@ mod tests {
     #[test]
     fn encoding_round_trips_and_is_deterministic() {
         let bytes = encode(&members());
-        let decoded = decode(&bytes).expect("own bytes");
+        let decoded = decode(&bytes).expect("decodes");
         assert_eq!(decoded, members());
         assert_eq!(encode(&decoded), bytes);
     }

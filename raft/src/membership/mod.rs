@@ -74,12 +74,12 @@ struct LeaderView {
 
 impl LeaderView {
     fn is_caught_up(&self, id: NodeId) -> bool {
-        let stored = self.matched.get(&id).copied().unwrap_or(0);
-        id == self.me || (self.responsive.contains(&id) && self.last.saturating_sub(stored) <= self.lag)
+        let matched = self.matched.get(&id).copied().unwrap_or(0);
+        id == self.me || (self.responsive.contains(&id) && self.last.saturating_sub(matched) <= self.lag)
     }
 
     /// Validates `step` and returns the resulting membership.
-    fn after(&self, step: Step) -> Result<Members, MemberError> {
+    fn validate(&self, step: Step) -> Result<Members, MemberError> {
         let [voters] = self.members.get_joint_config().as_slice() else {
             return Err(MemberError::ChangeInProgress);
         };
@@ -139,8 +139,8 @@ impl LeaderView {
     }
 
     fn check_target(&self, id: NodeId) -> Result<(), MemberError> {
-        let stored = self.matched.get(&id).copied().unwrap_or(0);
-        let behind = self.last.saturating_sub(stored);
+        let matched = self.matched.get(&id).copied().unwrap_or(0);
+        let behind = self.last.saturating_sub(matched);
         if behind > self.lag {
             return Err(MemberError::TargetBehind { id, behind, limit: self.lag });
         }
@@ -158,7 +158,7 @@ pub(crate) struct Reconfiguration<'a> {
 
 impl Reconfiguration<'_> {
     /// Returns the Raft instance and the leader's view, if this node is a ready leader.
-    fn leading(&self) -> Result<ReadyLeader, MemberError> {
+    fn ready_leader(&self) -> Result<ReadyLeader, MemberError> {
         if self.cx.stopped() {
             return Err(MemberError::Stopped);
         }
@@ -181,8 +181,8 @@ impl Reconfiguration<'_> {
     }
 
     pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
-        let ReadyLeader { running, view, membership_id } = self.leading()?;
-        let members = view.after(step.clone())?;
+        let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
+        let members = view.validate(step.clone())?;
         tracing::info!(group = %self.cx.config.group, ?step, %members, "changing membership");
         let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
         let change = running.raft.append_membership(members, Payload::blank(), [condition]);
@@ -238,14 +238,14 @@ fn leader_view(
     let heartbeats = metrics.heartbeat.iter().flatten();
     let responsive =
         heartbeats.filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() < heartbeat_timeout));
-    let stored = |(id, at): (&NodeId, &Option<crate::types::LogId>)| Some((*id, at.as_ref()?.index));
+    let matched = |(id, at): (&NodeId, &Option<crate::types::LogId>)| Some((*id, at.as_ref()?.index));
     let membership_id = *metrics.membership_config.log_id();
     let view = LeaderView {
         me,
         committed: membership_id == *metrics.committed_membership_config.log_id(),
         members: metrics.membership_config.membership().clone(),
         last: metrics.last_log_index.unwrap_or(0),
-        matched: replication.iter().filter_map(stored).collect(),
+        matched: replication.iter().filter_map(matched).collect(),
         responsive: responsive.map(|(id, _)| *id).chain([me]).collect(),
         lag,
     };
@@ -273,50 +273,50 @@ mod tests {
 
     #[test]
     fn step_changes_exactly_one_voter() {
-        let members = view(3).after(Step::Promote(9)).expect("current");
+        let members = view(3).validate(Step::Promote(9)).expect("caught up");
         assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3, 9]));
-        let members = view(3).after(Step::Demote(3)).expect("a majority stays");
+        let members = view(3).validate(Step::Demote(3)).expect("a majority stays");
         assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
         assert!(members.get_node(&3).is_some());
-        let members = view(3).after(Step::Remove(3)).expect("a majority stays");
+        let members = view(3).validate(Step::Remove(3)).expect("a majority stays");
         assert!(members.get_node(&3).is_none());
     }
 
     #[test]
     fn invalid_steps_are_rejected_with_specific_errors() {
-        assert_eq!(view(3).after(Step::Promote(4)), Err(MemberError::NotMember { id: 4 }));
-        assert_eq!(view(3).after(Step::Promote(2)), Err(MemberError::IsVoter { id: 2 }));
-        assert_eq!(view(3).after(Step::Demote(9)), Err(MemberError::IsLearner { id: 9 }));
-        assert_eq!(view(1).after(Step::Remove(1)), Err(MemberError::Leads { id: 1 }));
+        assert_eq!(view(3).validate(Step::Promote(4)), Err(MemberError::NotMember { id: 4 }));
+        assert_eq!(view(3).validate(Step::Promote(2)), Err(MemberError::IsVoter { id: 2 }));
+        assert_eq!(view(3).validate(Step::Demote(9)), Err(MemberError::IsLearner { id: 9 }));
+        assert_eq!(view(1).validate(Step::Remove(1)), Err(MemberError::Leads { id: 1 }));
         let behind = LeaderView { matched: BTreeMap::from([(9, 743)]), ..view(3) };
-        let result = behind.after(Step::Promote(9));
+        let result = behind.validate(Step::Promote(9));
         assert_eq!(result, Err(MemberError::TargetBehind { id: 9, behind: 257, limit: 256 }));
-        let mut silent = view(3);
-        silent.responsive.remove(&9);
-        assert_eq!(silent.after(Step::Promote(9)), Err(MemberError::TargetSilent { id: 9 }));
+        let mut unresponsive = view(3);
+        unresponsive.responsive.remove(&9);
+        assert_eq!(unresponsive.validate(Step::Promote(9)), Err(MemberError::TargetSilent { id: 9 }));
         let uncommitted = LeaderView { committed: false, ..view(3) };
-        assert_eq!(uncommitted.after(Step::Remove(9)), Err(MemberError::ChangeInProgress));
+        assert_eq!(uncommitted.validate(Step::Remove(9)), Err(MemberError::ChangeInProgress));
     }
 
     #[test]
     fn add_rejects_duplicate_id_live_name_and_full_group() {
         let node = |name: &str| Node { node: name.into(), ..Node::default() };
-        let members = view(3).after(Step::Add(1007, node("b4"))).expect("below the limit");
+        let members = view(3).validate(Step::Add(1007, node("b4"))).expect("below the limit");
         assert_eq!(members.voter_ids().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3]));
         assert!(members.get_node(&1007).is_some());
-        let result = view(3).after(Step::Add(2, node("b2")));
+        let result = view(3).validate(Step::Add(2, node("b2")));
         assert_eq!(result, Err(MemberError::IsMember { node: "b2".into(), id: 2 }));
         let mut named = view(3);
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, node(&format!("b{id}")))).collect();
         named.members = Members::new(vec![(1..=3).collect()], nodes).expect("valid");
-        let result = named.after(Step::Add(1007, node("b3")));
+        let result = named.validate(Step::Add(1007, node("b3")));
         assert!(matches!(result, Err(MemberError::NameInUse { id: 3, .. })), "{result:?}");
         named.responsive.remove(&3);
         assert!(
-            named.after(Step::Add(1007, node("b3"))).is_ok(),
-            "the old one is gone: its disk was replaced"
+            named.validate(Step::Add(1007, node("b3"))).is_ok(),
+            "the name of an unresponsive member can be reused"
         );
-        let result = view(16).after(Step::Add(1007, node("b4")));
+        let result = view(16).validate(Step::Add(1007, node("b4")));
         assert_eq!(result, Err(MemberError::TooMany { members: 16, limit: 16 }));
     }
 
@@ -324,14 +324,14 @@ mod tests {
     fn step_requires_caught_up_quorum_of_new_voters() {
         let mut one_down = view(3);
         one_down.responsive.remove(&3);
-        let result = one_down.after(Step::Demote(2));
+        let result = one_down.validate(Step::Demote(2));
         assert_eq!(result, Err(MemberError::MajorityAtRisk { current: 1, voters: 2, needed: 2 }));
-        assert!(one_down.after(Step::Remove(3)).is_ok(), "the one that is down may go");
+        assert!(one_down.validate(Step::Remove(3)).is_ok(), "the failed member can be removed");
         let mut two_of_five = view(5);
         two_of_five.matched.insert(4, 1);
         two_of_five.responsive.remove(&5);
-        let result = two_of_five.after(Step::Remove(2));
+        let result = two_of_five.validate(Step::Remove(2));
         assert_eq!(result, Err(MemberError::MajorityAtRisk { current: 2, voters: 4, needed: 3 }));
-        assert!(two_of_five.after(Step::Remove(4)).is_ok());
+        assert!(two_of_five.validate(Step::Remove(4)).is_ok());
     }
 }

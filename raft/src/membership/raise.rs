@@ -20,7 +20,7 @@ impl Reconfiguration<'_> {
         level: u32,
         deadline: Instant,
     ) -> Result<LogIndex, MemberError> {
-        let ReadyLeader { running, view, membership_id } = self.leading()?;
+        let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
         if !view.committed {
             return Err(MemberError::ChangeInProgress);
         }
@@ -50,7 +50,7 @@ impl Reconfiguration<'_> {
         self.await_write(deadline, running.raft.change_membership_if(change, true, [condition])).await
     }
 
-    /// Asks the member now: it may have been rolled back since its last message.
+    /// Probes the member for its level, because it may have been rolled back since its last message.
     async fn check_support(&self, id: NodeId, node: &Node, level: u32) -> Result<(), String> {
         let supported = if id == self.cx.endpoint.local.me() {
             self.cx.config.limits.max_feature_level

@@ -25,7 +25,7 @@ use super::local::Uuid;
 use super::peers::Peer;
 use super::revocable::revocable;
 use crate::config::NodeId;
-use crate::membership::codec::Malformed;
+use crate::error::Malformed;
 use crate::snapshot::pin::Pinned;
 use crate::snapshot::send::send_snapshot;
 use crate::types::{
@@ -77,10 +77,6 @@ fn network_error(text: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(text))
 }
 
-fn malformed(error: Malformed) -> RPCError<TypeConfig> {
-    network_error(error)
-}
-
 /// Maps a status to an RPC error. `Unreachable` makes openraft back off from a member that is down or has
 /// another identity.
 fn from_status(status: &Status) -> RPCError<TypeConfig> {
@@ -124,9 +120,9 @@ impl MemberClient {
     }
 
     /// Sends a request with a timeout and verifies the identity in the response.
-    async fn call<T>(
+    async fn send_request<T>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         rpc: impl Future<Output = Result<tonic::Response<T>, Status>>,
         header: impl Fn(&T) -> Option<&wire::RaftHeader>,
     ) -> RpcResult<T> {
@@ -134,12 +130,12 @@ impl MemberClient {
             return Err(unreachable("this node left the network of the group"));
         }
         let sent = async {
-            self.endpoint.faults.pass(self.target).await;
+            self.endpoint.faults.wait_for_link(self.target).await;
             rpc.await
         };
-        let response = tokio::time::timeout(deadline, sent)
+        let response = tokio::time::timeout(timeout, sent)
             .await
-            .map_err(|_| network_error(format!("node {}: no response within {deadline:?}", self.target)))?
+            .map_err(|_| network_error(format!("node {}: no response within {timeout:?}", self.target)))?
             .map_err(|status| from_status(&status))?
             .into_inner();
         self.endpoint.local.check_response(header(&response), self.target, Uuid::Equal).map_err(
@@ -154,7 +150,12 @@ impl MemberClient {
     /// Records the wall clock and the leader eligibility that a response carries.
     fn observe(&self, response: &wire::AppendResponse) {
         self.endpoint.clock.observe_wall(self.target, response.wall_time);
-        self.endpoint.unfit.record(self.target, response.unfit);
+        let mut ineligible = self.endpoint.ineligible.lock();
+        if response.unfit {
+            ineligible.insert(self.target);
+        } else {
+            ineligible.remove(&self.target);
+        }
     }
 
     fn header(&self) -> wire::RaftHeader {
@@ -165,16 +166,20 @@ impl MemberClient {
         &self,
         request: &VoteRequest,
         option: &RPCOption,
-        pre: bool,
+        pre_vote: bool,
     ) -> RpcResult<VoteResponse> {
         let mut control = self.peer()?.control();
         let request = convert::vote_request_to_wire(request, self.header());
         let rpc = async {
-            if pre { control.request_pre_vote(request).await } else { control.request_vote(request).await }
+            if pre_vote {
+                control.request_pre_vote(request).await
+            } else {
+                control.request_vote(request).await
+            }
         };
-        let response = self.call(option.hard_ttl(), rpc, |a| a.header.as_ref()).await?;
+        let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
         self.endpoint.clock.observe_voter(response.lease_time);
-        convert::vote_response_from_wire(response).map_err(malformed)
+        convert::vote_response_from_wire(response).map_err(network_error)
     }
 }
 
@@ -183,11 +188,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
         let mut control = self.peer()?.control();
-        let request = encode_append(&self.endpoint, self.target, rpc).map_err(malformed)?;
-        let response =
-            self.call(option.hard_ttl(), control.heartbeat(request), |a| a.header.as_ref()).await?;
+        let request = encode_append(&self.endpoint, self.target, rpc).map_err(network_error)?;
+        let response = self
+            .send_request(option.hard_ttl(), control.heartbeat(request), |response| response.header.as_ref())
+            .await?;
         self.observe(&response);
-        convert::append_result_from_wire(response).map(AppendResponse::from).map_err(malformed)
+        convert::append_result_from_wire(response).map(AppendResponse::from).map_err(network_error)
     }
 
     fn stream_append<'s, S>(
@@ -230,9 +236,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     ) -> RpcResult<convert::TransferOutcome> {
         let mut control = self.peer()?.control();
         let request = convert::transfer_to_wire(&request, self.header());
-        let response =
-            self.call(option.hard_ttl(), control.transfer_leader(request), |a| a.header.as_ref()).await?;
-        convert::transfer_outcome_from_wire(response).map_err(malformed)
+        let response = self
+            .send_request(option.hard_ttl(), control.transfer_leader(request), |response| {
+                response.header.as_ref()
+            })
+            .await?;
+        convert::transfer_outcome_from_wire(response).map_err(network_error)
     }
 }
 
@@ -254,13 +263,12 @@ impl MemberClient {
         let stall = self.endpoint.append_stall;
         let mut append = self.peer()?.append();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
-        let account = self.endpoint.in_flight_to(self.target);
-        let in_flight = Arc::new(InFlight::on(account));
+        let in_flight = Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target)));
         // openraft's request streams to one member share a cursor. The connection polls a request stream after its
         // responses are dropped, and would take entries that the next stream then never sends.
         let (outgoing, guard) = revocable(self.outgoing(input, window.clone(), in_flight.clone()).boxed());
         let opened = async {
-            self.endpoint.faults.pass(self.target).await;
+            self.endpoint.faults.wait_for_link(self.target).await;
             append.append(Request::new(outgoing)).await
         };
         let responses = tokio::time::timeout(stall, opened)
@@ -311,7 +319,7 @@ impl MemberClient {
                 }
                 // openraft would repeat this request forever. It looks for newer instructions only when the stream ends.
                 let input = (!is_behind_purge(&endpoint, &request)).then_some(input);
-                endpoint.faults.pass(target).await;
+                endpoint.faults.wait_for_link(target).await;
                 let request = match encode_append(&endpoint, target, request) {
                     Ok(request) => request,
                     Err(error) => {
@@ -354,7 +362,7 @@ impl MemberClient {
             .check_response(response.header.as_ref(), self.target, Uuid::Equal)
             .map_err(unreachable)?;
         self.observe(&response);
-        convert::append_result_from_wire(response).map(Some).map_err(malformed)
+        convert::append_result_from_wire(response).map(Some).map_err(network_error)
     }
 }
 

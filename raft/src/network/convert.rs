@@ -6,7 +6,8 @@ use mq_store::commit_log::{FrameKind, LogEntry};
 use mq_store::{EntryId, LogIndex, Term};
 use openraft::raft::{StreamAppendError, TransferLeaderError, TransferLeaderRequest};
 
-use crate::membership::codec::Malformed;
+use crate::clock::LeaderTimes;
+use crate::error::Malformed;
 use crate::types::{
     AppendRequest, AppendResult, EncodedMembers, Entry, Location, LogId, Payload, Proposal, TypeConfig, Vote,
     VoteRequest, VoteResponse,
@@ -114,7 +115,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, Malformed> {
 pub(crate) fn append_to_wire(
     request: AppendRequest,
     header: wire::RaftHeader,
-    (lease_time, due_time): (u64, u64),
+    times: LeaderTimes,
 ) -> Result<wire::AppendRequest, Malformed> {
     let AppendRequest { vote, prev_log_id, entries, leader_commit } = request;
     Ok(wire::AppendRequest {
@@ -123,9 +124,9 @@ pub(crate) fn append_to_wire(
         previous: opt_to_wire(prev_log_id.as_ref()),
         entries: entries.into_iter().map(entry_to_wire).collect::<Result<_, _>>()?,
         committed: opt_to_wire(leader_commit.as_ref()),
-        lease_time,
+        lease_time: times.lease,
         previous_head_crc: None,
-        due_time,
+        due_time: times.due,
     })
 }
 
@@ -309,9 +310,10 @@ mod tests {
 
     #[test]
     fn append_request_round_trips_with_chain_and_times() {
-        let sent = append_to_wire(request(), wire::RaftHeader::default(), (99, 98)).expect("from the log");
+        let times = LeaderTimes { lease: 99, due: 98 };
+        let sent = append_to_wire(request(), wire::RaftHeader::default(), times).expect("from the log");
         assert_eq!((sent.lease_time, sent.due_time), (99, 98));
-        let got = append_from_wire(sent).expect("own bytes");
+        let got = append_from_wire(sent).expect("decodes");
         assert_eq!(
             (got.vote, got.prev_log_id, got.leader_commit),
             (request().vote, request().prev_log_id, None)
@@ -327,7 +329,8 @@ mod tests {
 
     #[test]
     fn corrupt_body_is_rejected_with_both_checksums() {
-        let mut sent = append_to_wire(request(), wire::RaftHeader::default(), (0, 0)).expect("from the log");
+        let mut sent = append_to_wire(request(), wire::RaftHeader::default(), LeaderTimes::default())
+            .expect("from the log");
         sent.entries[1].body = Bytes::from_static(b"bodz");
         let error = append_from_wire(sent).expect_err("changed").to_string();
         let found = format!("{:08x}", crc32c::crc32c(b"bodz"));
@@ -336,7 +339,8 @@ mod tests {
 
     #[test]
     fn unknown_kind_or_version_is_rejected() {
-        let sent = append_to_wire(request(), wire::RaftHeader::default(), (0, 0)).expect("from the log");
+        let sent = append_to_wire(request(), wire::RaftHeader::default(), LeaderTimes::default())
+            .expect("from the log");
         for change in [|e: &mut wire::Entry| e.kind = 9, |e: &mut wire::Entry| e.version = 2] {
             let mut changed = sent.clone();
             change(&mut changed.entries[0]);
@@ -352,10 +356,10 @@ mod tests {
             leadership_transfer: true,
         };
         let sent = vote_request_to_wire(&request, wire::RaftHeader::default());
-        assert_eq!(vote_request_from_wire(sent).expect("own bytes"), request);
+        assert_eq!(vote_request_from_wire(sent).expect("decodes"), request);
         let response = VoteResponse { vote: Vote::new(4, 2), vote_granted: true, last_log_id: None };
         let sent = vote_response_to_wire(&response, wire::RaftHeader::default(), 5);
-        assert_eq!(vote_response_from_wire(sent).expect("own bytes"), response);
+        assert_eq!(vote_response_from_wire(sent).expect("decodes"), response);
         let id = LogId::new_term_index(3, 8);
         let results: [AppendResult; 4] = [
             Ok(None),
@@ -366,13 +370,13 @@ mod tests {
         for result in results {
             let sent = append_result_to_wire(result.clone(), wire::RaftHeader::default(), 7);
             assert_eq!(sent.wall_time, 7);
-            assert_eq!(append_result_from_wire(sent).expect("own bytes"), result);
+            assert_eq!(append_result_from_wire(sent).expect("decodes"), result);
         }
         let transfer = TransferLeaderRequest::new(Vote::new_committed(3, 1), 2, Some(id));
         let sent = transfer_to_wire(&transfer, wire::RaftHeader::default());
-        assert_eq!(transfer_from_wire(sent).expect("own bytes"), transfer);
+        assert_eq!(transfer_from_wire(sent).expect("decodes"), transfer);
         let rejected = Err(TransferLeaderError::LogNotFlushed { expected: Some(id), actual: None });
         let sent = transfer_outcome_to_wire(&rejected, wire::RaftHeader::default());
-        assert_eq!(transfer_outcome_from_wire(sent).expect("own bytes"), rejected);
+        assert_eq!(transfer_outcome_from_wire(sent).expect("decodes"), rejected);
     }
 }

@@ -1,7 +1,8 @@
 //! Stops a member whose history contradicts the leader's.
 //!
-//! That happens only after a majority has forgotten something: a data directory was restored from an older copy, or an
-//! operator accepted data loss. openraft assumes that it cannot happen, and panics or acknowledges entries it does not have.
+//! That happens only after a majority has lost entries or votes: a data directory was restored from an older
+//! copy, or an operator accepted data loss. openraft assumes that it cannot happen, and panics or
+//! acknowledges entries it does not have.
 
 use mq_store::{CommitLog, EntryId, LogIndex, VoteRecord};
 use openraft::async_runtime::watch::WatchReceiver;

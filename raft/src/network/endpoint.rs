@@ -1,6 +1,6 @@
 //! The per-group state that RPC clients and handlers share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -16,15 +16,13 @@ use super::faults::Faults;
 use super::local::{Local, Uuid};
 use super::peers::Peers;
 use super::presence::Presence;
-use super::unfit::Unfit;
 use crate::bootstrap::Bootstrap;
 use crate::capacity::{CapacityCheck, CapacityExceeded};
 use crate::clock::GroupClock;
-use crate::config::NodeId;
+use crate::config::{GroupConfig, NodeId};
 use crate::context::Owner;
 use crate::election::vote_guard::VoteGuard;
 use crate::log::corruption::Corruption;
-use crate::read::TermCheck;
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, log_id};
 
@@ -37,9 +35,8 @@ pub(crate) struct Endpoint {
     pub presence: Arc<Presence>,
     pub corruption: Arc<Corruption>,
     pub vote_guard: VoteGuard,
-    pub term_check: TermCheck,
     /// Members that reported that they must not lead.
-    pub unfit: Unfit,
+    pub ineligible: Mutex<BTreeSet<NodeId>>,
     pub append_stall: Duration,
     pub append_window: usize,
     pub follower_bytes: u64,
@@ -47,48 +44,32 @@ pub(crate) struct Endpoint {
     pub in_flight: Mutex<BTreeMap<NodeId, Arc<AtomicU64>>>,
     pub offers: Offers,
     owner: OnceLock<Weak<dyn Owner>>,
-    raft: RwLock<Option<Served>>,
+    raft: RwLock<Option<Attached>>,
     pub capacity: OnceLock<Arc<dyn CapacityCheck>>,
     /// Set by the watchdog.
-    disk_hangs: AtomicBool,
+    disk_hung: AtomicBool,
     closing: watch::Sender<bool>,
 }
 
 /// The parts of a running group that handlers use.
-struct Served {
+struct Attached {
     raft: Raft,
     log: CommitLog,
     checkpoints: Option<Arc<StateStore>>,
 }
 
-/// Arguments of [`Endpoint::new`].
-pub(crate) struct Parts {
-    pub local: Arc<Local>,
-    pub clock: GroupClock,
-    pub faults: Arc<Faults>,
-    pub peers: Arc<Peers>,
-    pub bootstrap: Arc<Bootstrap>,
-    pub append_stall: Duration,
-    pub append_window: usize,
-    pub follower_bytes: u64,
-    pub offers: Offers,
-}
-
 impl Endpoint {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts {
-            local,
-            clock,
-            faults,
-            peers,
-            bootstrap,
-            append_stall,
-            append_window,
-            follower_bytes,
-            offers,
-        } = parts;
+    pub(crate) fn new(
+        config: &GroupConfig,
+        local: Local,
+        clock: GroupClock,
+        faults: Arc<Faults>,
+        peers: Arc<Peers>,
+        bootstrap: Arc<Bootstrap>,
+        offers: Offers,
+    ) -> Self {
         Self {
-            local,
+            local: Arc::new(local),
             clock,
             faults,
             peers,
@@ -96,17 +77,16 @@ impl Endpoint {
             presence: Arc::default(),
             corruption: Arc::default(),
             vote_guard: VoteGuard::default(),
-            term_check: TermCheck::default(),
-            unfit: Unfit::default(),
-            append_stall,
-            append_window,
-            follower_bytes,
+            ineligible: Mutex::default(),
+            append_stall: config.timers.append_stall(),
+            append_window: config.limits.append_window,
+            follower_bytes: config.limits.follower_bytes,
             in_flight: Mutex::default(),
             offers,
             owner: OnceLock::new(),
             capacity: OnceLock::new(),
             raft: RwLock::new(None),
-            disk_hangs: AtomicBool::new(false),
+            disk_hung: AtomicBool::new(false),
             closing: watch::channel(false).0,
         }
     }
@@ -121,7 +101,7 @@ impl Endpoint {
     }
 
     pub(crate) fn set_raft(&self, raft: Raft, log: CommitLog, checkpoints: Option<Arc<StateStore>>) {
-        *self.raft.write() = Some(Served { raft, log, checkpoints });
+        *self.raft.write() = Some(Attached { raft, log, checkpoints });
     }
 
     /// Detaches Raft. Requests are then handled as before the group was formed.
@@ -131,11 +111,11 @@ impl Endpoint {
     }
 
     pub(crate) fn raft(&self) -> Option<Raft> {
-        self.raft.read().as_ref().map(|served| served.raft.clone())
+        self.raft.read().as_ref().map(|attached| attached.raft.clone())
     }
 
     pub(crate) fn log(&self) -> Option<CommitLog> {
-        self.raft.read().as_ref().map(|served| served.log.clone())
+        self.raft.read().as_ref().map(|attached| attached.log.clone())
     }
 
     pub(crate) fn checkpoints(&self) -> Option<Arc<StateStore>> {
@@ -144,7 +124,7 @@ impl Endpoint {
 
     /// Returns the id of the last local entry.
     pub(crate) fn last(&self) -> Option<LogId> {
-        self.raft.read().as_ref().and_then(|served| served.log.last()).map(log_id)
+        self.raft.read().as_ref().and_then(|attached| attached.log.last()).map(log_id)
     }
 
     /// Returns Raft, or `UNAVAILABLE` if it is not running.
@@ -162,7 +142,7 @@ impl Endpoint {
         header: impl FnOnce(&T) -> Option<&RaftHeader>,
     ) -> Result<T, String> {
         let rpc = async {
-            self.faults.pass(member).await;
+            self.faults.wait_for_link(member).await;
             rpc.await.map_err(|status| status.message().to_owned())
         };
         let response = tokio::time::timeout(timeout, rpc).await;
@@ -197,17 +177,17 @@ impl Endpoint {
 
     /// Returns whether this node must not receive leadership, because its log is not intact or it could not
     /// propose.
-    pub(crate) fn is_unfit(&self) -> bool {
+    pub(crate) fn is_ineligible(&self) -> bool {
         !self.log_is_intact() || self.capacity.get().is_some_and(|capacity| capacity.propose().is_err())
     }
 
-    pub(crate) fn set_disk_hangs(&self, hangs: bool) {
-        self.disk_hangs.store(hangs, Ordering::Relaxed);
+    pub(crate) fn set_disk_hung(&self, hung: bool) {
+        self.disk_hung.store(hung, Ordering::Relaxed);
     }
 
     /// Returns whether the disk is hung rather than merely slow.
-    pub(crate) fn disk_hangs(&self) -> bool {
-        self.disk_hangs.load(Ordering::Relaxed)
+    pub(crate) fn disk_hung(&self) -> bool {
+        self.disk_hung.load(Ordering::Relaxed)
     }
 
     /// Ends all streams of this group.
@@ -221,7 +201,6 @@ impl Endpoint {
         *self.closing.borrow()
     }
 
-    /// Waits until the group closes.
     pub(crate) async fn closed(&self) {
         // An error means that the endpoint itself is gone.
         self.closing.subscribe().wait_for(|closing| *closing).await.ok();

@@ -25,7 +25,7 @@ pub struct Faults {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    cut: bool,
+    partitioned: bool,
     delay: Duration,
 }
 
@@ -35,7 +35,7 @@ impl Faults {
     }
 
     /// Waits until the injected faults let a message to `to` through.
-    pub(crate) async fn pass(&self, to: NodeId) {
+    pub(crate) async fn wait_for_link(&self, to: NodeId) {
         if !self.any.load(Ordering::Acquire) {
             return;
         }
@@ -44,7 +44,7 @@ impl Faults {
             tokio::pin!(changed);
             changed.as_mut().enable();
             let link = self.links.lock().get(&to).copied().unwrap_or_default();
-            if !link.cut {
+            if !link.partitioned {
                 if !link.delay.is_zero() {
                     tokio::time::sleep(link.delay).await;
                 }
@@ -82,7 +82,7 @@ impl Faults {
 
     /// Blocks everything sent to `to`.
     pub fn cut(&self, to: NodeId) {
-        self.change(to, |link| link.cut = true);
+        self.change(to, |link| link.partitioned = true);
     }
 
     /// Delays everything sent to `to`.

@@ -52,7 +52,7 @@ pub(crate) async fn respond(
     let followed = async {
         tokio::time::sleep(FAST_PATH_DELAY).await;
         // This query is queued behind the heartbeat in the core.
-        is_heartbeat && !endpoint.disk_hangs() && follows(raft, vote, previous).await
+        is_heartbeat && !endpoint.disk_hung() && follows(raft, vote, previous).await
     };
     let response = tokio::select! {
         biased;

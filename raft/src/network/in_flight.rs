@@ -23,13 +23,13 @@ pub(super) struct InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let left: u64 = self.sent.get_mut().iter().map(|(_, bytes)| bytes).sum();
-        self.total.fetch_sub(left, Ordering::Relaxed);
+        let pending: u64 = self.sent.get_mut().iter().map(|(_, bytes)| bytes).sum();
+        self.total.fetch_sub(pending, Ordering::Relaxed);
     }
 }
 
 impl InFlight {
-    pub(super) fn on(total: Arc<AtomicU64>) -> Self {
+    pub(super) fn new(total: Arc<AtomicU64>) -> Self {
         Self { sent: Mutex::default(), added: Notify::new(), acknowledged: Notify::new(), total }
     }
 
@@ -73,12 +73,12 @@ mod tests {
     #[tokio::test]
     async fn in_flight_bytes_are_bounded_and_oversized_request_is_sent_alone() {
         let total = Arc::new(AtomicU64::new(0));
-        let in_flight = Arc::new(InFlight::on(total.clone()));
+        let in_flight = Arc::new(InFlight::new(total.clone()));
         let pending = || total.load(Ordering::Relaxed);
         in_flight.send(60, 100).await;
         in_flight.send(40, 100).await;
         let mut third = Box::pin(in_flight.send(1, 100));
-        assert!(futures::poll!(&mut third).is_pending(), "a byte too much");
+        assert!(futures::poll!(&mut third).is_pending(), "one byte over the limit");
         assert_eq!(pending(), 100);
         in_flight.acknowledge();
         third.await;
@@ -89,7 +89,7 @@ mod tests {
         assert!(futures::poll!(&mut long).is_pending(), "one request is still in flight");
         in_flight.acknowledge();
         long.await;
-        assert_eq!(pending(), 500, "alone");
+        assert_eq!(pending(), 500, "an oversized request is sent alone");
         drop(in_flight);
         assert_eq!(pending(), 0, "a dropped stream releases its bytes");
     }

@@ -9,7 +9,6 @@ use mq_protocol::cluster as wire;
 use mq_protocol::feature_level::{BASE, from_wire};
 use mq_store::seeded::{self, Bug};
 use parking_lot::{Mutex, RwLock};
-use tonic::Status;
 
 use crate::config::NodeId;
 use crate::error::IdentityMismatch;
@@ -122,7 +121,7 @@ impl Local {
     }
 
     /// Checks an invitation's header, except for the receiver id, which this node may not know yet.
-    pub(crate) fn check_inviting(
+    pub(crate) fn check_invitation(
         &self,
         header: Option<&wire::RaftHeader>,
     ) -> Result<NodeId, IdentityMismatch> {
@@ -200,10 +199,6 @@ impl Local {
         }
         Ok(())
     }
-}
-
-pub(crate) fn rejection_status(mismatch: &IdentityMismatch) -> Status {
-    Status::failed_precondition(mismatch.to_string())
 }
 
 #[cfg(test)]

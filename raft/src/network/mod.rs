@@ -16,10 +16,12 @@ pub(crate) mod probe;
 mod revocable;
 mod server;
 pub(crate) mod transport;
-pub(crate) mod unfit;
 
 /// Largest message between nodes: an 8 MiB frame plus overhead.
 pub(crate) const MAX_MESSAGE: usize = 16 << 20;
+pub(crate) const STREAM_WINDOW: u32 = 8 << 20;
+pub(crate) const CONNECTION_WINDOW: u32 = 32 << 20;
+pub(crate) const FRAME_SIZE: u32 = 256 << 10;
 
 fn stopped(error: impl std::fmt::Display) -> tonic::Status {
     tonic::Status::unavailable(format!("raft stopped: {error}"))

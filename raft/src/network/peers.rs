@@ -11,14 +11,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::MAX_MESSAGE;
+use super::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-const STREAM_WINDOW: u32 = 8 << 20;
-const CONNECTION_WINDOW: u32 = 32 << 20;
-const FRAME_SIZE: u32 = 256 << 10;
 
-/// One process's connections.
+/// The connections to one process.
 #[derive(Debug)]
 pub(crate) struct Peer {
     control: Channel,
@@ -60,13 +57,13 @@ impl Peers {
         if let Some(peer) = by_address.get(address) {
             return Ok(peer.clone());
         }
-        let peer = self.unlisted(address)?;
+        let peer = self.connect_uncached(address)?;
         by_address.insert(address.to_owned(), peer.clone());
         Ok(peer)
     }
 
     /// Returns uncached connections, for a process that is not yet a member.
-    pub(crate) fn unlisted(&self, address: &str) -> Result<Arc<Peer>, String> {
+    pub(crate) fn connect_uncached(&self, address: &str) -> Result<Arc<Peer>, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|e| format!("invalid address {address:?}: {e}"))?
             .connect_timeout(CONNECT_TIMEOUT)

@@ -26,35 +26,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Presence {
-    gone: Mutex<BTreeMap<NodeId, Instant>>,
+    down_at: Mutex<BTreeMap<NodeId, Instant>>,
     changed: watch::Sender<Option<NodeId>>,
-}
-
-impl Default for Presence {
-    fn default() -> Self {
-        Self { gone: Mutex::default(), changed: watch::channel(None).0 }
-    }
 }
 
 impl Presence {
     /// Returns whether `member` was found dead within the last `age`.
-    pub(crate) fn gone_within(&self, member: NodeId, age: Duration) -> bool {
-        self.gone.lock().get(&member).is_some_and(|at| at.elapsed() <= age)
+    pub(crate) fn down_within(&self, member: NodeId, age: Duration) -> bool {
+        self.down_at.lock().get(&member).is_some_and(|at| at.elapsed() <= age)
     }
 
-    /// Waits up to `timeout` for [`Self::gone_within`] to hold.
-    pub(crate) async fn wait_gone(&self, member: NodeId, age: Duration, timeout: Duration) -> bool {
+    /// Waits up to `timeout` for [`Self::down_within`] to hold.
+    pub(crate) async fn wait_down(&self, member: NodeId, age: Duration, timeout: Duration) -> bool {
         let mut changes = self.changed.subscribe();
         let seen = async {
-            while !self.gone_within(member, age) {
+            while !self.down_within(member, age) {
                 if changes.changed().await.is_err() {
                     return;
                 }
             }
         };
-        tokio::time::timeout(timeout, seen).await.is_ok() && self.gone_within(member, age)
+        tokio::time::timeout(timeout, seen).await.is_ok() && self.down_within(member, age)
     }
 
     /// Subscribes to the member that was most recently found dead.
@@ -63,12 +57,12 @@ impl Presence {
     }
 
     fn mark_down(&self, member: NodeId) {
-        self.gone.lock().insert(member, Instant::now());
+        self.down_at.lock().insert(member, Instant::now());
         self.changed.send_replace(Some(member));
     }
 
     fn mark_up(&self, member: NodeId) {
-        self.gone.lock().remove(&member);
+        self.down_at.lock().remove(&member);
     }
 }
 
@@ -135,7 +129,7 @@ async fn watch(endpoint: Arc<Endpoint>, member: NodeId, address: String) {
 async fn hold(endpoint: &Endpoint, member: NodeId, address: &str) -> Result<(), String> {
     let request = wire::HoldRequest { header: Some(endpoint.local.header(member)) };
     let opened = async {
-        endpoint.faults.pass(member).await;
+        endpoint.faults.wait_for_link(member).await;
         let mut control = endpoint.peers.get(address)?.control();
         let mut events = control.hold(request).await.map_err(|e| e.to_string())?.into_inner();
         let first =

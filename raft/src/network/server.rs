@@ -17,19 +17,21 @@ use super::convert;
 use super::divergence;
 use super::endpoint::Endpoint;
 use super::heartbeat;
-use super::local::{Uuid, rejection_status};
+use super::local::Uuid;
 use super::stopped;
 use super::transport::Groups;
+use crate::clock::LeaderTimes;
 use crate::config::NodeId;
 use crate::context::Owner;
 use crate::election::fast_failover;
-use crate::error::ReadError;
-use crate::membership::codec::Malformed;
+use crate::error::{Malformed, ReadError};
+use crate::membership::feature_level::check_supported;
 use crate::read;
 use crate::snapshot::{receive, serve};
 use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
 
 type RpcResult<T> = Result<Response<T>, Status>;
+type RpcStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// All groups of this process behind one listener.
 #[derive(Clone)]
@@ -49,41 +51,55 @@ async fn decode_append(endpoint: &Endpoint, request: wire::AppendRequest) -> Res
     Ok(request)
 }
 
+fn append_response(endpoint: &Endpoint, to: NodeId, result: AppendResult) -> wire::AppendResponse {
+    let (header, wall) = (endpoint.local.header(to), endpoint.clock.wall_now());
+    wire::AppendResponse {
+        unfit: endpoint.is_ineligible(),
+        ..convert::append_result_to_wire(result, header, wall)
+    }
+}
+
 impl Handlers {
+    fn endpoint(&self, header: Option<&wire::RaftHeader>) -> Result<Arc<Endpoint>, Status> {
+        let name = header.map_or("", |header| header.group.as_str());
+        self.groups
+            .read()
+            .get(name)
+            .cloned()
+            .ok_or_else(|| Status::not_found(format!("no group {name:?} here")))
+    }
+
     /// Validates a header and returns the target group and the sender.
     fn group(
         &self,
         header: Option<&wire::RaftHeader>,
         uuid: Uuid,
     ) -> Result<(Arc<Endpoint>, NodeId), Status> {
-        let name = header.map_or("", |h| h.group.as_str());
-        let endpoint =
-            self.groups.get(name).ok_or_else(|| Status::not_found(format!("no group {name:?} here")))?;
+        let endpoint = self.endpoint(header)?;
         let from = endpoint.local.check(header, uuid).map_err(|mismatch| {
             endpoint.local.log_rejection(&mismatch);
-            rejection_status(&mismatch)
+            Status::failed_precondition(mismatch.to_string())
         })?;
         let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
-        if let Err(error) =
-            crate::membership::feature_level::check_supported(level, endpoint.local.max_feature_level)
-        {
+        if let Err(error) = check_supported(level, endpoint.local.max_feature_level) {
             owner(&endpoint)?.context().fatal.raise_apply(&error);
             return Err(stopped(error));
         }
         Ok((endpoint, from))
     }
 
-    async fn vote(&self, request: wire::VoteRequest, pre: bool) -> RpcResult<wire::VoteResponse> {
+    async fn vote(&self, request: wire::VoteRequest, pre_vote: bool) -> RpcResult<wire::VoteResponse> {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::vote_request_from_wire(request).map_err(malformed)?;
         let allowed = endpoint.vote_guard.allows(request.last_log_id.as_ref().map(entry_id));
         let lost_synced = endpoint.vote_guard.lost_synced().map(|id| convert::log_id_to_wire(&log_id(id)));
         // A pre-vote changes nothing, so it also supplies the vote and the last log id for a rejection.
-        let response = if pre || !allowed { raft.pre_vote(request).await } else { raft.vote(request).await };
+        let response =
+            if pre_vote || !allowed { raft.pre_vote(request).await } else { raft.vote(request).await };
         let mut response = response.map_err(stopped)?;
         response.vote_granted &= allowed;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let (header, lease) = (endpoint.local.header(from), endpoint.clock.lease_now());
         Ok(Response::new(wire::VoteResponse {
             lost_synced,
@@ -117,13 +133,13 @@ impl RaftBulk for Handlers {
         })
         .await;
         let run = run.map_err(stopped)?.map_err(|e| Status::out_of_range(e.to_string()))?;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let header = Some(endpoint.local.header(from));
         let (start, next) = (run.start.0, run.next.0);
         Ok(Response::new(wire::FetchFramesResponse { header, start, frames: run.bytes, next }))
     }
 
-    type OpenSnapshotStream = Pin<Box<dyn Stream<Item = Result<wire::SnapshotPart, Status>> + Send>>;
+    type OpenSnapshotStream = RpcStream<wire::SnapshotPart>;
 
     async fn open_snapshot(
         &self,
@@ -137,7 +153,7 @@ impl RaftBulk for Handlers {
             0 => serve::offer_newest(group.context(), from).await?,
             number => endpoint.offers.get(number).ok_or_else(expired)?,
         };
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         Ok(Response::new(Box::pin(serve::manifest(&group, offer, endpoint.local.header(from)))))
     }
 
@@ -148,13 +164,12 @@ impl RaftBulk for Handlers {
         let wire::FetchSnapshotRequest { header, offer, part, offset } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let data = serve::chunk(owner(&endpoint)?.context(), offer, part, offset).await?;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let (header, crc) = (Some(endpoint.local.header(from)), crc32c::crc32c(&data));
         Ok(Response::new(wire::FetchSnapshotResponse { header, data, crc }))
     }
 
-    type InstallSnapshotStream =
-        Pin<Box<dyn Stream<Item = Result<wire::InstallSnapshotEvent, Status>> + Send>>;
+    type InstallSnapshotStream = RpcStream<wire::InstallSnapshotEvent>;
 
     async fn install_snapshot(
         &self,
@@ -177,17 +192,14 @@ impl RaftControl for Handlers {
         let request = request.into_inner();
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
-        let times = (request.lease_time, request.due_time);
+        let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
         let request = decode_append(&endpoint, request).await?;
         let result = heartbeat::respond(&endpoint, &raft, request).await?;
         if result.is_ok() {
             endpoint.clock.observe_leader(times);
         }
-        endpoint.faults.pass(from).await;
-        let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
-        let unfit = endpoint.is_unfit();
-        let response = convert::append_result_to_wire(result, header, wall);
-        Ok(Response::new(wire::AppendResponse { unfit, ..response }))
+        endpoint.faults.wait_for_link(from).await;
+        Ok(Response::new(append_response(&endpoint, from, result)))
     }
 
     async fn request_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
@@ -206,13 +218,13 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::transfer_from_wire(request).map_err(malformed)?;
-        if *request.to_node_id() == endpoint.local.me() && endpoint.is_unfit() {
+        if *request.to_node_id() == endpoint.local.me() && endpoint.is_ineligible() {
             return Err(Status::failed_precondition(
                 "this member cannot lead: its log is not intact or it is out of capacity",
             ));
         }
         let outcome = raft.handle_transfer_leader(request).await.map_err(stopped)?;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         Ok(Response::new(convert::transfer_outcome_to_wire(&outcome, endpoint.local.header(from))))
     }
 
@@ -231,7 +243,7 @@ impl RaftControl for Handlers {
             Err(ReadError::NoQuorum | ReadError::Deadline) => (Outcome::NoQuorum, None),
             Err(error @ ReadError::Stopped) => return Err(stopped(error)),
         };
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let read = read.as_ref().map(convert::log_id_to_wire);
         let header = Some(endpoint.local.header(from));
         Ok(Response::new(wire::ReadIndexResponse { header, outcome: outcome.into(), read }))
@@ -245,18 +257,18 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let vote = convert::vote_from_wire(vote).map_err(malformed)?;
-        let (gone, last) = fast_failover::confirm_gone(&endpoint, &raft, vote).await;
-        endpoint.faults.pass(from).await;
+        let (gone, last) = fast_failover::confirm_leader_down(&endpoint, &raft, vote).await;
+        endpoint.faults.wait_for_link(from).await;
         let last = last.as_ref().map(convert::log_id_to_wire);
         Ok(Response::new(wire::LeaderGoneResponse { header: Some(endpoint.local.header(from)), gone, last }))
     }
 
-    type HoldStream = Pin<Box<dyn Stream<Item = Result<wire::HoldEvent, Status>> + Send>>;
+    type HoldStream = RpcStream<wire::HoldEvent>;
 
     async fn hold(&self, request: Request<wire::HoldRequest>) -> RpcResult<Self::HoldStream> {
         let wire::HoldRequest { header } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let first = wire::HoldEvent { header: Some(endpoint.local.header(from)) };
         let first = futures::stream::once(async { Ok(first) });
         let rest = futures::stream::unfold(endpoint, |endpoint| async move {
@@ -269,7 +281,7 @@ impl RaftControl for Handlers {
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> RpcResult<wire::ProbeResponse> {
         let wire::ProbeRequest { header, members: _ } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let health = Some(crate::health::report(owner(&endpoint)?.context(), from));
         let response = endpoint.bootstrap.probe_response(endpoint.local.header(from));
         Ok(Response::new(wire::ProbeResponse { health, ..response }))
@@ -277,15 +289,13 @@ impl RaftControl for Handlers {
 
     async fn invite(&self, request: Request<wire::InviteRequest>) -> RpcResult<wire::InviteResponse> {
         let request = request.into_inner();
-        let name = request.header.as_ref().map_or("", |header| header.group.as_str());
-        let endpoint =
-            self.groups.get(name).ok_or_else(|| Status::not_found(format!("no group {name:?} here")))?;
-        let from = endpoint.local.check_inviting(request.header.as_ref()).map_err(|mismatch| {
+        let endpoint = self.endpoint(request.header.as_ref())?;
+        let from = endpoint.local.check_invitation(request.header.as_ref()).map_err(|mismatch| {
             tracing::warn!(%mismatch, "rejected an invitation");
-            rejection_status(&mismatch)
+            Status::failed_precondition(mismatch.to_string())
         })?;
         let response = endpoint.bootstrap.handle_invite(request, &endpoint.local).await;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         Ok(Response::new(wire::InviteResponse { header: Some(endpoint.local.header(from)), ..response }))
     }
 
@@ -297,16 +307,15 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Any)?;
         let identity = identity.ok_or_else(|| Status::invalid_argument("no identity"))?;
         let refused = endpoint.bootstrap.accept(identity, &endpoint.local).await;
-        endpoint.faults.pass(from).await;
+        endpoint.faults.wait_for_link(from).await;
         let header = Some(endpoint.local.header(from));
         let (ready, refused) = (refused.is_none(), refused.unwrap_or_default());
         Ok(Response::new(wire::ProposeIdentityResponse { header, ready, refused }))
     }
 }
 
-/// (lease time, due time) of each request that awaits Raft's response, in order. Bounded by Raft's
-/// read-ahead.
-type PendingTimes = Arc<Mutex<VecDeque<(u64, u64)>>>;
+/// The times of each request that awaits Raft's response, in order. Bounded by Raft's read-ahead.
+type PendingTimes = Arc<Mutex<VecDeque<LeaderTimes>>>;
 
 /// The error that ended the request stream, to be reported on the response stream.
 type InputError = Arc<Mutex<Option<Status>>>;
@@ -330,7 +339,7 @@ impl Handlers {
                 };
                 let converted = async {
                     let (endpoint, _) = handlers.group(request.header.as_ref(), Uuid::Equal)?;
-                    let times = (request.lease_time, request.due_time);
+                    let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
                     let request = decode_append(&endpoint, request).await?;
                     if !request.entries.is_empty() {
                         endpoint.check_capacity()?;
@@ -359,7 +368,7 @@ impl Handlers {
 
 #[tonic::async_trait]
 impl RaftAppend for Handlers {
-    type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
+    type AppendStream = RpcStream<wire::AppendResponse>;
 
     async fn append(
         &self,
@@ -404,7 +413,7 @@ fn outgoing<E: std::fmt::Display + Send + 'static>(
             let mut results = results?;
             let next = tokio::select! {
                 next = results.next() => next,
-                () = endpoint.closed() => return Some((Err(stopped("the group closes")), None)),
+                () = endpoint.closed() => return Some((Err(stopped("the group is closing")), None)),
             };
             match next {
                 Some(Ok(result)) => {
@@ -413,11 +422,8 @@ fn outgoing<E: std::fmt::Display + Send + 'static>(
                     if let (Ok(_), Some(times)) = (&result, times) {
                         endpoint.clock.observe_leader(times);
                     }
-                    endpoint.faults.pass(from).await;
-                    let (header, wall) = (endpoint.local.header(from), endpoint.clock.wall_now());
-                    let unfit = endpoint.is_unfit();
-                    let response = convert::append_result_to_wire(result, header, wall);
-                    Some((Ok(wire::AppendResponse { unfit, ..response }), Some(results)))
+                    endpoint.faults.wait_for_link(from).await;
+                    Some((Ok(append_response(&endpoint, from, result)), Some(results)))
                 }
                 Some(Err(fatal)) => Some((Err(stopped(fatal)), None)),
                 None => input_error.lock().take().map(|status| (Err(status), None)),

@@ -17,33 +17,21 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
-use super::MAX_MESSAGE;
 use super::connections::{PENDING_RESETS_MAX, connections};
 use super::endpoint::Endpoint;
 use super::faults::Faults;
 use super::peers::Peers;
 use super::server::Handlers;
+use super::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 use crate::error::StartError;
 
 const WORKERS: usize = 2;
 /// A group of nine members with three connections per peer needs 24. Further connections wait.
 const CONNECTIONS_MAX: usize = 256;
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
-const STREAM_WINDOW: u32 = 8 << 20;
-const CONNECTION_WINDOW: u32 = 32 << 20;
-const FRAME_SIZE: u32 = 256 << 10;
 
 /// Groups of this process by name.
-#[derive(Default)]
-pub(crate) struct Groups {
-    by_name: RwLock<BTreeMap<String, Arc<Endpoint>>>,
-}
-
-impl Groups {
-    pub(crate) fn get(&self, name: &str) -> Option<Arc<Endpoint>> {
-        self.by_name.read().get(name).cloned()
-    }
-}
+pub(crate) type Groups = RwLock<BTreeMap<String, Arc<Endpoint>>>;
 
 /// One per process and Raft port; serves all groups.
 pub struct Transport {
@@ -132,7 +120,7 @@ impl Transport {
 
     pub(crate) fn register(&self, endpoint: Arc<Endpoint>) -> Result<(), StartError> {
         let name = endpoint.local.group.clone();
-        let mut by_name = self.groups.by_name.write();
+        let mut by_name = self.groups.write();
         if by_name.contains_key(&name) {
             return Err(StartError::Transport(format!("group {name} is already registered")));
         }
@@ -142,14 +130,14 @@ impl Transport {
 
     pub(crate) fn deregister(&self, endpoint: &Arc<Endpoint>) {
         endpoint.close();
-        self.groups.by_name.write().remove(&endpoint.local.group);
+        self.groups.write().remove(&endpoint.local.group);
     }
 
     /// Stops the listener, all connections and the runtime. Shut down the groups first.
     pub async fn stop(&self) {
         let running = self.running.lock().take();
         let Some(Running { runtime, server, stop }) = running else { return };
-        for endpoint in self.groups.by_name.read().values() {
+        for endpoint in self.groups.read().values() {
             endpoint.close();
         }
         // An error means that the server has already stopped.

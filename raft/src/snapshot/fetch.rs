@@ -61,7 +61,7 @@ impl Drop for Cancel {
 pub(crate) async fn fetch(
     cx: &Context,
     sender: &Sender,
-    own: &CommitLog,
+    local_log: &CommitLog,
     progress: &Progress,
     validate: impl FnOnce(EntryId) -> Result<(), String>,
 ) -> Result<Staging, FetchError> {
@@ -69,22 +69,22 @@ pub(crate) async fn fetch(
     validate(manifest.snapshot).map_err(FetchError::Peer)?;
     let (snapshot, bytes) = (manifest.snapshot, manifest.bytes());
     let cancel = Cancel::default();
-    let (files, own, cancelled) = (cx.files.clone(), own.clone(), cancel.0.clone());
+    let (files, local_log, cancelled) = (cx.files.clone(), local_log.clone(), cancel.0.clone());
     // Preparing reads all local data, which takes time proportional to the log size.
     let prepared = tokio::select! {
-        prepared = blocking(move || Staging::prepare(&files, manifest, &own, &cancelled)) => prepared,
+        prepared = blocking(move || Staging::prepare(&files, manifest, &local_log, &cancelled)) => prepared,
         never = keep_offer_alive(cx, sender, offer) => match never {},
     };
     let staging = clean_if_failed(cx, prepared)?;
     let missing = staging.missing().to_vec();
     let missing_bytes = missing.iter().map(|part| part_len(staging.manifest(), *part)).sum();
-    progress.expect(missing_bytes);
+    progress.set_total(missing_bytes);
     tracing::info!(
         group = %cx.config.group, from = sender.id, %snapshot, bytes, missing_bytes, parts = missing.len(), "fetching a snapshot"
     );
     let staging = Arc::new(staging);
     for missing in missing {
-        let done = part(cx, sender, offer, &staging, missing, progress).await;
+        let done = fetch_part(cx, sender, offer, &staging, missing, progress).await;
         clean_if_failed(cx, done)?;
     }
     Arc::into_inner(staging).ok_or_else(|| peer_error("a chunk is still being written"))
@@ -120,7 +120,7 @@ async fn open(cx: &Context, sender: &Sender) -> Result<(u64, Manifest), FetchErr
     let request = wire::OpenSnapshotRequest { header, offer: sender.offer };
     let mut bulk = sender.peer.bulk();
     let opened = async {
-        endpoint.faults.pass(sender.id).await;
+        endpoint.faults.wait_for_link(sender.id).await;
         bulk.open_snapshot(request).await
     };
     let timeout = cx.config.timers.transfer_silence;
@@ -163,7 +163,7 @@ async fn request_chunk(
     let request = wire::FetchSnapshotRequest { header, offer, part, offset };
     let mut bulk = sender.peer.bulk();
     let rpc = async {
-        endpoint.faults.pass(sender.id).await;
+        endpoint.faults.wait_for_link(sender.id).await;
         bulk.fetch_snapshot(request).await
     };
     let timeout = cx.config.timers.transfer_silence;
@@ -178,7 +178,7 @@ async fn request_chunk(
     Ok(data)
 }
 
-async fn chunk(
+async fn fetch_chunk(
     cx: &Context,
     sender: &Sender,
     offer: u64,
@@ -201,16 +201,17 @@ fn part_len(manifest: &Manifest, part: Part) -> u64 {
 }
 
 /// Downloads the rest of one part and appends it.
-async fn complete<W: PartWriter>(
+async fn fetch_rest<W: PartWriter>(
     cx: &Context,
     sender: &Sender,
-    (offer, wire): (u64, WirePart),
+    offer: u64,
+    wire: WirePart,
     progress: &Progress,
     mut writer: W,
     end: u64,
 ) -> Result<W, FetchError> {
     while writer.at() < end {
-        let data = chunk(cx, sender, offer, wire, writer.at()).await?;
+        let data = fetch_chunk(cx, sender, offer, wire, writer.at()).await?;
         if data.len() as u64 > end - writer.at() {
             return Err(peer_error(format!(
                 "a chunk of {} bytes extends past the end of its part",
@@ -223,7 +224,7 @@ async fn complete<W: PartWriter>(
     Ok(writer)
 }
 
-async fn part(
+async fn fetch_part(
     cx: &Context,
     sender: &Sender,
     offer: u64,
@@ -236,15 +237,15 @@ async fn part(
         Part::Segment(at) => {
             let end = staging.manifest().segments[at].end.0;
             let writer = blocking(move || opening.segment(at)).await?;
-            let wire = (offer, WirePart::Segment(at as u32));
-            let writer = complete(cx, sender, wire, progress, writer, end).await?;
+            let writer =
+                fetch_rest(cx, sender, offer, WirePart::Segment(at as u32), progress, writer, end).await?;
             blocking(move || staged.finish_segment(at, &writer)).await
         }
         Part::File(at) => {
             let end = staging.manifest().files[at].len;
             let writer = blocking(move || opening.file(at)).await?;
-            let wire = (offer, WirePart::File(at as u32));
-            let writer = complete(cx, sender, wire, progress, writer, end).await?;
+            let writer =
+                fetch_rest(cx, sender, offer, WirePart::File(at as u32), progress, writer, end).await?;
             blocking(move || staged.finish_file(at, &writer)).await
         }
     }

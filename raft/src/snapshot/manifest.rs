@@ -6,21 +6,22 @@ use mq_store::snapshot::{FILES_MAX, Manifest, SEGMENTS_MAX, ShippedFile};
 use mq_store::{EntryId, LogOffset};
 
 use crate::config::Role;
-use crate::membership::codec::{Malformed, role_to_wire};
+use crate::error::Malformed;
+use crate::membership::codec::role_to_wire;
 use crate::network::convert;
 use crate::types::{entry_id, log_id};
 
 /// Format version of the manifest and of the files that it lists.
 pub(crate) const VERSION: u32 = 1;
 /// Segments or files in one part.
-pub(crate) const PART: usize = 1024;
+pub(crate) const PART_LEN: usize = 1024;
 
 fn id_to_wire(id: EntryId) -> Option<wire::LogId> {
     Some(convert::log_id_to_wire(&log_id(id)))
 }
 
-fn id_from_wire(id: Option<wire::LogId>, what: &str) -> Result<EntryId, Malformed> {
-    let id = id.ok_or_else(|| Malformed(format!("snapshot: no {what}")))?;
+fn id_from_wire(id: Option<wire::LogId>, field: &str) -> Result<EntryId, Malformed> {
+    let id = id.ok_or_else(|| Malformed(format!("snapshot: no {field}")))?;
     Ok(entry_id(&convert::log_id_from_wire(&id)))
 }
 

@@ -36,13 +36,12 @@ pub(crate) struct Offer {
     expires: Mutex<Instant>,
 }
 
-/// All offers of a group.
 #[derive(Debug)]
 pub(crate) struct Offers {
     open: Mutex<(u64, BTreeMap<u64, Arc<Offer>>)>,
     bytes_per_second: u64,
     /// An offer expires after this long without a request.
-    unused: Duration,
+    ttl: Duration,
     next_chunk: Mutex<Instant>,
 }
 
@@ -55,14 +54,9 @@ pub(crate) struct Source {
 
 impl Offers {
     /// Offer numbers start at `first`, so that they differ from those before a restart.
-    pub(crate) fn new(first: u64, bytes_per_second: u64, unused: Duration) -> Self {
+    pub(crate) fn new(first: u64, bytes_per_second: u64, ttl: Duration) -> Self {
         let open = Mutex::new((first.max(1), BTreeMap::new()));
-        Self {
-            open,
-            bytes_per_second: bytes_per_second.max(1),
-            unused,
-            next_chunk: Mutex::new(Instant::now()),
-        }
+        Self { open, bytes_per_second: bytes_per_second.max(1), ttl, next_chunk: Mutex::new(Instant::now()) }
     }
 
     /// Offers a pinned checkpoint to a member, replacing any earlier offer to it. Blocks while it reads log
@@ -77,7 +71,7 @@ impl Offers {
         let Source { log, fs, dir } = source;
         let mut open = self.open.lock();
         let (next, offers) = &mut *open;
-        retain(offers);
+        remove_expired(offers);
         offers.retain(|_, earlier| earlier.receiver != receiver);
         if offers.len() >= OFFERS_MAX {
             let (value, limit) = (offers.len() as u64 + 1, OFFERS_MAX as u64);
@@ -85,7 +79,7 @@ impl Offers {
         }
         let number = *next;
         *next = next.wrapping_add(1).max(1);
-        let expires = Mutex::new(Instant::now() + self.unused);
+        let expires = Mutex::new(Instant::now() + self.ttl);
         let offer = Arc::new(Offer { number, receiver, pin, manifest, log, fs, dir, expires });
         offers.insert(number, offer.clone());
         Ok(offer)
@@ -94,16 +88,16 @@ impl Offers {
     /// Returns an offer and renews it.
     pub(crate) fn get(&self, number: u64) -> Option<Arc<Offer>> {
         let mut open = self.open.lock();
-        retain(&mut open.1);
+        remove_expired(&mut open.1);
         let offer = open.1.get(&number).cloned()?;
-        offer.extend(self.unused);
+        offer.extend(self.ttl);
         Some(offer)
     }
 
     /// Returns the highest floor that keeps all offers valid.
-    pub(crate) fn needed(&self) -> Option<Floor> {
+    pub(crate) fn pinned_floor(&self) -> Option<Floor> {
         let mut open = self.open.lock();
-        retain(&mut open.1);
+        remove_expired(&mut open.1);
         let upto = open.1.values().map(|offer| offer.pin.applied.index).min()?;
         let offset = open.1.values().map(|offer| offer.manifest.physical_start()).min()?;
         Some(Floor { upto, offset })
@@ -126,7 +120,7 @@ impl Offers {
     }
 }
 
-fn retain(offers: &mut BTreeMap<u64, Arc<Offer>>) {
+fn remove_expired(offers: &mut BTreeMap<u64, Arc<Offer>>) {
     let now = Instant::now();
     offers.retain(|_, offer| *offer.expires.lock() > now);
 }
@@ -197,7 +191,7 @@ mod tests {
         StateStore, WriteBatch,
     };
 
-    /// A group with one entry and a checkpoint of it.
+    /// Creates a group with one entry and a checkpoint of it.
     fn group() -> (Arc<dyn FileSystem>, CommitLog, StateStore) {
         let (fs, dir) =
             (Arc::new(mq_store::fs::CrashingFs::new()) as Arc<dyn FileSystem>, PathBuf::from("/g"));
@@ -217,7 +211,7 @@ mod tests {
         batch.set_applied(id);
         store.state().write(&batch).expect("writes");
         let record = CheckpointRecord { vote: None, log_end: log.end(), chain: log.chain_at_end() };
-        store.checkpoint(None, record).expect("is made");
+        store.checkpoint(None, record).expect("checkpoint");
         (fs, log, store)
     }
 
@@ -238,9 +232,12 @@ mod tests {
         for receiver in 3..2 + OFFERS_MAX as NodeId {
             offer(receiver).expect("offered");
         }
-        assert!(matches!(offer(100), Err(StoreError::Limit { .. })), "{OFFERS_MAX} at the same time");
-        assert!(offers.get(last).is_some(), "it is held");
-        offer(2).expect("one of the members that have one");
+        assert!(
+            matches!(offer(100), Err(StoreError::Limit { .. })),
+            "at most {OFFERS_MAX} concurrent offers"
+        );
+        assert!(offers.get(last).is_some(), "existing offers are kept");
+        offer(2).expect("a member may replace its own offer");
         log.stop();
     }
 

@@ -14,7 +14,7 @@ pub(crate) struct Progress {
     incoming: bool,
     peer: NodeId,
     done: AtomicU64,
-    of: AtomicU64,
+    total: AtomicU64,
 }
 
 impl Progress {
@@ -22,30 +22,29 @@ impl Progress {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Sets the total number of bytes to transfer.
-    pub(crate) fn expect(&self, bytes: u64) {
-        self.of.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_total(&self, bytes: u64) {
+        self.total.store(bytes, Ordering::Relaxed);
     }
 
     /// Records the progress that the receiver reported.
-    pub(crate) fn set(&self, done: u64, of: u64) {
+    pub(crate) fn set(&self, done: u64, total: u64) {
         self.done.store(done, Ordering::Relaxed);
-        self.of.store(of, Ordering::Relaxed);
+        self.total.store(total, Ordering::Relaxed);
     }
 
     /// Returns (transferred, total) bytes.
     pub(crate) fn bytes(&self) -> (u64, u64) {
-        (self.done.load(Ordering::Relaxed), self.of.load(Ordering::Relaxed))
+        (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
     }
 }
 
-/// All transfers of a group.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers(Mutex<Vec<Weak<Progress>>>);
 
 impl Transfers {
     pub(crate) fn begin(&self, incoming: bool, peer: NodeId) -> Arc<Progress> {
-        let progress = Arc::new(Progress { incoming, peer, done: AtomicU64::new(0), of: AtomicU64::new(0) });
+        let progress =
+            Arc::new(Progress { incoming, peer, done: AtomicU64::new(0), total: AtomicU64::new(0) });
         let mut open = self.0.lock();
         open.retain(|progress| progress.strong_count() > 0);
         open.push(Arc::downgrade(&progress));
@@ -67,10 +66,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transfers_are_seen_while_they_run() {
+    fn transfers_are_listed_until_dropped() {
         let transfers = Transfers::default();
         let (inbound, outbound) = (transfers.begin(true, 2), transfers.begin(false, 3));
-        inbound.expect(100);
+        inbound.set_total(100);
         inbound.add(30);
         inbound.add(10);
         outbound.set(5, 7);

@@ -78,7 +78,7 @@ async fn purge_to_floor(
     floor: Floor,
 ) -> Result<(), StoreError> {
     let Some(oldest) = checkpoints.oldest_kept() else { return Ok(()) };
-    let pinned = cx.endpoint.offers.needed().unwrap_or(NO_PINS);
+    let pinned = cx.endpoint.offers.pinned_floor().unwrap_or(NO_PINS);
     let upto = floor.upto.min(oldest.index).min(pinned.upto);
     if log.purged().is_none_or(|purged| purged.index < upto) {
         purge(raft, upto).await;

@@ -87,7 +87,7 @@ async fn receive(
 ) -> Result<Received, Status> {
     let cx = owner.context();
     let wire::InstallSnapshotRequest { header: _, vote, last, offer, raft_address } = request;
-    let malformed = |error: crate::membership::codec::Malformed| Status::invalid_argument(error.to_string());
+    let malformed = |error: crate::error::Malformed| Status::invalid_argument(error.to_string());
     let leader = convert::vote_from_wire(vote).map_err(malformed)?;
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without a last entry"))?;
     let last = entry_id(&convert::log_id_from_wire(&last));

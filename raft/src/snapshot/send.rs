@@ -108,7 +108,7 @@ async fn install(
     tracing::info!(group = %cx.config.group, target, %snapshot, "sending a snapshot");
     let mut bulk = peer.bulk();
     let opened = async {
-        endpoint.faults.pass(target).await;
+        endpoint.faults.wait_for_link(target).await;
         bulk.install_snapshot(request).await
     };
     let (timeout, progress) = (cx.config.timers.transfer_silence, cx.transfers.begin(false, target));

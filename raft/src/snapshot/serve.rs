@@ -9,7 +9,7 @@ use mq_store::StoreError;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::manifest::{PART, VERSION, file_to_wire, segment_to_wire};
+use super::manifest::{PART_LEN, VERSION, file_to_wire, segment_to_wire};
 use super::offers::{Offer, Source};
 use crate::config::NodeId;
 use crate::context::{Context, Owner};
@@ -99,7 +99,7 @@ fn send_parts(
     offer: &Offer,
     parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>,
 ) {
-    for batch in offer.manifest.segments.chunks(PART) {
+    for batch in offer.manifest.segments.chunks(PART_LEN) {
         let segments = batch.iter().map(segment_to_wire).collect();
         let part = wire::SnapshotPart { segments, ..wire::SnapshotPart::default() };
         if parts.blocking_send(Ok(part)).is_err() {
@@ -118,7 +118,7 @@ fn send_parts(
             Ok(file) => part.files.push(file),
             Err(status) => return drop(parts.blocking_send(Err(status))),
         }
-        if part.files.len() >= PART || sent.elapsed() >= PART_INTERVAL {
+        if part.files.len() >= PART_LEN || sent.elapsed() >= PART_INTERVAL {
             let offered = owner.context().endpoint.offers.get(offer.number).is_some();
             if !offered || parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
                 return;

@@ -31,7 +31,7 @@ impl Fixture {
         Self { cluster, client, vote: Vote::new_committed(term.0, leader), _dir: dir }
     }
 
-    /// A request without entries at the start of the log.
+    /// Returns a request without entries at the start of the log.
     fn request(&self) -> AppendRequest {
         AppendRequest { vote: self.vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
     }
