@@ -16,9 +16,9 @@ use tokio::sync::{mpsc, watch};
 
 use crate::apply::RequiredLevel;
 use crate::config::{GroupConfig, MemberConfig, NodeId};
+use crate::endpoint::Endpoint;
 use crate::error::StartError;
 use crate::fatal::FatalCell;
-use crate::network::endpoint::Endpoint;
 use crate::network::local::KnownMember;
 use crate::proposer::ProposalRequest;
 use crate::snapshot::progress::Transfers;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::config::NodeId;
 use crate::context::{Context, Peer};
-use crate::network::probe::probe;
+use crate::endpoint::probe;
 use crate::view::GroupStatusView;
 
 const TICK: Duration = Duration::from_millis(100);

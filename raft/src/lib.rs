@@ -11,6 +11,7 @@ mod compat;
 mod config;
 mod context;
 mod election;
+mod endpoint;
 mod error;
 mod fatal;
 mod group;
@@ -20,7 +21,8 @@ mod membership;
 mod network;
 mod proposer;
 mod read;
-mod responder;
+mod replication;
+mod server;
 mod snapshot;
 mod state_machine;
 mod status;
@@ -51,11 +53,11 @@ pub use group::RaftGroup;
 pub use group::admin::{FindGroup, MemberAdminApi, member_admin};
 pub use health::Quorum;
 pub use membership::Added;
-pub use network::connections::{Connection, PENDING_RESETS_MAX, connections};
 #[cfg(feature = "testkit")]
 pub use network::faults::Faults;
-pub use network::transport::Transport;
 pub use proposer::Proposed;
+pub use server::connections::{Connection, PENDING_RESETS_MAX, connections};
+pub use server::transport::Transport;
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};
 
 /// Returns a log filter that shows `level` and above, without openraft's own lines.

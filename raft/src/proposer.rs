@@ -24,8 +24,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use crate::clock::GroupClock;
 use crate::config::{Limits, NodeId};
 use crate::error::{Lost, ProposeError};
-use crate::responder::FrameResponder;
-use crate::types::{FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
+use crate::types::{FrameResponder, FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
 use crate::uncommitted::{Admitted, Uncommitted};
 use crate::view::LeaderInfo;
 

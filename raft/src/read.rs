@@ -12,9 +12,9 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
 use crate::context::{Context, TermRound};
+use crate::endpoint::probe_vote;
 use crate::error::ReadError;
 use crate::network::local::Uuid;
-use crate::network::probe::probe_vote;
 use crate::types::{LogId, Raft};
 
 /// Waits until every write acknowledged before this call is applied locally.

@@ -6,7 +6,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::config::{GroupConfig, LATER_IDS};
-use crate::network::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::types::{LogId, Node, Raft, entry_id};
 use crate::view::{GroupState, GroupStatusView, Leadership, MemberView};
 

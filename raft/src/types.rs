@@ -9,13 +9,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mq_store::commit_log::{AppendEntry, FrameKind, LogEntry, PlacedEntry};
 use mq_store::{EntryId, LogIndex, LogOffset, Term};
+use openraft::OptionalSend;
 use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::impls::leader_id_std;
+use openraft::raft::responder::Responder;
 
 use crate::config::{NodeId, Role};
 use crate::error::Malformed;
 use crate::membership::codec;
-use crate::responder::FrameResponder;
 
 /// A member's record in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,11 +74,11 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Responder<T>
         = FrameResponder<T>
     where
-        T: openraft::OptionalSend + 'static;
+        T: OptionalSend + 'static;
     type Batch<T>
         = openraft::impls::InlineBatch<T>
     where
-        T: openraft::OptionalSend + 'static;
+        T: OptionalSend + 'static;
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
@@ -262,5 +263,52 @@ impl Entry {
             FrameKind::Blank => Payload::Blank,
         };
         Ok(Self { log_id: log_id(EntryId { term, index }), payload, location })
+    }
+}
+
+type Done<T> = Box<dyn FnOnce(Option<T>) + Send>;
+
+/// Delivers a frame's outcome exactly once: `None`, meaning unknown, if openraft drops the responder.
+pub struct FrameResponder<T: 'static> {
+    done: Option<Done<T>>,
+}
+
+impl<T: 'static> FrameResponder<T> {
+    pub(crate) fn new(done: impl FnOnce(Option<T>) + Send + 'static) -> Self {
+        Self { done: Some(Box::new(done)) }
+    }
+
+    fn finish(&mut self, outcome: Option<T>) {
+        if let Some(done) = self.done.take() {
+            done(outcome);
+        }
+    }
+}
+
+impl<T: 'static> Drop for FrameResponder<T> {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}
+
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for FrameResponder<T> {
+    fn on_complete(mut self, result: T) {
+        self.finish(Some(result));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn reports_once_when_completed_or_dropped() {
+        let (sender, receiver) = channel();
+        let again = sender.clone();
+        drop(FrameResponder::<u8>::new(move |outcome| sender.send(outcome).expect("receiver lives")));
+        FrameResponder::new(move |outcome| again.send(outcome).expect("receiver lives")).on_complete(7);
+        assert_eq!(receiver.iter().collect::<Vec<Option<u8>>>(), [None, Some(7)]);
     }
 }

@@ -10,8 +10,8 @@ use mq_runtime::random::Random;
 use mq_store::seeded::{self, Bug};
 
 use crate::config::{GroupConfig, NodeId};
+use crate::endpoint::Endpoint;
 use crate::error::IdentityMismatch;
-use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

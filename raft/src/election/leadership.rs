@@ -1,6 +1,7 @@
-//! Publishes the current leader, and whether it is ready, from Raft's metrics.
+//! Publishes the current leader, and whether it is ready, from Raft's metrics, and drives the leader's heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mq_store::Term;
 use openraft::ServerState;
@@ -9,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::clock::GroupClock;
 use crate::config::NodeId;
+use crate::endpoint::Endpoint;
 use crate::membership::peers_file;
-use crate::network::endpoint::Endpoint;
 use crate::network::local::KnownMember;
 use crate::proposer::leader_info;
 use crate::types::Raft;
@@ -94,4 +95,18 @@ async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTr
         }
     }
     *saved = Some(known);
+}
+
+/// Triggers a heartbeat every `interval` while this member leads.
+///
+/// openraft uses its own heartbeat interval as the response timeout, so with its timer a leader loses its lease on any link
+/// whose round trip exceeds the interval.
+pub(crate) async fn send_heartbeats(
+    raft: Raft,
+    mut leadership: watch::Receiver<Leadership>,
+    interval: Duration,
+) {
+    while leadership.wait_for(|now| now.me).await.is_ok() && raft.trigger().heartbeat().await.is_ok() {
+        tokio::time::sleep(interval).await;
+    }
 }

@@ -6,8 +6,8 @@ use mq_store::{CommitLog, StoreError};
 
 use super::vote_guard::{Report, decide};
 use crate::context::Context;
+use crate::endpoint::probe_vote;
 use crate::error::MemberError;
-use crate::network::probe::probe_vote;
 use crate::types::Raft;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -19,9 +19,8 @@ use crate::error::{ApplyError, IdentityMismatch, StartError};
 use crate::log::storage::LogStorage;
 use crate::log::{open_log, repair, vote};
 use crate::membership::feature_level::{AppliedLevel, check_supported};
-use crate::network::client::Network;
-use crate::network::{heartbeat, presence};
 use crate::proposer::Proposer;
+use crate::replication::Network;
 use crate::snapshot::{purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
@@ -155,13 +154,13 @@ fn spawn_tasks(
         async move { repair::run(&inner.cx, Some(raft)).await }
     });
     let (receiver, interval) = (inner.cx.leadership.subscribe(), inner.cx.config.timers.heartbeat);
-    inner.spawn_running(heartbeat::send_periodically(raft.clone(), receiver, interval));
+    inner.spawn_running(leadership::send_heartbeats(raft.clone(), receiver, interval));
     inner.spawn_running({
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         async move { lost_tail::resolve(&inner.cx, raft, log).await }
     });
     inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));
-    inner.spawn_running(presence::follow(inner.cx.endpoint.clone(), raft.clone()));
+    inner.spawn_running(fast_failover::watch_members(inner.cx.endpoint.clone(), raft.clone()));
 }
 
 /// Handlers and tasks rely on the metrics, which the core publishes before it handles a request.
@@ -290,7 +289,7 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),
-        // `heartbeat::send_periodically` is the timer. This interval is the response timeout: the longest that is valid.
+        // `leadership::send_heartbeats` is the timer. This interval is the response timeout: the longest that is valid.
         enable_heartbeat: false,
         heartbeat_interval: ms(timers.election_min).saturating_sub(1),
         election_timeout_min: ms(timers.election_min),

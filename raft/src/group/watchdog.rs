@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use crate::context::Owner;
 use crate::election::transfer::transfer_leadership;
-use crate::network::transport::Transport;
+use crate::server::transport::Transport;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Age of the oldest unflushed write at which a leader transfers leadership and a follower's heartbeat

@@ -5,35 +5,45 @@
 //! current view and proposes it on condition that the membership has not changed since. It commits an entry
 //! of its own term first.
 
-mod add;
-mod address;
 pub(crate) mod codec;
 pub(crate) mod feature_level;
 pub(crate) mod peers_file;
-mod raise;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_protocol::cluster as wire;
 use mq_protocol::feature_level::from_wire;
 use mq_store::LogIndex;
+use openraft::ChangeMembers;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftPayload;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
-use crate::config::NodeId;
-use crate::error::{Lost, MemberError};
-
+use crate::config::{LATER_IDS, NodeId, Role};
 use crate::context::{Context, Running};
-use crate::types::{Members, Node, Payload, Raft};
-
-pub use add::Added;
+use crate::endpoint::probe;
+use crate::error::{Lost, MemberError};
+use crate::network::local::Uuid;
+use crate::types::{LogId, Members, Node, Payload, Raft, TypeConfig};
 
 /// Maximum number of members in a group, including learners.
 pub(crate) const MEMBERS_MAX: usize = 16;
+/// Timeout of one invite request, which includes an fsync.
+const INVITE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node that was added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Added {
+    /// Its new id.
+    pub id: NodeId,
+    /// Index of the membership entry that added it.
+    pub index: LogIndex,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -45,15 +55,15 @@ pub(crate) enum Step {
 }
 
 type WriteResult = Result<
-    openraft::raft::ClientWriteResponse<crate::types::TypeConfig>,
-    RaftError<crate::types::TypeConfig, ClientWriteError<crate::types::TypeConfig>>,
+    openraft::raft::ClientWriteResponse<TypeConfig>,
+    RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
 >;
 
 struct ReadyLeader {
     running: Arc<Running>,
     view: LeaderView,
     /// Log id of the membership in `view`.
-    membership_id: Option<crate::types::LogId>,
+    membership_id: Option<LogId>,
 }
 
 /// The leader's view of the group, against which a step is validated.
@@ -210,7 +220,7 @@ impl Reconfiguration<'_> {
         }
     }
 
-    fn map_write_error(&self, error: ClientWriteError<crate::types::TypeConfig>) -> MemberError {
+    fn map_write_error(&self, error: ClientWriteError<TypeConfig>) -> MemberError {
         match error {
             ClientWriteError::ForwardToLeader(_) => {
                 MemberError::NotLeader { leader: self.cx.leadership.borrow().leader.clone() }
@@ -223,6 +233,188 @@ impl Reconfiguration<'_> {
             ClientWriteError::ChangeMembershipError(other) => MemberError::Refused(other.to_string()),
         }
     }
+
+    /// Adds a node as a learner: identifies it, assigns it the id [`LATER_IDS`] plus the index of a blank entry, waits until it
+    /// has persisted the id, and appends the membership.
+    ///
+    /// Ids derive from log indexes, so none is assigned twice. If the leader crashes midway, the node has an id but is not a
+    /// member; the next leader discovers that id in the first step and reuses it.
+    pub(crate) async fn add_learner(
+        &self,
+        name: &str,
+        raft_address: &str,
+        deadline: Instant,
+    ) -> Result<Added, MemberError> {
+        let ReadyLeader { running, view, .. } = self.ready_leader()?;
+        let feature_level = feature_level::from_members(&view.members);
+        let mut found = self.invite(name, raft_address, None, feature_level, deadline).await?;
+        if view.members.get_node(&found.id).is_none() {
+            view.check_addition(name)?;
+        }
+        if found.id == 0 {
+            let blank = self.await_write(deadline, running.raft.write_blank()).await?;
+            let id = LATER_IDS + blank.0;
+            found = self.invite(name, raft_address, Some(id), feature_level, deadline).await?;
+        }
+        let wire::Member { id, node, api_address, client_address, store_id, .. } = found;
+        let record = Node {
+            node,
+            raft_address: raft_address.to_owned(),
+            api_address,
+            client_address,
+            role: Role::Data,
+            store_id,
+            feature_level,
+        };
+        let index = self.step(Step::Add(id, record), deadline).await?;
+        Ok(Added { id, index })
+    }
+
+    /// Returns the node's own record. With an `id`, also invites it to the group.
+    async fn invite(
+        &self,
+        name: &str,
+        address: &str,
+        id: Option<NodeId>,
+        level: u32,
+        deadline: Instant,
+    ) -> Result<wire::Member, MemberError> {
+        let endpoint = &self.cx.endpoint;
+        let reject =
+            |why: String| MemberError::NotInvited { node: name.to_owned(), address: address.to_owned(), why };
+        let request = wire::InviteRequest {
+            header: Some(endpoint.local.header(0)),
+            node: name.to_owned(),
+            id: id.unwrap_or(0),
+            identity: id.and_then(|_| endpoint.bootstrap.identity()),
+        };
+        let peer = endpoint.peers.connect_uncached(address).map_err(reject)?;
+        let deadline = deadline.min(Instant::now() + INVITE_TIMEOUT);
+        let rpc = async { peer.control().invite(request).await };
+        let response = tokio::time::timeout_at(deadline.into(), rpc).await;
+        let response = response.map_err(|_| reject("request timed out".to_owned()))?;
+        let response = response.map_err(|status| reject(status.message().to_owned()))?.into_inner();
+        let wire::InviteResponse { header, ready, refused: why, member } = response;
+        endpoint.local.check(header.as_ref(), Uuid::Any).map_err(|mismatch| reject(mismatch.to_string()))?;
+        let supported = from_wire(header.as_ref().map_or(0, |header| header.max_feature_level));
+        if supported < level {
+            return Err(reject(format!(
+                "it supports only feature level {supported}, the group is at {level}"
+            )));
+        }
+        let member = member.filter(|_| ready).ok_or_else(|| reject(why))?;
+        let consistent = member.id == header.map_or(0, |header| header.from);
+        let expected = id.is_none_or(|id| member.id == id);
+        if !consistent || !expected || member.node != name || member.store_id.is_empty() {
+            let text = format!(
+                "it identifies as {} with id {} and store {:?}",
+                member.node, member.id, member.store_id
+            );
+            return Err(reject(text));
+        }
+        Ok(member)
+    }
+
+    /// Changes a member's address, keeping its node id and store id.
+    pub(crate) async fn update_address(
+        &self,
+        id: NodeId,
+        raft_address: &str,
+        deadline: Instant,
+    ) -> Result<LogIndex, MemberError> {
+        let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
+        let Some(known) = view.members.get_node(&id).cloned() else {
+            return Err(MemberError::NotMember { id });
+        };
+        if !view.committed {
+            return Err(MemberError::ChangeInProgress);
+        }
+        let found = self.verify_identity(id, raft_address, deadline).await?;
+        let wire::Member { api_address, client_address, .. } = found;
+        let raft_address = raft_address.to_owned();
+        let node = Node { raft_address, api_address, client_address, ..known.clone() };
+        if node == known {
+            return Ok(LogIndex(membership_id.map_or(0, |id| id.index)));
+        }
+        tracing::info!(group = %self.cx.config.group, id, raft_address = node.raft_address, "updating member address");
+        let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
+        // The voters do not change, so openraft writes a single entry.
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
+        self.await_write(deadline, running.raft.change_membership_if(change, true, [condition])).await
+    }
+
+    /// Returns the record of the process at `address` if it is member `id` with the recorded store id.
+    async fn verify_identity(
+        &self,
+        id: NodeId,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<wire::Member, MemberError> {
+        let endpoint = &self.cx.endpoint;
+        let reject = |why: String| MemberError::NotThatMember { id, address: address.to_owned(), why };
+        let header = Some(endpoint.local.header(id));
+        let request = wire::ProbeRequest { header, members: endpoint.bootstrap.configured_members() };
+        let peer = endpoint.peers.connect_uncached(address).map_err(reject)?;
+        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT);
+        let rpc = async { peer.control().probe(request).await };
+        let response = tokio::time::timeout_at(deadline.into(), rpc).await;
+        let response = response.map_err(|_| reject("request timed out".to_owned()))?;
+        let response = response.map_err(|status| reject(status.message().to_owned()))?.into_inner();
+        let checked = endpoint.local.check_response(response.header.as_ref(), id, Uuid::Equal);
+        checked.map_err(|mismatch| reject(mismatch.to_string()))?;
+        response.member.ok_or_else(|| reject("the response has no member record".to_owned()))
+    }
+
+    /// Appends one membership entry that changes every node record and no voter.
+    pub(crate) async fn raise_feature_level(
+        &self,
+        level: u32,
+        deadline: Instant,
+    ) -> Result<LogIndex, MemberError> {
+        let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
+        if !view.committed {
+            return Err(MemberError::ChangeInProgress);
+        }
+        let current = feature_level::from_members(&view.members);
+        if level < current {
+            return Err(MemberError::Refused(format!(
+                "feature level {current} cannot be lowered to {level}"
+            )));
+        }
+        if level == current {
+            return Ok(LogIndex(membership_id.map_or(0, |id| id.index)));
+        }
+        let checks = view.members.nodes().map(|(id, node)| self.check_support(*id, node, level));
+        let blockers: Vec<_> =
+            futures::future::join_all(checks).await.into_iter().filter_map(Result::err).collect();
+        if !blockers.is_empty() {
+            let blockers = blockers.join("; ");
+            return Err(MemberError::Refused(format!(
+                "cannot raise the feature level to {level}: {blockers}"
+            )));
+        }
+        tracing::info!(group = %self.cx.config.group, from = current, to = level, "raising the feature level");
+        let nodes =
+            view.members.nodes().map(|(id, node)| (*id, Node { feature_level: level, ..node.clone() }));
+        let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
+        let change = ChangeMembers::SetNodes(nodes.collect());
+        self.await_write(deadline, running.raft.change_membership_if(change, true, [condition])).await
+    }
+
+    /// Probes the member for its level, because it may have been rolled back since its last message.
+    async fn check_support(&self, id: NodeId, node: &Node, level: u32) -> Result<(), String> {
+        let supported = if id == self.cx.endpoint.local.me() {
+            self.cx.config.limits.max_feature_level
+        } else {
+            let response = probe(&self.cx.endpoint, id, &node.raft_address).await;
+            let response = response.map_err(|error| format!("{} is unreachable ({error})", node.node))?;
+            from_wire(response.header.unwrap_or_default().max_feature_level)
+        };
+        if supported < level {
+            return Err(format!("{} supports only level {supported}", node.node));
+        }
+        Ok(())
+    }
 }
 
 /// Returns the leader's view and the log id of its membership, or `None` if this node is not the leader.
@@ -231,14 +423,14 @@ fn leader_view(
     me: NodeId,
     heartbeat_timeout: Duration,
     lag: u64,
-) -> Option<(LeaderView, Option<crate::types::LogId>)> {
+) -> Option<(LeaderView, Option<LogId>)> {
     // Clone immediately: holding the borrow would block the Raft core.
     let metrics = raft.metrics().borrow_watched().clone();
     let replication = metrics.replication.as_ref()?;
     let heartbeats = metrics.heartbeat.iter().flatten();
     let responsive =
         heartbeats.filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() < heartbeat_timeout));
-    let matched = |(id, at): (&NodeId, &Option<crate::types::LogId>)| Some((*id, at.as_ref()?.index));
+    let matched = |(id, at): (&NodeId, &Option<LogId>)| Some((*id, at.as_ref()?.index));
     let membership_id = *metrics.membership_config.log_id();
     let view = LeaderView {
         me,

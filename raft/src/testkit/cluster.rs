@@ -19,8 +19,8 @@ use crate::apply::{MakeApply, RetentionFloor};
 use crate::config::{Deps, GroupConfig, MemberConfig, Role};
 use crate::error::{Fatal, ProposeError, StartError};
 use crate::group::RaftGroup;
-use crate::network::transport::Transport;
 use crate::proposer::Proposed;
+use crate::server::transport::Transport;
 use crate::view::Leadership;
 
 /// One member, running or not.

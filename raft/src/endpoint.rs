@@ -5,17 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use mq_protocol::cluster::RaftHeader;
+use mq_protocol::cluster as wire;
 use mq_store::StateStore;
 use mq_store::commit_log::CommitLog;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::faults::Faults;
-use super::local::{Local, Uuid};
-use super::peers::Peers;
-use super::presence::Presence;
 use crate::bootstrap::Bootstrap;
 use crate::capacity::{CapacityCheck, CapacityExceeded};
 use crate::clock::GroupClock;
@@ -23,8 +19,15 @@ use crate::config::{GroupConfig, NodeId};
 use crate::context::Owner;
 use crate::election::vote_guard::VoteGuard;
 use crate::log::corruption::Corruption;
+use crate::network::convert;
+use crate::network::faults::Faults;
+use crate::network::local::{Local, Uuid};
+use crate::network::peers::Peers;
+use crate::network::presence::Presence;
 use crate::snapshot::offers::Offers;
-use crate::types::{LogId, Raft, log_id};
+use crate::types::{LogId, Raft, Vote, VoteRequest, log_id};
+
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) struct Endpoint {
     pub local: Arc<Local>,
@@ -139,7 +142,7 @@ impl Endpoint {
         member: NodeId,
         timeout: Duration,
         rpc: impl Future<Output = Result<tonic::Response<T>, Status>>,
-        header: impl FnOnce(&T) -> Option<&RaftHeader>,
+        header: impl FnOnce(&T) -> Option<&wire::RaftHeader>,
     ) -> Result<T, String> {
         let rpc = async {
             self.faults.wait_for_link(member).await;
@@ -205,4 +208,31 @@ impl Endpoint {
         // An error means that the endpoint itself is gone.
         self.closing.subscribe().wait_for(|closing| *closing).await.ok();
     }
+}
+
+/// Probes a member of a formed group and verifies its identity. Has no side effects; every release serves it.
+pub(crate) async fn probe(
+    endpoint: &Endpoint,
+    member: NodeId,
+    address: &str,
+) -> Result<wire::ProbeResponse, String> {
+    let request = wire::ProbeRequest { header: Some(endpoint.local.header(member)), members: Vec::new() };
+    let mut control = endpoint.peers.get(address)?.control();
+    endpoint.request(member, PROBE_TIMEOUT, control.probe(request), |response| response.header.as_ref()).await
+}
+
+/// Reads a member's vote and last log id with a pre-vote request for term 0. Returns `None` on failure or timeout.
+pub(crate) async fn probe_vote(
+    endpoint: &Endpoint,
+    member: NodeId,
+    address: &str,
+    timeout: Duration,
+) -> Option<wire::VoteResponse> {
+    let request = VoteRequest::new(Vote::new(0, endpoint.local.me()), None);
+    let request = convert::vote_request_to_wire(&request, endpoint.local.header(member));
+    let mut control = endpoint.peers.get(address).ok()?.control();
+    endpoint
+        .request(member, timeout, control.request_pre_vote(request), |response| response.header.as_ref())
+        .await
+        .ok()
 }

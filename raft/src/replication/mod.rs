@@ -1,7 +1,9 @@
 //! The client for one member: openraft's network interface, plus identity checks, clocks and flow control.
 #![expect(clippy::result_large_err, reason = "the error type is openraft's")]
 
-use std::future::Future;
+mod in_flight;
+mod revocable;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,14 +20,14 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
-use super::convert;
-use super::endpoint::Endpoint;
-use super::in_flight::InFlight;
-use super::local::Uuid;
-use super::peers::Peer;
-use super::revocable::revocable;
+use self::in_flight::InFlight;
+use self::revocable::revocable;
 use crate::config::NodeId;
+use crate::endpoint::Endpoint;
 use crate::error::Malformed;
+use crate::network::convert;
+use crate::network::local::Uuid;
+use crate::network::peers::Peer;
 use crate::snapshot::pin::Pinned;
 use crate::snapshot::send::send_snapshot;
 use crate::types::{

@@ -1,4 +1,4 @@
-//! Heartbeats: the leader's timer, and responses that do not wait for the disk.
+//! Heartbeat responses that do not wait for the disk.
 //!
 //! The Raft core responds only once everything it accepted earlier is on disk. A follower with a two-second
 //! write backlog would thus be silent for two seconds, and load alone would cause an election. A heartbeat
@@ -14,29 +14,13 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tonic::Status;
 
-use super::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::types::{AppendRequest, AppendResult, LogId, Raft, Vote};
-use crate::view::Leadership;
 
 /// A healthy disk responds within this time, which saves the second request to the core.
 const FAST_PATH_DELAY: Duration = Duration::from_millis(5);
-
-/// Triggers a heartbeat every `interval` while this member leads.
-///
-/// openraft uses its own heartbeat interval as the response timeout, so with its timer a leader loses its lease on any link
-/// whose round trip exceeds the interval.
-pub(crate) async fn send_periodically(
-    raft: Raft,
-    mut leadership: watch::Receiver<Leadership>,
-    interval: Duration,
-) {
-    while leadership.wait_for(|now| now.me).await.is_ok() && raft.trigger().heartbeat().await.is_ok() {
-        tokio::time::sleep(interval).await;
-    }
-}
 
 /// Handles a heartbeat. Responds early if the core would accept it once the disk has caught up.
 pub(crate) async fn respond(

@@ -8,7 +8,7 @@ use mq_store::{CommitLog, EntryId, LogIndex, VoteRecord};
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 
-use super::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::error::Fatal;
 use crate::types::{AppendRequest, entry_id};
 

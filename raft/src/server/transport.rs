@@ -2,7 +2,6 @@
 //! connections to other processes.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +16,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
+use super::Handlers;
 use super::connections::{PENDING_RESETS_MAX, connections};
-use super::endpoint::Endpoint;
-use super::faults::Faults;
-use super::peers::Peers;
-use super::server::Handlers;
-use super::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
+use crate::endpoint::Endpoint;
 use crate::error::StartError;
+use crate::network::faults::Faults;
+use crate::network::peers::Peers;
+use crate::network::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
 const WORKERS: usize = 2;
 /// A group of nine members with three connections per peer needs 24. Further connections wait.

@@ -1,4 +1,9 @@
-//! Handlers of the Raft port: verify the sender, decode the request and dispatch it.
+//! The Raft port: one listener per process for all groups. Handlers verify the sender, decode the request and dispatch it.
+
+pub(crate) mod connections;
+mod divergence;
+mod heartbeat;
+pub(crate) mod transport;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,19 +18,16 @@ use mq_store::LogOffset;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::convert;
-use super::divergence;
-use super::endpoint::Endpoint;
-use super::heartbeat;
-use super::local::Uuid;
-use super::stopped;
-use super::transport::Groups;
+use self::transport::Groups;
 use crate::clock::LeaderTimes;
 use crate::config::NodeId;
 use crate::context::Owner;
 use crate::election::fast_failover;
+use crate::endpoint::Endpoint;
 use crate::error::{Malformed, ReadError};
 use crate::membership::feature_level::check_supported;
+use crate::network::convert;
+use crate::network::local::Uuid;
 use crate::read;
 use crate::snapshot::{receive, serve};
 use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
@@ -37,6 +39,10 @@ type RpcStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[derive(Clone)]
 pub(crate) struct Handlers {
     pub groups: Arc<Groups>,
+}
+
+fn stopped(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("raft stopped: {error}"))
 }
 
 fn malformed(error: Malformed) -> Status {
