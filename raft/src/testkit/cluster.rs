@@ -107,7 +107,7 @@ impl Cluster {
     /// Starts a node that waits to be added. Returns its number in this cluster, which is not its node id.
     ///
     /// # Errors
-    /// It does not start.
+    /// The node fails to start.
     pub async fn joining(&mut self) -> Result<u64, StartError> {
         let number = self.members.len() as u64 + 1;
         let transport = Transport::bind(&format!("127.0.0.1:{}", free_ports::<1>()[0])).await?;
@@ -159,19 +159,19 @@ impl Cluster {
         usize::try_from(id - 1).unwrap_or(usize::MAX)
     }
 
-    /// Member `id`.
+    /// Returns member `id`.
     #[must_use]
     pub fn member(&self, id: u64) -> &Member {
         &self.members[Self::position(id)]
     }
 
-    /// The running group of member `id`.
+    /// Returns the running group of member `id`.
     ///
     /// # Panics
-    /// It does not run.
+    /// The member is not running.
     #[must_use]
     pub fn group(&self, id: u64) -> &RaftGroup {
-        self.member(id).group.as_ref().expect("the member runs")
+        self.member(id).group.as_ref().expect("the member is running")
     }
 
     /// Starts member `id` with its directory and port.
@@ -189,7 +189,7 @@ impl Cluster {
         let member = &mut self.members[position];
         let transport = match member.transport.take() {
             Some(transport) => transport,
-            None => bind_again(&own_address).await?,
+            None => rebind(&own_address).await?,
         };
         member.transport = Some(transport.clone());
         let applied = AppliedLog::default();
@@ -202,16 +202,16 @@ impl Cluster {
             random: Random::from_os(),
             on_fatal: Arc::new(move |error| *fatal.lock() = Some(error)),
         };
-        let (every, retention) = (self.options.checkpoint_every, member.retention.clone());
-        let make: MakeApply = Arc::new(move |deps| {
+        let (interval, retention) = (self.options.checkpoint_every, member.retention.clone());
+        let make_apply: MakeApply = Arc::new(move |deps| {
             *retention.lock() = Some(deps.retention.clone());
-            Ok(match every {
-                Some(every) => Box::new(KeptState::open(deps, &applied, every)?),
+            Ok(match interval {
+                Some(interval) => Box::new(KeptState::open(deps, &applied, interval)?),
                 None => Box::new(MapState::forgotten(&applied)),
             })
         });
         let group =
-            RaftGroup::start_with(member.config.clone(), transport, deps, make, leader_restore).await?;
+            RaftGroup::start_with(member.config.clone(), transport, deps, make_apply, leader_restore).await?;
         member.group = Some(group);
         Ok(())
     }
@@ -219,9 +219,9 @@ impl Cluster {
     /// Sets the file system that member `id` uses from its next start.
     pub fn set_file_system(&mut self, id: u64, fs: Arc<dyn FileSystem>) {
         let position = Self::position(id);
-        let plain = || Arc::new(OsFileSystem) as Arc<dyn FileSystem>;
+        let os_fs = || Arc::new(OsFileSystem) as Arc<dyn FileSystem>;
         while self.options.file_systems.len() <= position {
-            self.options.file_systems.push(plain());
+            self.options.file_systems.push(os_fs());
         }
         self.options.file_systems[position] = fs;
     }
@@ -281,7 +281,7 @@ impl Cluster {
         }
     }
 
-    /// Leadership of each running member.
+    /// Returns the leadership view of each running member.
     #[must_use]
     pub fn views(&self) -> Vec<(u64, Leadership)> {
         let running = self.members.iter().enumerate().filter_map(|(position, member)| {
@@ -348,7 +348,7 @@ impl Cluster {
     /// Waits until every running member has applied entry `index`.
     ///
     /// # Panics
-    /// Not within ten seconds.
+    /// That takes more than ten seconds.
     pub async fn applied(&self, index: u64) {
         let deadline = Instant::now() + Duration::from_secs(10);
         let running: Vec<_> = self.members.iter().filter(|m| m.group.is_some()).collect();
@@ -359,7 +359,7 @@ impl Cluster {
         }
     }
 
-    /// Logs of all running members.
+    /// Returns the logs of all running members.
     #[must_use]
     pub fn logs(&self) -> Vec<mq_store::commit_log::CommitLog> {
         self.members.iter().filter_map(|m| m.group.as_ref()?.log()).collect()
@@ -367,7 +367,7 @@ impl Cluster {
 }
 
 /// Binds a port that the member has just released, retrying while it is still in use.
-async fn bind_again(address: &str) -> Result<Arc<Transport>, StartError> {
+async fn rebind(address: &str) -> Result<Arc<Transport>, StartError> {
     let mut attempts = 0;
     loop {
         match Transport::bind(address).await {

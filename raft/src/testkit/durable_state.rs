@@ -24,18 +24,19 @@ pub struct KeptState {
     queues: QueueTable,
     log: CommitLog,
     files: Arc<GroupFiles>,
-    seen: AppliedLog,
+    applied: AppliedLog,
     last: Option<(LogOffset, u32)>,
-    every: u64,
-    since: u64,
+    interval: u64,
+    frames_since_checkpoint: u64,
 }
 
 impl KeptState {
-    /// Opens the newest checkpoint. `seen` exposes the applied items to the test.
+    /// Opens the newest checkpoint and checkpoints every `interval` frames. `applied` exposes the applied
+    /// items to the test.
     ///
     /// # Errors
-    /// State, queues or log do not belong together.
-    pub fn open(deps: ApplyDeps, seen: &AppliedLog, every: u64) -> Result<Self, ApplyError> {
+    /// The state, the queues and the log are inconsistent.
+    pub fn open(deps: ApplyDeps, applied: &AppliedLog, interval: u64) -> Result<Self, ApplyError> {
         let ApplyDeps { log, files, dir, meta: _, fs, retention: _ } = deps;
         let store = StateStore::open(Arc::clone(&fs), &dir.join("state"), FAMILIES, Backend::Memory)?;
         store.check(&log, files.vote())?;
@@ -52,10 +53,19 @@ impl KeptState {
         let next = QueueOffset(stored.len() as u64);
         let ends = (next.0 > 0).then_some((QUEUE, next)).into_iter().collect();
         queues.truncate_to_ranges(&ends, &store.queue_ranges())?;
-        seen.install(store.applied()?, store.membership()?.map(Bytes::from));
-        seen.fill(stored);
+        applied.install(store.applied()?, store.membership()?.map(Bytes::from));
+        applied.extend_items(stored);
         let store = Arc::new(store);
-        Ok(Self { store, queues, log, files, seen: seen.clone(), last: None, every, since: 0 })
+        Ok(Self {
+            store,
+            queues,
+            log,
+            files,
+            applied: applied.clone(),
+            last: None,
+            interval,
+            frames_since_checkpoint: 0,
+        })
     }
 
     fn apply_frame(
@@ -72,12 +82,12 @@ impl KeptState {
                     let item = item?;
                     let offset = LogOffset(frame.offset.0 + u64::from(item.position) + ITEM_HEADER_LEN);
                     let size = item.body.len() as u32;
-                    let at = self.seen.count() as u64;
-                    self.queues.append(QUEUE, QueueOffset(at), Unit { offset, size, tag_hash: 0 })?;
-                    let key_parts = frame.id.index.0;
-                    batch.put(0, &[&key_parts.to_be_bytes()[..], &number.to_be_bytes()].concat(), &item.body);
-                    self.seen.fill([((key_parts, number), item.body)]);
-                    results.push(Bytes::copy_from_slice(&at.to_le_bytes()));
+                    let sequence = self.applied.count() as u64;
+                    self.queues.append(QUEUE, QueueOffset(sequence), Unit { offset, size, tag_hash: 0 })?;
+                    let index = frame.id.index.0;
+                    batch.put(0, &[&index.to_be_bytes()[..], &number.to_be_bytes()].concat(), &item.body);
+                    self.applied.extend_items([((index, number), item.body)]);
+                    results.push(Bytes::copy_from_slice(&sequence.to_le_bytes()));
                 }
             }
         }
@@ -86,7 +96,7 @@ impl KeptState {
 
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         let Some((log_end, chain)) = self.last else { return Ok(()) };
-        self.since = 0;
+        self.frames_since_checkpoint = 0;
         self.store.checkpoint(&self.queues, CheckpointRecord { vote: self.files.vote(), log_end, chain })?;
         if let Some(checkpointed) = self.store.checkpointed() {
             self.log.checkpointed(checkpointed.index);
@@ -107,11 +117,11 @@ impl Apply for KeptState {
             batch.set_applied(frame.id);
             self.store.state().write(&batch)?;
             self.queues.publish()?;
-            self.seen.applied_now(frame.id);
+            self.applied.set_applied(frame.id);
             let len = (FRAME_HEADER_LEN + frame.body.len()).next_multiple_of(8) as u64;
             self.last = Some((LogOffset(frame.offset.0 + len), frame.head_crc));
-            self.since += 1;
-            if self.since >= self.every {
+            self.frames_since_checkpoint += 1;
+            if self.frames_since_checkpoint >= self.interval {
                 self.checkpoint()?;
             }
         }

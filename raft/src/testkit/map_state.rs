@@ -1,4 +1,4 @@
-//! A state machine that keeps everything in memory and forgets it at a restart.
+//! An in-memory state machine that loses its state on restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,19 +29,19 @@ struct Shared {
 }
 
 impl AppliedLog {
-    /// All item bodies in log order.
+    /// Returns all item bodies in log order.
     #[must_use]
     pub fn items(&self) -> Vec<Bytes> {
         self.shared.lock().items.values().cloned().collect()
     }
 
-    /// (store time, lease time) of the frames of items, in log order.
+    /// Returns (store time, lease time) of each items frame, in log order.
     #[must_use]
     pub fn times(&self) -> Vec<(u64, u64)> {
         self.shared.lock().times.clone()
     }
 
-    /// Feature levels of the frames of items, in log order.
+    /// Returns the feature level of each items frame, in log order.
     #[must_use]
     pub fn levels(&self) -> Vec<u32> {
         self.shared.lock().levels.clone()
@@ -52,7 +52,7 @@ impl AppliedLog {
         *self.shared.lock() = Shared { applied, membership, ..Shared::default() };
     }
 
-    pub(crate) fn fill(&self, items: impl IntoIterator<Item = ((u64, u32), Bytes)>) {
+    pub(crate) fn extend_items(&self, items: impl IntoIterator<Item = ((u64, u32), Bytes)>) {
         self.shared.lock().items.extend(items);
     }
 
@@ -60,17 +60,17 @@ impl AppliedLog {
         self.shared.lock().items.len()
     }
 
-    pub(crate) fn applied_now(&self, id: EntryId) {
+    pub(crate) fn set_applied(&self, id: EntryId) {
         self.shared.lock().applied = Some(id);
     }
 
-    /// The last frame applied.
+    /// Returns the id of the last applied frame.
     #[must_use]
     pub fn applied(&self) -> Option<EntryId> {
         self.shared.lock().applied
     }
 
-    /// [`Apply::stop`] was called.
+    /// Returns whether [`Apply::stop`] was called.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.shared.lock().stopped

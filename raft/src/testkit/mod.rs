@@ -1,4 +1,4 @@
-//! Groups of several members in one process, over loopback, with faults: for the tests of this crate and of others.
+//! In-process groups on loopback with fault injection, for the tests of this and other crates.
 
 mod cluster;
 mod compare;

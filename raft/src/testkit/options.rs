@@ -12,19 +12,20 @@ use crate::config::{Limits, Timers};
 pub struct Options {
     /// Cluster name.
     pub cluster: String,
-    /// Bytes of a segment.
+    /// Segment size in bytes.
     pub segment_size: u64,
-    /// Largest frame.
+    /// Maximum frame size in bytes.
     pub frame_limit: u32,
     /// Timers.
     pub timers: Timers,
-    /// Bounds.
+    /// Memory and batch limits.
     pub limits: Limits,
-    /// File layers by member; the system's where none is given.
+    /// File system of each member; defaults to the operating system's.
     pub file_systems: Vec<Arc<dyn FileSystem>>,
-    /// Clocks by member; the system's where none is given.
+    /// Clock of each member; defaults to the system clock.
     pub clocks: Vec<Arc<dyn Clock>>,
-    /// States are [`super::KeptState`]s with a checkpoint every so many frames; else [`super::MapState`]s.
+    /// If set, members run a [`super::KeptState`] that checkpoints after this many frames; otherwise a
+    /// [`super::MapState`].
     pub checkpoint_every: Option<u64>,
     /// Enables openraft's leader restore, for the test that shows it to lose data.
     pub leader_restore: bool,

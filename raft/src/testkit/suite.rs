@@ -83,7 +83,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let (last_log_id, last_membership) = self.applied_state().await.expect("the thread runs");
+        let (last_log_id, last_membership) = self.applied_state().await.expect("the apply thread is running");
         SnapshotBuilder { meta: Meta { last_log_id, last_membership }, newest: self.newest.clone() }
     }
 

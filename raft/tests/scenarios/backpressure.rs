@@ -12,60 +12,59 @@ use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
 
-/// Throughput of each disk in bytes per second.
-const DISK: u64 = 4 << 20;
-const BODY: usize = 32 << 10;
+const DISK_BYTES_PER_SECOND: u64 = 4 << 20;
+const BODY_LEN: usize = 32 << 10;
 const SENDERS: u64 = 256;
-const LENGTH: Duration = Duration::from_secs(10);
+const RUN_TIME: Duration = Duration::from_secs(10);
 /// Time for the admission window to adapt to the disks.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// A broker's longest wait for a commit.
-const WAIT: Duration = Duration::from_millis(1_900);
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(1_900);
 
 #[derive(Debug, Default)]
-struct Slow {
-    on: std::sync::atomic::AtomicBool,
+struct SlowDisk {
+    enabled: std::sync::atomic::AtomicBool,
 }
 
-impl Hook for Slow {
+impl Hook for SlowDisk {
     fn before_sync(&self, bytes: u64) {
-        if self.on.load(Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_micros(bytes * 1_000_000 / DISK));
+        if self.enabled.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_micros(bytes * 1_000_000 / DISK_BYTES_PER_SECOND));
         }
     }
 }
 
 #[derive(Default)]
-struct Seen {
+struct Outcomes {
     offered: AtomicU64,
     busy: AtomicU64,
-    late: Mutex<Vec<ProposeError>>,
+    late_errors: Mutex<Vec<ProposeError>>,
     acknowledged: Mutex<BTreeSet<u64>>,
-    started_at: Mutex<BTreeSet<u64>>,
+    unknown: Mutex<BTreeSet<u64>>,
 }
 
-async fn send(group: RaftGroup, term: Term, seen: Arc<Seen>, sender: u64, began: Instant) {
-    let mut body = vec![7; BODY];
-    for number in (sender..).step_by(usize::try_from(SENDERS).expect("small")) {
-        if began.elapsed() > LENGTH {
+async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64, started_at: Instant) {
+    let mut body = vec![7; BODY_LEN];
+    for number in (sender..).step_by(usize::try_from(SENDERS).expect("fits in usize")) {
+        if started_at.elapsed() > RUN_TIME {
             return;
         }
         body[..8].copy_from_slice(&number.to_le_bytes());
         let items = vec![EncodedItem::new(1, 0, 1, &[&body])];
-        seen.offered.fetch_add(1, Ordering::Relaxed);
-        match group.propose(term, items, Instant::now() + WAIT).await {
-            Ok(_) => drop(seen.acknowledged.lock().insert(number)),
+        outcomes.offered.fetch_add(1, Ordering::Relaxed);
+        match group.propose(term, items, Instant::now() + COMMIT_TIMEOUT).await {
+            Ok(_) => drop(outcomes.acknowledged.lock().insert(number)),
             Err(error @ ProposeError::Busy { .. }) if error.certainly_not_stored() => {
-                seen.busy.fetch_add(1, Ordering::Relaxed);
+                outcomes.busy.fetch_add(1, Ordering::Relaxed);
                 // Offer ten times the disk throughput, not as much as this machine can reject.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => {
                 if !error.certainly_not_stored() {
-                    seen.started_at.lock().insert(number);
+                    outcomes.unknown.lock().insert(number);
                 }
-                if began.elapsed() > WARM_UP + WAIT {
-                    seen.late.lock().push(error);
+                if started_at.elapsed() > WARM_UP + COMMIT_TIMEOUT {
+                    outcomes.late_errors.lock().push(error);
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -78,62 +77,67 @@ async fn send(group: RaftGroup, term: Term, seen: Arc<Seen>, sender: u64, began:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overload_is_rejected_as_busy_and_loses_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let slow = Arc::new(Slow::default());
-    let layers = (0..3).map(|_| HookedFs::layer(slow.clone())).collect();
-    let options = Options { file_systems: layers, segment_size: 64 << 20, ..Options::default() };
+    let slow = Arc::new(SlowDisk::default());
+    let file_systems = (0..3).map(|_| HookedFs::layer(slow.clone())).collect();
+    let options = Options { file_systems, segment_size: 64 << 20, ..Options::default() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    slow.on.store(true, Ordering::Relaxed);
-    let (seen, began) = (Arc::new(Seen::default()), Instant::now());
-    let senders =
-        (0..SENDERS).map(|sender| send(cluster.group(leader).clone(), term, seen.clone(), sender, began));
+    slow.enabled.store(true, Ordering::Relaxed);
+    let (outcomes, started_at) = (Arc::new(Outcomes::default()), Instant::now());
+    let senders = (0..SENDERS)
+        .map(|sender| send(cluster.group(leader).clone(), term, outcomes.clone(), sender, started_at));
     let senders = futures::future::join_all(senders);
     tokio::pin!(senders);
     let limits = Limits::default();
-    let mut least_window = u64::MAX;
+    let mut min_window = u64::MAX;
     while tokio::time::timeout(Duration::from_millis(100), &mut senders).await.is_err() {
         for id in 1..=3 {
             let status = cluster.group(id).status();
-            assert_eq!(status.term, term, "the leader stays");
+            assert_eq!(status.term, term, "the leader does not change");
             assert!(status.uncommitted_bytes <= limits.uncommitted_bytes as u64, "{status:?}");
             assert!(status.unflushed_bytes <= limits.unflushed_bytes + limits.follower_bytes, "{status:?}");
             if id == leader {
-                least_window = least_window.min(status.uncommitted_bytes_max);
+                min_window = min_window.min(status.uncommitted_bytes_max);
             }
         }
     }
-    slow.on.store(false, Ordering::Relaxed);
-    let (offered, busy) = (seen.offered.load(Ordering::Relaxed), seen.busy.load(Ordering::Relaxed));
-    let (acknowledged, started_at) = (seen.acknowledged.lock().clone(), seen.started_at.lock().clone());
+    slow.enabled.store(false, Ordering::Relaxed);
+    let (offered, busy) = (outcomes.offered.load(Ordering::Relaxed), outcomes.busy.load(Ordering::Relaxed));
+    let (acknowledged, unknown) = (outcomes.acknowledged.lock().clone(), outcomes.unknown.lock().clone());
     let sent = acknowledged.len() as u64;
     println!(
-        "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {least_window}",
-        started_at.len()
+        "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {min_window}",
+        unknown.len()
     );
-    assert!(offered >= 5 * sent && busy > 0, "{offered} offered, {sent} acknowledged: no pressure");
-    assert!(sent * BODY as u64 >= DISK, "{sent} acknowledged in {LENGTH:?}: hardly any");
-    let late = seen.late.lock().clone();
-    assert!(late.is_empty(), "{} neither acknowledged nor busy, such as {:?}", late.len(), late.first());
-    assert!(least_window < 8 << 20, "the window adapted: {least_window}");
+    assert!(offered >= 5 * sent && busy > 0, "{offered} offered, {sent} acknowledged: no overload");
+    assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged in {RUN_TIME:?}");
+    let late_errors = outcomes.late_errors.lock().clone();
+    assert!(
+        late_errors.is_empty(),
+        "{} neither acknowledged nor busy, such as {:?}",
+        late_errors.len(),
+        late_errors.first()
+    );
+    assert!(min_window < 8 << 20, "the window adapted: {min_window}");
 
     let last = cluster.propose_anywhere(b"afterwards").await;
-    assert_eq!(last.id.term, term, "the leader stayed");
+    assert_eq!(last.id.term, term, "the leader did not change");
     cluster.applied(last.id.index.0).await;
     for member in &cluster.members {
         let items = member.applied.items();
         let number = |item: &bytes::Bytes| item.first_chunk().map(|first| u64::from_le_bytes(*first));
-        let kept: Vec<_> = items.iter().filter(|item| item.len() == BODY).filter_map(number).collect();
-        let once: BTreeSet<_> = kept.iter().copied().collect();
-        assert_eq!(once.len(), kept.len(), "stored once");
+        let stored: Vec<_> = items.iter().filter(|item| item.len() == BODY_LEN).filter_map(number).collect();
+        let unique: BTreeSet<_> = stored.iter().copied().collect();
+        assert_eq!(unique.len(), stored.len(), "no item is stored twice");
         assert!(
-            acknowledged.is_subset(&once),
+            acknowledged.is_subset(&unique),
             "{} of {} are missing",
-            acknowledged.difference(&once).count(),
+            acknowledged.difference(&unique).count(),
             sent
         );
         assert!(
-            once.iter().all(|number| acknowledged.contains(number) || started_at.contains(number)),
-            "rejected, stored"
+            unique.iter().all(|number| acknowledged.contains(number) || unknown.contains(number)),
+            "a rejected proposal was stored"
         );
     }
     cluster.stop().await;

@@ -9,10 +9,10 @@ use mq_store::commit_log::{CommitLog, CommitLogConfig};
 use mq_store::fs::{FileSystem, OsFileSystem, create_dir_durably};
 use mq_store::{GroupFiles, GroupMeta, VoteRecord};
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(8);
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -21,25 +21,27 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 async fn lone_node_waits_and_names_the_missing_members() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::new(3, dir.path().to_path_buf(), Options::default()).await.expect("settings");
-    cluster.start(2).await.expect("it waits");
-    until("names both", || {
+    cluster.start(2).await.expect("starts in the waiting state");
+    until("the status names both missing members", || {
         let view = cluster.group(2).status();
         view.state == GroupState::Waiting
             && view.waiting_for.contains("b1")
             && view.waiting_for.contains("b3")
     })
     .await;
-    cluster.start(1).await.expect("it waits");
-    until("names the one that is missing", || {
+    cluster.start(1).await.expect("starts in the waiting state");
+    until("the status names the missing member", || {
         let view = cluster.group(1).status();
         view.state == GroupState::Waiting && view.waiting_for.starts_with("b3")
     })
     .await;
-    assert_eq!(cluster.group(1).uuid(), "", "nothing is formed without all members");
-    cluster.start(3).await.expect("the last one");
+    assert_eq!(cluster.group(1).uuid(), "", "bootstrap requires all members");
+    cluster.start(3).await.expect("the last member starts");
     cluster.leader().await;
-    until("all take part", || (1..=3).all(|id| cluster.group(id).status().state != GroupState::Waiting))
-        .await;
+    until("all members have joined", || {
+        (1..=3).all(|id| cluster.group(id).status().state != GroupState::Waiting)
+    })
+    .await;
     assert_eq!(cluster.group(2).uuid(), cluster.group(1).uuid());
     cluster.stop().await;
 }
@@ -64,7 +66,7 @@ async fn restarts_during_bootstrap_still_form_one_group() {
     }
     let last = cluster.propose_anywhere(b"formed").await.id.index.0;
     cluster.applied(last).await;
-    common_log(&cluster.logs(), last).expect("one group, one log");
+    common_log(&cluster.logs(), last).expect("equal logs");
     cluster.stop().await;
 }
 
@@ -76,10 +78,10 @@ async fn a_wiped_member_of_a_formed_group_stops_with_code_72() {
     let last = cluster.propose_anywhere(b"kept").await.id.index.0;
     cluster.applied(last).await;
     cluster.kill(3).await;
-    std::fs::remove_dir_all(&cluster.member(3).config.dir).expect("emptied");
+    std::fs::remove_dir_all(&cluster.member(3).config.dir).expect("wiped");
     cluster.start(3).await.expect("starts before probing its peers");
-    until("stops", || cluster.member(3).fatal.lock().is_some()).await;
-    let fatal = cluster.member(3).fatal.lock().clone().expect("just seen");
+    until("the member stops", || cluster.member(3).fatal.lock().is_some()).await;
+    let fatal = cluster.member(3).fatal.lock().clone().expect("a fatal error");
     assert!(matches!(fatal, Fatal::Identity { .. }), "{fatal}");
     assert_eq!(fatal.exit().code(), 72);
     assert_eq!(cluster.group(3).status().state, GroupState::Stopped);
@@ -124,7 +126,7 @@ async fn directory_of_another_node_is_rejected_with_both_ids() {
 }
 
 /// Creates the directory that a crash between `joined` and the first vote or entry leaves behind.
-fn killed_before_the_first_entry(dir: &std::path::Path, members: &[String], me: u64, uuid: &str) {
+fn simulate_crash_before_first_entry(dir: &std::path::Path, members: &[String], me: u64, uuid: &str) {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     create_dir_durably(&*fs, dir).expect("a directory");
     let files = Arc::new(GroupFiles::open(fs, dir).expect("new files"));
@@ -170,7 +172,7 @@ async fn a_first_member_killed_before_its_first_entry_still_forms_the_group() {
             Cluster::new(count, dir.path().to_path_buf(), Options::default()).await.expect("settings");
         let config = cluster.member(1).config.clone();
         let names: Vec<_> = config.members.iter().map(|member| member.node.clone()).collect();
-        killed_before_the_first_entry(&config.dir, &names, 1, "u-1");
+        simulate_crash_before_first_entry(&config.dir, &names, 1, "u-1");
         for id in 1..=count {
             cluster.start(id).await.expect("start");
         }

@@ -38,7 +38,7 @@ async fn cluster(data_dir: &std::path::Path) -> (Cluster, Vec<Arc<SkewedClock>>)
     (Cluster::started(3, data_dir.to_path_buf(), options).await.expect("starts"), clocks)
 }
 
-/// (store time, lease time) of every frame of items, in log order.
+/// Returns (store time, lease time) of every items frame, in log order.
 fn times(cluster: &Cluster, id: u64) -> Vec<(u64, u64)> {
     let log = cluster.group(id).log().expect("formed");
     let (first, last) = (log.first().expect("not empty").index.0, log.last().expect("not empty").index.0);
@@ -65,20 +65,20 @@ async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time
     let (mut cluster, clocks) = cluster(data_dir.path()).await;
     let (id, term) = cluster.leader().await;
     let group = cluster.group(id).clone();
-    let wrong = &clocks[usize::try_from(id - 1).expect("small")];
-    let (began, lease) = (Instant::now(), group.lease_now());
+    let leader_clock = &clocks[usize::try_from(id - 1).expect("fits in usize")];
+    let (started_at, lease) = (Instant::now(), group.lease_now());
     let mut due = group.due_time();
     for step in 0..40 {
-        wrong.set(if step % 2 == 0 { HOUR } else { -HOUR });
-        cluster.propose(id, term, b"x").await.expect("the leader stays");
+        leader_clock.set(if step % 2 == 0 { HOUR } else { -HOUR });
+        cluster.propose(id, term, b"x").await.expect("the leader does not change");
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let (now, right) = (group.due_time(), SystemClock.wall_ms());
+        let (now, wall_now) = (group.due_time(), SystemClock.wall_ms());
         assert!(now >= due, "due time decreased from {due} to {now}");
-        assert!(now <= right, "due time is {} ms early", now - right);
-        assert!(right - now < 2_000, "due time is {} ms late", right - now);
+        assert!(now <= wall_now, "due time is {} ms early", now - wall_now);
+        assert!(wall_now - now < 2_000, "due time is {} ms late", wall_now - now);
         due = now;
     }
-    let elapsed = u64::try_from(began.elapsed().as_millis()).expect("short");
+    let elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
     let advanced = group.lease_now() - lease;
     assert!(advanced.abs_diff(elapsed) < 100, "lease time advanced by {advanced} ms in {elapsed} ms");
     assert_eq!(cluster.leader().await, (id, term), "no election");
@@ -95,7 +95,7 @@ async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() 
     clocks[2].set(-5_000);
     let (mut leaders, mut killed) = (std::collections::BTreeSet::new(), 0);
     let (mut id, mut term) = cluster.leader().await;
-    let (began, lease) = (Instant::now(), cluster.group(id).lease_now());
+    let (started_at, lease) = (Instant::now(), cluster.group(id).lease_now());
     for round in 0..8_u64 {
         leaders.insert(id);
         for _ in 0..10 {
@@ -118,13 +118,13 @@ async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() 
     let last = cluster.propose_anywhere(b"end").await;
     assert!(leaders.len() > 1 && killed == 2, "leaders: {leaders:?}");
     let (id, _) = cluster.leader().await;
-    let elapsed = u64::try_from(began.elapsed().as_millis()).expect("short");
+    let elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
     let advanced = cluster.group(id).lease_now() - lease;
     assert!(advanced.abs_diff(elapsed) < 500, "lease time advanced by {advanced} ms in {elapsed} ms");
     cluster.applied(last.id.index.0).await;
     let all: Vec<_> = (1..=3).map(|id| times(&cluster, id)).collect();
     assert!(all[0].len() >= 81, "{} frames", all[0].len());
-    assert!(all.iter().all(|times| *times == all[0]), "the same on every member");
+    assert!(all.iter().all(|times| *times == all[0]), "times differ between members");
     assert_monotonic(&all[0]);
     cluster.stop().await;
 }

@@ -17,7 +17,7 @@ fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
     let size = cluster.member(id).config.segment_size;
     let base = offset - offset % size;
     let path = cluster.member(id).config.dir.join("commitlog").join(format!("{base:020}"));
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(&path).expect("its segment");
+    let file = std::fs::OpenOptions::new().read(true).write(true).open(&path).expect("the segment opens");
     let (mut byte, at) = ([0], offset - base + 90);
     file.read_exact_at(&mut byte, at).expect("a byte of the body");
     byte[0] ^= 4;
@@ -67,7 +67,7 @@ async fn recovery_repairs_flipped_bit_from_a_peer() {
     cluster.kill(follower).await;
     let path = flip_bit(&cluster, follower, offset);
     let before = std::fs::read(&path).expect("readable");
-    cluster.start(follower).await.expect("repaired, it starts");
+    cluster.start(follower).await.expect("starts after repair");
     assert_ne!(std::fs::read(&path).expect("readable"), before, "the segment was repaired");
     assert_converged(&cluster).await;
     for member in &cluster.members {
@@ -87,7 +87,7 @@ async fn corrupt_single_member_fails_to_start_and_reports_the_location() {
     let error = cluster.start(1).await.expect_err("corrupt").to_string();
     assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert!(error.contains(&path.display().to_string()), "{error}");
-    assert_eq!(std::fs::read(&path).expect("readable"), before, "nothing was touched");
+    assert_eq!(std::fs::read(&path).expect("readable"), before, "the files are unchanged");
     cluster.stop().await;
 }
 
@@ -99,49 +99,49 @@ async fn leader_that_reads_corruption_steps_down_and_is_repaired_online() {
     let (leader, _) = cluster.leader().await;
     let soon = || Instant::now() + Duration::from_secs(5);
     if leader != 1 {
-        cluster.group(leader).transfer_leadership(Some(1), soon()).await.expect("current");
+        cluster.group(leader).transfer_leadership(Some(1), soon()).await.expect("the target is caught up");
     }
     let (leader, term) = cluster.leader().await;
     assert_eq!(leader, 1);
     for other in [2, 3] {
-        cluster.member(other).transport.as_ref().expect("runs").faults().keep_frames(true);
+        cluster.member(other).transport.as_ref().expect("running").faults().keep_frames(true);
     }
     flip_bit(&cluster, 1, offset);
     let log = cluster.group(1).log().expect("formed");
     let read = || log.read(LogIndex(last / 2), LogIndex(last / 2 + 1), 1);
-    assert!(matches!(read(), Err(StoreError::Damaged { .. })), "the flipped bit is noticed");
+    assert!(matches!(read(), Err(StoreError::Damaged { .. })), "the flipped bit is detected");
     let (next, term) = cluster.leader_after(term).await;
     assert_ne!(next, 1, "leadership is transferred");
     cluster.propose_anywhere(b"by the next leader").await;
     let rejected =
         cluster.group(next).transfer_leadership(Some(1), Instant::now() + Duration::from_millis(300));
-    assert!(rejected.await.is_err(), "it is not eligible to lead");
+    assert!(rejected.await.is_err(), "a corrupt member is not eligible to lead");
     cluster.kill(next).await;
     let third = 5 - next;
     let deadline = soon();
     while !cluster.views().iter().any(|(id, view)| *id == third && view.ready && view.term > term) {
-        assert!(!cluster.group(1).leadership().borrow().me, "it leads with a corrupt log");
+        assert!(!cluster.group(1).leadership().borrow().me, "a member with a corrupt log became leader");
         assert!(Instant::now() < deadline, "{:?}", cluster.views());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert!(matches!(read(), Err(StoreError::Damaged { .. })), "no peer has sent the range yet");
-    cluster.member(third).transport.as_ref().expect("runs").faults().keep_frames(false);
+    cluster.member(third).transport.as_ref().expect("running").faults().keep_frames(false);
     while read().is_err() {
         assert!(Instant::now() < deadline, "not repaired");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let after = cluster.propose_anywhere(b"with the repaired one").await.id.index.0;
     cluster.applied(after).await;
-    let mut moved = cluster.group(third).transfer_leadership(Some(1), soon()).await;
+    let mut transferred = cluster.group(third).transfer_leadership(Some(1), soon()).await;
     for _ in 0..10 {
         // Its next response reports that it is eligible again.
-        if moved.is_ok() {
+        if transferred.is_ok() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
-        moved = cluster.group(third).transfer_leadership(Some(1), soon()).await;
+        transferred = cluster.group(third).transfer_leadership(Some(1), soon()).await;
     }
-    moved.expect("it may lead again");
+    transferred.expect("the repaired member may lead again");
     common_log(&cluster.logs(), last).expect("equal logs");
     for member in &cluster.members {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
@@ -156,8 +156,8 @@ async fn new_member_gets_the_whole_log_despite_corruption_on_the_leader() {
     let (leader, term) = cluster.leader().await;
     flip_bit(&cluster, leader, offset);
     let fourth = cluster.joining().await.expect("starts");
-    let until = Instant::now() + Duration::from_secs(5);
-    cluster.group(leader).add_learner("b4", &cluster.address(fourth), until).await.expect("added");
+    let deadline = Instant::now() + Duration::from_secs(5);
+    cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline).await.expect("added");
     cluster.applied(last).await;
     let (_, newer) = cluster.leader_after(term).await;
     assert!(newer > term, "leadership was transferred");
@@ -172,13 +172,13 @@ async fn added_member_repairs_its_log_at_startup() {
     let (mut cluster, last, offset) = filled_cluster(3, dir.path()).await;
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
-    let until = Instant::now() + Duration::from_secs(5);
-    cluster.group(leader).add_learner("b4", &cluster.address(fourth), until).await.expect("added");
+    let deadline = Instant::now() + Duration::from_secs(5);
+    cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline).await.expect("added");
     cluster.applied(last).await;
     cluster.kill(fourth).await;
     let path = flip_bit(&cluster, fourth, offset);
     let before = std::fs::read(&path).expect("readable");
-    cluster.start(fourth).await.expect("repaired, it starts");
+    cluster.start(fourth).await.expect("starts after repair");
     assert_ne!(std::fs::read(&path).expect("readable"), before, "the segment was repaired");
     assert_converged(&cluster).await;
     cluster.stop().await;
@@ -195,7 +195,7 @@ async fn unreadable_blocks_are_repaired_without_stopping_a_member() {
         let size = cluster.member(id).config.segment_size;
         let name = format!("{:020}", offset - offset % size);
         let path = cluster.member(id).config.dir.join("commitlog").join(name);
-        disks[usize::try_from(id - 1).expect("small")].break_block(&path, offset % size + 90);
+        disks[usize::try_from(id - 1).expect("fits in usize")].break_block(&path, offset % size + 90);
     };
     let (leader, term) = cluster.leader().await;
     break_block(&cluster, leader);
@@ -213,7 +213,7 @@ async fn unreadable_blocks_are_repaired_without_stopping_a_member() {
     let restarted = (1..=3).find(|id| *id != leader && *id != next).expect("three members");
     cluster.kill(restarted).await;
     break_block(&cluster, restarted);
-    cluster.start(restarted).await.expect("repaired, it starts");
+    cluster.start(restarted).await.expect("starts after repair");
     assert_converged(&cluster).await;
     cluster.stop().await;
 }
@@ -233,17 +233,20 @@ async fn large_corrupt_range_is_repaired_in_chunks() {
     for (base, from) in [(base, size / 2), (base + size, 0)] {
         let path = cluster.member(follower).config.dir.join("commitlog").join(format!("{base:020}"));
         let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a segment");
-        let len = usize::try_from(size - from).expect("small").min(garbage.len());
+        let len = usize::try_from(size - from).expect("fits in usize").min(garbage.len());
         file.write_all_at(&garbage[..len], from).expect("written");
     }
-    cluster.start(follower).await.expect("repaired, it starts");
+    cluster.start(follower).await.expect("starts after repair");
     let after = cluster.propose_anywhere(b"after").await.id.index.0;
     cluster.applied(after).await;
     common_log(&cluster.logs(), last).expect("equal logs");
     let log = cluster.group(follower).log().expect("formed");
-    let leaders = cluster.group(leader).log().expect("formed");
+    let leader_log = cluster.group(leader).log().expect("formed");
     let upto = LogIndex(last);
-    assert_eq!(log.segment_summaries(upto).expect("reads"), leaders.segment_summaries(upto).expect("reads"));
+    assert_eq!(
+        log.segment_summaries(upto).expect("reads"),
+        leader_log.segment_summaries(upto).expect("reads")
+    );
     assert!(cluster.member(follower).fatal.lock().is_none());
     cluster.stop().await;
 }
@@ -262,16 +265,16 @@ async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leade
         let offset = cluster.group(leader).status().log_end.0;
         let last = fill(&cluster, "last", 1).await;
         let matched =
-            || cluster.group(leader).members().iter().all(|one| one.matched == Some(LogIndex(last)));
-        until("the leader knows that all have it", 10, matched).await;
+            || cluster.group(leader).members().iter().all(|member| member.matched == Some(LogIndex(last)));
+        until("all members match the last entry", 10, matched).await;
         cluster.kill(follower).await;
         if older_copy {
-            let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("its segment");
-            file.set_len(older_end).expect("cut");
+            let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("the segment opens");
+            file.set_len(older_end).expect("truncated");
         } else {
             flip_bit(&cluster, follower, offset);
         }
-        cluster.start(follower).await.expect("it looks like a torn tail");
+        cluster.start(follower).await.expect("recovery treats it as a torn tail");
         cluster.applied(last).await;
         assert_converged(&cluster).await;
         assert_eq!(cluster.leader().await, (leader, term));
@@ -287,7 +290,7 @@ async fn corruption_below_the_checkpoint_is_repaired_during_startup() {
     let follower = cluster.leader().await.0 % 3 + 1;
     cluster.shutdown(follower).await;
     flip_bit(&cluster, follower, 0);
-    cluster.start(follower).await.expect("repaired, it starts");
+    cluster.start(follower).await.expect("starts after repair");
     assert_converged(&cluster).await;
     cluster.stop().await;
 }

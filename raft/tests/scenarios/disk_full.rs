@@ -8,19 +8,19 @@ use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{CapacityCheck, CapacityExceeded, ProposeError};
 
 #[derive(Default)]
-struct Switch {
+struct FakeCapacity {
     propose: AtomicBool,
     append: AtomicBool,
 }
 
-fn check(closed: &AtomicBool) -> Result<(), CapacityExceeded> {
-    match closed.load(Ordering::Relaxed) {
+fn check(full: &AtomicBool) -> Result<(), CapacityExceeded> {
+    match full.load(Ordering::Relaxed) {
         false => Ok(()),
         true => Err(CapacityExceeded { what: "bytes missing", value: 7, limit: 0 }),
     }
 }
 
-impl CapacityCheck for Switch {
+impl CapacityCheck for FakeCapacity {
     fn propose(&self) -> Result<(), CapacityExceeded> {
         check(&self.propose)
     }
@@ -35,29 +35,29 @@ async fn full_member_accepts_no_entries_keeps_its_vote_and_catches_up() {
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    let switches: Vec<Arc<Switch>> = (1..=3).map(|_| Arc::default()).collect();
-    for (id, switch) in (1..=3).zip(&switches) {
-        cluster.group(id).set_capacity_check(switch.clone());
+    let capacities: Vec<Arc<FakeCapacity>> = (1..=3).map(|_| Arc::default()).collect();
+    for (id, capacity) in (1..=3).zip(&capacities) {
+        cluster.group(id).set_capacity_check(capacity.clone());
     }
     cluster.propose_anywhere(b"before").await;
     let follower = if leader == 1 { 2 } else { 1 };
-    switches[follower as usize - 1].append.store(true, Ordering::Relaxed);
+    capacities[follower as usize - 1].append.store(true, Ordering::Relaxed);
     let mut last = 0;
     for number in 0..20 {
         last = cluster.propose_anywhere(format!("meanwhile {number}").as_bytes()).await.id.index.0;
     }
     // Wait longer than an election timeout: it still receives heartbeats.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let behind = cluster.group(follower).status();
-    assert!(behind.last.is_some_and(|index| index.0 < last), "{:?} of {last}", behind.last);
-    assert_eq!(behind.term, term, "no election");
+    let lagging = cluster.group(follower).status();
+    assert!(lagging.last.is_some_and(|index| index.0 < last), "{:?} of {last}", lagging.last);
+    assert_eq!(lagging.term, term, "no election");
     assert!(cluster.members[follower as usize - 1].fatal.lock().is_none());
 
-    switches[follower as usize - 1].append.store(false, Ordering::Relaxed);
+    capacities[follower as usize - 1].append.store(false, Ordering::Relaxed);
     cluster.applied(last).await;
 
     // A full leader rejects proposals with a typed error, except for commands that free space.
-    switches[leader as usize - 1].propose.store(true, Ordering::Relaxed);
+    capacities[leader as usize - 1].propose.store(true, Ordering::Relaxed);
     let group = cluster.group(leader);
     let item = || vec![mq_store::item::EncodedItem::new(1, 0, 1, &[b"x"])];
     let deadline = Instant::now() + Duration::from_secs(5);

@@ -15,50 +15,50 @@ use crate::hooked_fs::{Hook, HookedFs};
 /// Blocks file syncs while the disk is set to hang.
 #[derive(Debug, Default)]
 struct Gate {
-    hangs: Mutex<bool>,
+    hung: Mutex<bool>,
     changed: Condvar,
 }
 
 impl Gate {
-    fn set(&self, hangs: bool) {
-        *self.hangs.lock() = hangs;
+    fn set(&self, hung: bool) {
+        *self.hung.lock() = hung;
         self.changed.notify_all();
     }
 }
 
 impl Hook for Gate {
     fn before_sync(&self, _bytes: u64) {
-        let mut hangs = self.hangs.lock();
-        while *hangs {
-            self.changed.wait(&mut hangs);
+        let mut hung = self.hung.lock();
+        while *hung {
+            self.changed.wait(&mut hung);
         }
     }
 }
 
-/// Three members, each behind a gate in front of its disk.
-async fn gated() -> (tempfile::TempDir, Vec<Arc<Gate>>, Cluster) {
+/// Starts three members whose disks can be made to hang.
+async fn gated_cluster() -> (tempfile::TempDir, Vec<Arc<Gate>>, Cluster) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let gates: Vec<_> = (0..3).map(|_| Arc::new(Gate::default())).collect();
-    let layers = gates.iter().map(|gate| HookedFs::layer(gate.clone()));
-    let options = Options { file_systems: layers.collect(), ..Options::default() };
+    let hooked = gates.iter().map(|gate| HookedFs::layer(gate.clone()));
+    let options = Options { file_systems: hooked.collect(), ..Options::default() };
     let cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     (dir, gates, cluster)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_hung_disk_transfers_leadership() {
-    let (_kept, gates, mut cluster) = gated().await;
+    let (_dir, gates, mut cluster) = gated_cluster().await;
     let (leader, term) = cluster.leader().await;
-    let gate = &gates[usize::try_from(leader - 1).expect("small")];
+    let gate = &gates[usize::try_from(leader - 1).expect("fits in usize")];
     gate.set(true);
-    let hung = Instant::now();
-    // The others store and commit it, but the leader may not apply what its own disk does not have.
+    let hung_at = Instant::now();
+    // The followers store and commit the entry, but the leader must not apply it before its own flush.
     let result = cluster.propose(leader, term, b"in flight");
     let result = tokio::time::timeout(Duration::from_millis(500), result).await;
     assert!(result.is_err(), "acknowledged before the local disk had it: {result:?}");
     let (next, newer) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
-    assert!(hung.elapsed() < Duration::from_secs(5), "transferred after {:?}", hung.elapsed());
+    assert!(hung_at.elapsed() < Duration::from_secs(5), "transferred after {:?}", hung_at.elapsed());
     cluster.propose(next, newer, b"next").await.expect("acknowledged by the other two");
     let items = cluster.member(next).applied.items();
     assert_eq!(items, ["in flight", "next"], "an entry on two members is committed");
@@ -69,28 +69,32 @@ async fn leader_with_hung_disk_transfers_leadership() {
 /// Heartbeat responses wait for the disk only if it hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() {
-    let (_kept, gates, mut cluster) = gated().await;
+    let (_dir, gates, mut cluster) = gated_cluster().await;
     let (leader, term) = cluster.leader().await;
     let others = (1..=3).filter(|id| *id != leader);
-    let others: Vec<_> = others.map(|id| &gates[usize::try_from(id - 1).expect("small")]).collect();
+    let others: Vec<_> = others.map(|id| &gates[usize::try_from(id - 1).expect("fits in usize")]).collect();
     others.iter().for_each(|gate| gate.set(true));
-    let hung = Instant::now();
+    let hung_at = Instant::now();
     let mut in_flight = Box::pin(cluster.propose(leader, term, b"in flight"));
     // Wait twice the lease without any flush.
     let slow = tokio::time::timeout(Duration::from_millis(1_200), &mut in_flight).await;
-    assert!(slow.is_err(), "no majority has it: {slow:?}");
-    let result = Instant::now();
-    let read = cluster.group(leader).read_barrier(result + Duration::from_millis(400)).await;
+    assert!(slow.is_err(), "acknowledged without a quorum: {slow:?}");
+    let read_started = Instant::now();
+    let read = cluster.group(leader).read_barrier(read_started + Duration::from_millis(400)).await;
     assert!(
         read.is_ok(),
-        "the others follow, only their disks are late: {read:?} after {:?}",
-        result.elapsed()
+        "slow follower disks must not block reads: {read:?} after {:?}",
+        read_started.elapsed()
     );
-    tokio::time::sleep((hung + Duration::from_millis(3_400)).saturating_duration_since(Instant::now())).await;
-    let (late, items) = (Instant::now(), vec![EncodedItem::new(1, 0, 1, &[b"rejected"])]);
-    let rejected = cluster.group(leader).propose(term, items, late + Duration::from_millis(400)).await;
-    assert!(matches!(rejected, Err(ProposeError::NoQuorum)), "disks that hang are no majority: {rejected:?}");
-    assert!(hung.elapsed() < Duration::from_secs(5), "before they leave the network");
+    tokio::time::sleep((hung_at + Duration::from_millis(3_400)).saturating_duration_since(Instant::now()))
+        .await;
+    let (now, items) = (Instant::now(), vec![EncodedItem::new(1, 0, 1, &[b"rejected"])]);
+    let rejected = cluster.group(leader).propose(term, items, now + Duration::from_millis(400)).await;
+    assert!(
+        matches!(rejected, Err(ProposeError::NoQuorum)),
+        "hung disks do not count towards the quorum: {rejected:?}"
+    );
+    assert!(hung_at.elapsed() < Duration::from_secs(5), "rejected before the followers leave the network");
     others.iter().for_each(|gate| gate.set(false));
     let outcome = in_flight.await;
     assert!(outcome.as_ref().map_or_else(|error| !error.certainly_not_stored(), |_| true), "{outcome:?}");
@@ -106,30 +110,38 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let mut cluster = Cluster::started(1, dir.path().to_path_buf(), options).await.expect("one member");
     let (_, term) = cluster.leader().await;
     let address = cluster.address(1);
-    let mut open = TcpStream::connect(&address).await.expect("listens");
-    open.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("writes");
+    let mut connection = TcpStream::connect(&address).await.expect("listens");
+    connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("writes");
     gate.set(true);
-    let hung = Instant::now();
+    let hung_at = Instant::now();
     let result = cluster.propose(1, term, b"in flight");
     let result = tokio::time::timeout(Duration::from_millis(100), result).await;
-    assert!(result.is_err(), "its disk hangs: {result:?}");
+    assert!(result.is_err(), "acknowledged with a hung disk: {result:?}");
     let limit = Duration::from_secs(15);
-    let (mut silent, mut ended, mut bytes) = (None, None, [0; 256]);
-    while ended.is_none() && hung.elapsed() < limit {
-        if silent.is_none() && TcpStream::connect(&address).await.is_err() {
-            silent = Some(hung.elapsed());
+    let (mut closed_after, mut stopped_after, mut bytes) = (None, None, [0; 256]);
+    while stopped_after.is_none() && hung_at.elapsed() < limit {
+        if closed_after.is_none() && TcpStream::connect(&address).await.is_err() {
+            closed_after = Some(hung_at.elapsed());
         }
-        ended = cluster.member(1).fatal.lock().as_ref().map(|_| hung.elapsed());
+        stopped_after = cluster.member(1).fatal.lock().as_ref().map(|_| hung_at.elapsed());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let silent = silent.expect("the Raft port is gone before the process");
-    let ended = ended.expect("the group stops");
-    assert!(silent > Duration::from_secs(4) && silent < Duration::from_secs(7), "silent after {silent:?}");
-    assert!(ended > Duration::from_secs(9) && ended < Duration::from_secs(13), "ended after {ended:?}");
-    // The settings frame of HTTP/2, then the end.
-    while tokio::time::timeout(limit, open.read(&mut bytes)).await.expect("it ends").is_ok_and(|len| len > 0)
-    {
-    }
+    let closed_after = closed_after.expect("the Raft port closes before the group stops");
+    let stopped_after = stopped_after.expect("the group stops");
+    assert!(
+        closed_after > Duration::from_secs(4) && closed_after < Duration::from_secs(7),
+        "port closed after {closed_after:?}"
+    );
+    assert!(
+        stopped_after > Duration::from_secs(9) && stopped_after < Duration::from_secs(13),
+        "stopped after {stopped_after:?}"
+    );
+    // Read the HTTP/2 SETTINGS frame, then the end of the stream.
+    while tokio::time::timeout(limit, connection.read(&mut bytes))
+        .await
+        .expect("the connection closes")
+        .is_ok_and(|len| len > 0)
+    {}
     gate.set(false);
     cluster.stop().await;
 }

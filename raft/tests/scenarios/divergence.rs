@@ -28,7 +28,7 @@ fn replace_entry(dir: &std::path::Path, id: EntryId) {
     };
     let (sender, outcome) = std::sync::mpsc::channel();
     log.truncate_after(Some(LogIndex(id.index.0 - 1)), done(sender.clone()));
-    outcome.recv().expect("done").expect("cut");
+    outcome.recv().expect("done").expect("truncated");
     // The log is self-consistent, so only comparing chains reveals the change.
     let mut body = BodyBuilder::new();
     body.push(&EncodedItem::new(1, 0, 1, &[b"something else"]));
@@ -55,10 +55,10 @@ async fn diverged_replica_stops_with_code_71_and_the_others_continue() {
     cluster.start(follower).await.expect("its log is self-consistent");
     let deadline = Instant::now() + Duration::from_secs(8);
     while cluster.member(follower).fatal.lock().is_none() {
-        assert!(Instant::now() < deadline, "the difference was not noticed");
+        assert!(Instant::now() < deadline, "the divergence was not detected");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let fatal = cluster.member(follower).fatal.lock().clone().expect("just seen");
+    let fatal = cluster.member(follower).fatal.lock().clone().expect("a fatal error");
     assert!(matches!(fatal, Fatal::Divergence { .. }), "{fatal}");
     assert_eq!(fatal.exit().code(), 71);
     assert_eq!(cluster.group(follower).status().state, GroupState::Stopped);
@@ -69,7 +69,8 @@ async fn diverged_replica_stops_with_code_71_and_the_others_continue() {
 /// A member restored from a backup can win the same term twice, and so give one id to two entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_does_not_acknowledge_an_id_that_it_holds_with_other_content() {
-    // The leader has the id already, or assigns it next; the member's entry is in memory, or only on disk.
+    // The leader has already assigned the id or assigns it next; the member's entry is cached or only on
+    // disk.
     let cases = [(0, 1 << 20), (1, 1 << 20), (1, 0)].map(async |(ahead, ring_bytes)| {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cluster =

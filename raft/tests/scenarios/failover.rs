@@ -8,7 +8,7 @@ use mq_raft::testkit::{Cluster, Options};
 async fn dead_leader_is_replaced_before_the_election_timeout() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options::default();
-    let by_timers = options.timers.election_max + options.timers.election_min;
+    let timer_failover = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let last = cluster.propose_anywhere(b"before").await;
     cluster.applied(last.id.index.0).await;
@@ -18,13 +18,13 @@ async fn dead_leader_is_replaced_before_the_election_timeout() {
         let killed = Instant::now();
         cluster.kill(leader).await;
         cluster.leader_after(term).await;
-        fast += u32::from(killed.elapsed() < by_timers);
+        fast += u32::from(killed.elapsed() < timer_failover);
         cluster.start(leader).await.expect("restart");
         let again = cluster.propose_anywhere(b"again").await;
         cluster.applied(again.id.index.0).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    assert!(fast >= 2, "{fast} of 3 failovers were faster than {by_timers:?}");
+    assert!(fast >= 2, "{fast} of 3 failovers were faster than {timer_failover:?}");
     cluster.stop().await;
 }
 
@@ -32,18 +32,18 @@ async fn dead_leader_is_replaced_before_the_election_timeout() {
 async fn graceful_shutdown_transfers_leadership_first() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options::default();
-    let by_timers = options.timers.election_max + options.timers.election_min;
+    let timer_failover = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.propose(leader, term, b"before").await.expect("acknowledged");
     let group = cluster.group(leader).clone();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let stopping = tokio::runtime::Handle::current().spawn(async move { group.shutdown().await });
     let (next, newer) = cluster.leader_after(term).await;
-    let gap = began.elapsed();
+    let gap = started_at.elapsed();
     stopping.await.expect("stopped");
-    assert!(next != leader && gap < by_timers, "transferred after {gap:?}");
-    assert!(cluster.member(leader).applied.stopped(), "its state got a last checkpoint");
+    assert!(next != leader && gap < timer_failover, "transferred after {gap:?}");
+    assert!(cluster.member(leader).applied.stopped(), "the state wrote a final checkpoint");
     cluster.propose(next, newer, b"after").await.expect("acknowledged");
     cluster.stop().await;
 }
@@ -61,11 +61,14 @@ async fn times_are_monotonic_and_lease_time_continues_across_failover() {
     cluster.kill(leader).await;
     cluster.leader_after(term).await;
     // Each entry was timestamped between its proposal and its response.
-    let least = u64::try_from(responded.elapsed().as_millis()).expect("short");
+    let min_elapsed = u64::try_from(responded.elapsed().as_millis()).expect("fits in u64");
     let second = cluster.propose_anywhere(b"second").await;
-    let most = u64::try_from(started_at.elapsed().as_millis()).expect("short");
+    let max_elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
     let lease = second.lease_time - first.lease_time;
-    assert!(lease + 250 > least && lease < most + 250, "{lease} ms of lease time in {least} to {most} ms");
+    assert!(
+        lease + 250 > min_elapsed && lease < max_elapsed + 250,
+        "{lease} ms of lease time in {min_elapsed} to {max_elapsed} ms"
+    );
     // Restart all members at once: lease time may pause only while none is running.
     cluster.stop().await;
     for id in 1..=3 {

@@ -7,16 +7,10 @@ use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Fatal, MemberError, ProposeError, StartError};
 use mq_store::item::EncodedItem;
 
+use crate::support::until;
+
 fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
-}
-
-pub async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = deadline();
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Starts or restarts a member as a release that supports levels up to `max`.
@@ -28,7 +22,7 @@ async fn run_as(cluster: &mut Cluster, number: u64, max: u32) -> Result<(), Star
     cluster.start(number).await
 }
 
-async fn formed(dir: &Path, supported: &[u32], options: Options) -> Cluster {
+async fn formed_cluster(dir: &Path, supported: &[u32], options: Options) -> Cluster {
     let mut cluster = Cluster::new(supported.len() as u64, dir.into(), options).await.expect("ports");
     for (number, max) in (1..).zip(supported) {
         run_as(&mut cluster, number, *max).await.expect("starts");
@@ -60,7 +54,7 @@ async fn propose_version(cluster: &Cluster, version: u16) -> Result<u64, Propose
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_stays_at_its_initial_level_until_it_is_raised() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = formed(dir.path(), &[2, 2, 1], Options::default()).await;
+    let mut cluster = formed_cluster(dir.path(), &[2, 2, 1], Options::default()).await;
     assert!(raise(&cluster, 2).await.expect_err("too old").ends_with(": b3 supports only level 1"));
     cluster.kill(3).await;
     assert!(raise(&cluster, 2).await.expect_err("down").contains("b3 is unreachable"));
@@ -84,7 +78,7 @@ async fn a_group_stays_at_its_initial_level_until_it_is_raised() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_learner_blocks_a_raise_and_cannot_return_after_it() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = formed(dir.path(), &[1], Options::default()).await;
+    let mut cluster = formed_cluster(dir.path(), &[1], Options::default()).await;
     let old = cluster.joining().await.expect("starts");
     run_as(&mut cluster, 1, 2).await.expect("upgraded");
     cluster.leader().await;
@@ -102,12 +96,13 @@ async fn an_old_learner_blocks_a_raise_and_cannot_return_after_it() {
 async fn a_member_stops_at_a_higher_level_in_its_log_or_checkpoint() {
     for checkpoint_every in [None, Some(1)] {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut cluster = formed(dir.path(), &[3], Options { checkpoint_every, ..Options::default() }).await;
+        let mut cluster =
+            formed_cluster(dir.path(), &[3], Options { checkpoint_every, ..Options::default() }).await;
         assert_eq!(cluster.group(1).status().feature_level, 3);
         let reason = match run_as(&mut cluster, 1, 2).await {
             Err(error) => error.to_string(),
             Ok(()) => {
-                until("it stops", || cluster.member(1).fatal.lock().is_some()).await;
+                until("the member stops", || cluster.member(1).fatal.lock().is_some()).await;
                 cluster.group(1).status().stopped_by
             }
         };
@@ -119,17 +114,21 @@ async fn a_member_stops_at_a_higher_level_in_its_log_or_checkpoint() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_missed_the_level_stops_when_its_leader_reaches_it() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = formed(dir.path(), &[2], Options::default()).await;
-    let late = cluster.joining().await.expect("starts");
+    let mut cluster = formed_cluster(dir.path(), &[2], Options::default()).await;
+    let joiner = cluster.joining().await.expect("starts");
     // The invitation passes this fault; log entries do not.
     let next_id = mq_raft::LATER_IDS + cluster.group(1).status().last.expect("entries").0 + 1;
-    cluster.member(1).transport.as_ref().expect("runs").faults().cut(next_id);
-    let added = cluster.group(1).add_learner("b2", &cluster.address(late), deadline()).await.expect("added");
+    cluster.member(1).transport.as_ref().expect("running").faults().cut(next_id);
+    let added =
+        cluster.group(1).add_learner("b2", &cluster.address(joiner), deadline()).await.expect("added");
     assert_eq!(added.id, next_id);
-    until("its log is open", || cluster.group(late).log().is_some()).await;
-    run_as(&mut cluster, late, 1).await.expect("its directory records no level");
+    until("the log is open", || cluster.group(joiner).log().is_some()).await;
+    run_as(&mut cluster, joiner, 1).await.expect("its directory records no level");
     cluster.heal();
-    until("it stops", || matches!(*cluster.member(late).fatal.lock(), Some(Fatal::Unsupported { .. }))).await;
-    assert_eq!(cluster.member(late).applied.applied(), None);
+    until("the member stops", || {
+        matches!(*cluster.member(joiner).fatal.lock(), Some(Fatal::Unsupported { .. }))
+    })
+    .await;
+    assert_eq!(cluster.member(joiner).applied.applied(), None);
     cluster.stop().await;
 }

@@ -9,8 +9,8 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Lost, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
 
-/// Records every (term, leader) that any member ever shows.
-async fn record(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u64)> {
+/// Records every (term, leader) pair that a member reports.
+async fn record_leaders(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u64)> {
     let mut seen = Vec::new();
     let mut leadership = group.leadership();
     while !stop.load(Ordering::Relaxed) {
@@ -30,7 +30,9 @@ async fn no_term_has_two_leaders_across_partitions() {
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let stop = Arc::new(AtomicBool::new(false));
     let recorders: Vec<_> = (1..=3)
-        .map(|id| tokio::runtime::Handle::current().spawn(record(cluster.group(id).clone(), stop.clone())))
+        .map(|id| {
+            tokio::runtime::Handle::current().spawn(record_leaders(cluster.group(id).clone(), stop.clone()))
+        })
         .collect();
     let mut term = Term(0);
     for round in 0..3u32 {
@@ -65,7 +67,7 @@ async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
     cluster.group(first).transfer_leadership(None, deadline()).await.expect("transferred");
     let (second, middle) = cluster.leader_after(old).await;
     assert_ne!(first, second);
-    cluster.group(second).transfer_leadership(Some(first), deadline()).await.expect("handed back");
+    cluster.group(second).transfer_leadership(Some(first), deadline()).await.expect("transferred back");
     let (third, new) = cluster.leader_after(middle).await;
     assert_eq!(third, first);
     for stale in [old, middle] {
@@ -73,7 +75,7 @@ async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
         assert!(matches!(rejected, ProposeError::NotLeader { .. }), "{rejected}");
         assert!(rejected.certainly_not_stored());
     }
-    cluster.propose(first, new, b"new").await.expect("the present term");
+    cluster.propose(first, new, b"new").await.expect("the current term");
     let follower = second;
     let rejected = cluster.propose(follower, new, b"elsewhere").await.expect_err("a follower");
     let ProposeError::NotLeader { leader: Some(leader) } = rejected else { panic!("{rejected}") };
@@ -90,20 +92,20 @@ async fn without_quorum_proposals_fail_with_typed_errors() {
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);
-    let until = Instant::now() + Duration::from_secs(3);
+    let end = Instant::now() + Duration::from_secs(3);
     let mut rejected = false;
-    while Instant::now() < until && !rejected {
+    while Instant::now() < end && !rejected {
         let item = EncodedItem::new(1, 0, 1, &[b"lost"]);
         let deadline = Instant::now() + Duration::from_millis(200);
         match cluster.group(leader).propose(term, vec![item], deadline).await {
             Ok(proposed) => panic!("acknowledged without a majority: {proposed:?}"),
             Err(ProposeError::NoQuorum) => rejected = true,
             Err(error) => {
-                assert_eq!(error, ProposeError::Unknown(Lost::Deadline), "proposed before it noticed")
+                assert_eq!(error, ProposeError::Unknown(Lost::Deadline), "proposed before the lease expired")
             }
         }
     }
-    assert!(rejected, "the leader notices that it has no majority");
+    assert!(rejected, "the leader detects the loss of quorum");
     let barrier = cluster.group(leader).read_barrier(Instant::now() + Duration::from_millis(500)).await;
     barrier.expect_err("no read without a majority");
     cluster.heal();

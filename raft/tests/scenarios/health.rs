@@ -1,24 +1,24 @@
-//! What members report about their quorum and their peers.
+//! Quorum and peer health reporting.
 
 use std::time::{Duration, Instant};
 
 use mq_raft::Quorum;
 use mq_raft::testkit::{Cluster, Options};
 
-use crate::feature_level::until;
+use crate::support::until;
 
-const LIMIT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn all(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
+fn all_report(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
     ids.iter().all(|id| cluster.group(*id).status().quorum == quorum)
 }
 
-/// A healthy group and its members' ids, the leader first.
+/// Starts a healthy group and returns it with its member ids, the leader first.
 async fn healthy(size: u64) -> (tempfile::TempDir, Cluster, Vec<u64>) {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = Cluster::started(size, dir.path().into(), Options::default()).await.expect("starts");
     let mut ids: Vec<_> = (1..=size).collect();
-    until("all are healthy", || all(&cluster, &ids, Quorum::Reached)).await;
+    until("all are healthy", || all_report(&cluster, &ids, Quorum::Reached)).await;
     let (leader, _) = cluster.leader().await;
     ids.sort_by_key(|id| *id != leader);
     (dir, cluster, ids)
@@ -34,17 +34,17 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
             cluster.cut(*other, *one);
         }
     }
-    let began = Instant::now();
-    while began.elapsed() < LIMIT {
-        assert!(all(&cluster, majority, Quorum::Reached), "flapped after {:?}", began.elapsed());
+    let started_at = Instant::now();
+    while started_at.elapsed() < TIMEOUT {
+        assert!(all_report(&cluster, majority, Quorum::Reached), "flapped after {:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(all(&cluster, minority, Quorum::Lost));
+    assert!(all_report(&cluster, minority, Quorum::Lost));
     let unreachable = |id: u64| cluster.group(id).status().unreachable.into_keys().collect::<Vec<_>>();
     assert_eq!(unreachable(minority[1]), majority);
     cluster.heal();
     until("all recover", || {
-        all(&cluster, &ids, Quorum::Reached) && ids.iter().all(|id| unreachable(*id).is_empty())
+        all_report(&cluster, &ids, Quorum::Reached) && ids.iter().all(|id| unreachable(*id).is_empty())
     })
     .await;
     cluster.stop().await;
@@ -53,17 +53,17 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_member_reports_removal_even_after_a_restart() {
     let (_dir, mut cluster, ids) = healthy(3).await;
-    let began = Instant::now();
-    cluster.group(ids[0]).remove(ids[2], began + LIMIT).await.expect("removed");
-    until("it notices", || all(&cluster, &ids[2..], Quorum::Removed)).await;
-    assert!(began.elapsed() < LIMIT);
+    let started_at = Instant::now();
+    cluster.group(ids[0]).remove(ids[2], started_at + TIMEOUT).await.expect("removed");
+    until("the member reports its removal", || all_report(&cluster, &ids[2..], Quorum::Removed)).await;
+    assert!(started_at.elapsed() < TIMEOUT);
     cluster.kill(ids[2]).await;
     cluster.start(ids[2]).await.expect("restarts");
-    until("it notices again", || {
+    until("the member reports its removal after the restart", || {
         assert!(cluster.group(ids[2]).status().not_ready().is_some());
-        all(&cluster, &ids[2..], Quorum::Removed)
+        all_report(&cluster, &ids[2..], Quorum::Removed)
     })
     .await;
-    assert!(all(&cluster, &ids[..2], Quorum::Reached));
+    assert!(all_report(&cluster, &ids[..2], Quorum::Reached));
     cluster.stop().await;
 }

@@ -11,13 +11,13 @@ use mq_store::{OsFileSystem, StoreError};
 type Result<T> = std::result::Result<T, StoreError>;
 
 pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
-    /// Before each sync of a file, with the bytes written since the one before.
+    /// Runs before each file sync, with the number of bytes written since the previous one.
     fn before_sync(&self, _bytes: u64) {}
 
     /// Runs before a directory is created.
     fn before_create_dir(&self, _path: &Path) {}
 
-    /// Before bytes are written to a file.
+    /// Runs before each write to a file. An error fails the write.
     fn before_write(&self, _path: &Path) -> Result<()> {
         Ok(())
     }

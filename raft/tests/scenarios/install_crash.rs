@@ -20,14 +20,14 @@ fn copy(fs: &CrashingFs, from: &Path, to: &Path) {
     fs.sync_dir(to).expect("syncs");
 }
 
-/// Installs the staged snapshot on a disk that fails from operation `call` on. Returns the number of
+/// Installs the staged snapshot on a disk that fails from operation `fail_at` on. Returns the number of
 /// operations.
-fn install_until(fs: &CrashingFs, dir: &Path, snapshot: EntryId, call: u64) -> u64 {
+fn install_with_failure(fs: &CrashingFs, dir: &Path, snapshot: EntryId, fail_at: u64) -> u64 {
     let files = GroupFiles::open(Arc::new(fs.clone()), dir).expect("opens");
     let chain_start = files.meta().expect("it has an identity").chain_start;
-    fs.fail(Failure::ForEver(call));
+    fs.fail(Failure::ForEver(fail_at));
     let installed = install(&files, Install { snapshot, physical_start: LogOffset(0), chain_start });
-    assert_eq!(installed.is_err(), call < u64::MAX, "{installed:?}");
+    assert_eq!(installed.is_err(), fail_at < u64::MAX, "{installed:?}");
     fs.calls()
 }
 
@@ -52,18 +52,21 @@ async fn a_member_starts_again_after_a_crash_at_every_step_of_an_install() {
         copy(&disk, &dir.join(name), &dir.join(format!("{name}.new")));
     }
     disk.sync_dir(&dir).expect("syncs");
-    let calls = install_until(&disk.fork(), &dir, snapshot, u64::MAX);
-    assert!(calls > 10, "{calls} calls: renames, their syncs, the intent");
-    for call in 0..calls {
-        for cut in [false, true] {
+    let operations = install_with_failure(&disk.fork(), &dir, snapshot, u64::MAX);
+    assert!(operations > 10, "only {operations} operations for the intent, the renames and their syncs");
+    for fail_at in 0..operations {
+        for power_loss in [false, true] {
             let crashed = disk.fork();
-            install_until(&crashed, &dir, snapshot, call);
-            let left = if cut { crashed.power_cut(call) } else { crashed.kill() };
-            cluster.set_file_system(1, Arc::new(left));
-            cluster.start(1).await.unwrap_or_else(|error| panic!("call {call}, power cut {cut}: {error}"));
+            install_with_failure(&crashed, &dir, snapshot, fail_at);
+            let recovered = if power_loss { crashed.power_cut(fail_at) } else { crashed.kill() };
+            cluster.set_file_system(1, Arc::new(recovered));
+            cluster
+                .start(1)
+                .await
+                .unwrap_or_else(|error| panic!("operation {fail_at}, power cut {power_loss}: {error}"));
             cluster.propose_anywhere(b"after").await;
             let items = cluster.member(1).applied.items();
-            assert_eq!(items.len(), 6, "call {call}, power cut {cut}: everything is there");
+            assert_eq!(items.len(), 6, "operation {fail_at}, power cut {power_loss}: items are missing");
             cluster.kill(1).await;
         }
     }

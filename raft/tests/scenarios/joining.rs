@@ -8,20 +8,9 @@ use mq_raft::{GroupState, LATER_IDS, MemberError, Transport};
 use mq_runtime::exit::Exit;
 
 use super::purge::{fill, options, wait_for_log_start};
+use super::support::{soon, until, voters};
 
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-async fn filled(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
+async fn filled_cluster(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
     let options = Options { segment_size: 64 << 10, ..Options::default() };
     let cluster = Cluster::started(n, dir.path().to_path_buf(), options).await.expect("all members start");
     let mut last = 0;
@@ -32,40 +21,36 @@ async fn filled(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
     (cluster, last)
 }
 
-fn voters(cluster: &Cluster, at: u64) -> BTreeSet<u64> {
-    cluster.group(at).members().iter().filter(|member| member.voter).map(|member| member.id).collect()
-}
-
 /// Promotes the learner once it has caught up and the change that added it has finished.
 async fn promote_when_ready(cluster: &Cluster, leader: u64, id: u64) {
     let deadline = soon();
     while let Err(rejected) = cluster.group(leader).promote(id, soon()).await {
-        let waits = matches!(
+        let retryable = matches!(
             rejected,
             MemberError::TargetBehind { .. }
                 | MemberError::TargetSilent { .. }
                 | MemberError::ChangeInProgress
         );
-        assert!(waits && Instant::now() < deadline, "{rejected}");
+        assert!(retryable && Instant::now() < deadline, "{rejected}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Restarts member `number` with an empty directory.
 async fn start_wiped(cluster: &mut Cluster, number: u64, join: bool) {
-    let place = usize::try_from(number - 1).expect("small");
-    let config = &mut cluster.members[place].config;
-    std::fs::remove_dir_all(&config.dir).expect("its directory");
+    let position = usize::try_from(number - 1).expect("fits in usize");
+    let config = &mut cluster.members[position].config;
+    std::fs::remove_dir_all(&config.dir).expect("the directory is deleted");
     config.join = join;
-    cluster.start(number).await.expect("an empty directory is no failure yet");
+    cluster.start(number).await.expect("starts with an empty directory");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_is_added_catches_up_and_is_promoted() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, last) = filled(3, &dir).await;
+    let (mut cluster, last) = filled_cluster(3, &dir).await;
     let fourth = cluster.joining().await.expect("starts");
-    until("it reports that it waits to be added", || {
+    until("the node reports that it waits to be added", || {
         let status = cluster.group(fourth).status();
         status.state == GroupState::Waiting && status.waiting_for.contains("addMember: b4")
     })
@@ -76,29 +61,29 @@ async fn new_node_is_added_catches_up_and_is_promoted() {
     assert!(added.id > LATER_IDS && added.id < LATER_IDS + added.index.0, "{added:?}");
     assert_eq!(cluster.id_of(fourth), added.id);
     cluster.applied(last).await;
-    until("it learns", || cluster.group(fourth).status().state == GroupState::Learner).await;
+    until("the member is a learner", || cluster.group(fourth).status().state == GroupState::Learner).await;
     let again = cluster.group(leader).add_learner("b4", &cluster.address(fourth), soon()).await;
     assert_eq!(again, Err(MemberError::IsMember { node: "b4".into(), id: added.id }));
     promote_when_ready(&cluster, leader, added.id).await;
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3, added.id]));
-    // It is the same member after a restart, without being asked to join again.
+    // It keeps its id after a restart without `join`.
     cluster.kill(fourth).await;
     cluster.members[3].config.join = false;
     cluster.start(fourth).await.expect("its directory is intact");
     assert_eq!(cluster.id_of(fourth), added.id);
-    // Its vote counts: with it and without another one there is a majority of four.
-    let gone = leader % 3 + 1;
-    cluster.kill(gone).await;
+    // Its vote counts: with another voter down, the quorum of three needs it.
+    let killed = leader % 3 + 1;
+    cluster.kill(killed).await;
     let last = cluster.propose_anywhere(b"with its vote").await.id.index.0;
     cluster.applied(last).await;
-    common_log(&cluster.logs(), last).expect("one log");
+    common_log(&cluster.logs(), last).expect("equal logs");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_with_intact_data_rejoins_with_its_id() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, _) = filled(3, &dir).await;
+    let (mut cluster, _) = filled_cluster(3, &dir).await;
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
     let address = cluster.address(fourth);
@@ -107,11 +92,11 @@ async fn removed_member_with_intact_data_rejoins_with_its_id() {
     cluster.applied(first.index.0).await;
     group.remove(first.id, soon()).await.expect("a learner");
     let missed = cluster.propose_anywhere(b"without it").await.id.index.0;
-    until("it is forgotten", || group.members().len() == 3).await;
+    until("the member is removed", || group.members().len() == 3).await;
     let again = group.add_learner("b4", &address, soon()).await.expect("added again");
     assert_eq!(again.id, first.id, "the same directory is the same member");
     cluster.applied(missed).await;
-    common_log(&cluster.logs(), missed).expect("one log");
+    common_log(&cluster.logs(), missed).expect("equal logs");
     cluster.stop().await;
 }
 
@@ -119,50 +104,48 @@ async fn removed_member_with_intact_data_rejoins_with_its_id() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_member_does_not_vote_and_no_acknowledged_entry_is_lost() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, _) = filled(3, &dir).await;
+    let (mut cluster, _) = filled_cluster(3, &dir).await;
     let (leader, term) = cluster.leader().await;
     let [isolated, wiped] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
-        panic!("three")
+        panic!("three members")
     };
     cluster.isolate(isolated);
-    let m = cluster
-        .propose(leader, term, b"m")
-        .await
-        .expect("acknowledged by leader and the other one")
-        .id
-        .index
-        .0;
+    let marker_index =
+        cluster.propose(leader, term, b"m").await.expect("acknowledged by two members").id.index.0;
     cluster.kill(wiped).await;
     start_wiped(&mut cluster, wiped, false).await;
     let fatal = || cluster.member(wiped).fatal.lock().as_ref().map(|fatal| fatal.exit());
-    until("it stops", || fatal() == Some(Exit::Identity)).await;
+    until("the member stops", || fatal() == Some(Exit::Identity)).await;
     cluster.kill(wiped).await;
     start_wiped(&mut cluster, wiped, true).await;
     cluster.kill(leader).await;
     cluster.heal();
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(2500) {
-        assert!(cluster.views().iter().all(|(_, view)| !view.me), "elected without the one that knows m");
+    let started_at = Instant::now();
+    while started_at.elapsed() < Duration::from_millis(2500) {
+        assert!(
+            cluster.views().iter().all(|(_, view)| !view.me),
+            "a leader was elected without the acknowledged entry"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(cluster.group(wiped).status().state, GroupState::Waiting);
     cluster.start(leader).await.expect("its directory is intact");
-    let (now, _) = cluster.leader().await;
-    assert_eq!(now, leader, "the only one that has m");
+    let (new_leader, _) = cluster.leader().await;
+    assert_eq!(new_leader, leader, "only the old leader has the acknowledged entry");
     // Add it with a new id and remove the old one.
     let address = cluster.address(wiped);
     let name = format!("b{wiped}");
-    let added = cluster.group(now).add_learner(&name, &address, soon()).await.expect("it waits for it");
-    promote_when_ready(&cluster, now, added.id).await;
-    cluster.group(now).remove(wiped, soon()).await.expect("the old number goes");
-    assert_eq!(voters(&cluster, now), BTreeSet::from([leader, isolated, added.id]));
+    let added = cluster.group(new_leader).add_learner(&name, &address, soon()).await.expect("added");
+    promote_when_ready(&cluster, new_leader, added.id).await;
+    cluster.group(new_leader).remove(wiped, soon()).await.expect("the old id is removed");
+    assert_eq!(voters(&cluster, new_leader), BTreeSet::from([leader, isolated, added.id]));
     let last = cluster.propose_anywhere(b"with all").await.id.index.0;
     cluster.applied(last).await;
-    common_log(&cluster.logs(), last).expect("one log");
+    common_log(&cluster.logs(), last).expect("equal logs");
     for member in &cluster.members {
         assert!(
             member.applied.items().iter().any(|item| item.as_ref() == b"m"),
-            "m is everywhere, entry {m}"
+            "entry {marker_index} is missing on a member"
         );
     }
     cluster.stop().await;
@@ -171,10 +154,12 @@ async fn wiped_member_does_not_vote_and_no_acknowledged_entry_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn address_of_another_member_is_rejected_with_both_names() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, _) = filled(3, &dir).await;
+    let (mut cluster, _) = filled_cluster(3, &dir).await;
     let (leader, _) = cluster.leader().await;
     let group = cluster.group(leader).clone();
-    let [one, other] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else { panic!("three") };
+    let [one, other] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
+        panic!("three members")
+    };
     let address = cluster.address(other);
     let rejected = group.add_learner(&format!("b{one}"), &address, soon()).await.expect_err("another node");
     let text = rejected.to_string();
@@ -186,45 +171,45 @@ async fn address_of_another_member_is_rejected_with_both_names() {
     assert!(text.contains(&format!("node id is \"{one}\", expected \"{other}\"")), "{text}");
     let rejected = group.add_learner("b4", "127.0.0.1:1", soon()).await.expect_err("unreachable");
     assert!(rejected.certainly_not_changed(), "{rejected}");
-    // A member of a cluster of the same name, and a node that does not wait.
+    // Neither an unreachable node nor a member of another group with the same name can be added.
     let foreign = tempfile::tempdir().expect("a temporary directory");
-    let mut stranger =
+    let mut foreign_cluster =
         Cluster::started(1, foreign.path().to_path_buf(), Options::default()).await.expect("starts");
-    let rejected = group.add_learner("b1", &stranger.address(1), soon()).await.expect_err("foreign");
+    let rejected = group.add_learner("b1", &foreign_cluster.address(1), soon()).await.expect_err("foreign");
     assert!(rejected.to_string().contains("not of"), "{rejected}");
     assert_eq!(group.members().len(), 3);
-    stranger.stop().await;
+    foreign_cluster.stop().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_node_stops_and_names_the_running_one() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, _) = filled(3, &dir).await;
+    let (mut cluster, _) = filled_cluster(3, &dir).await;
     let (leader, _) = cluster.leader().await;
-    // The settings of node 2 on a second machine: its own listener, an empty directory.
+    // Start a second process with the settings of node 2, its own listener and an empty directory.
     let number = cluster.joining().await.expect("starts");
     cluster.kill(number).await;
     let second = cluster.members[1].config.clone();
     let fresh = &mut cluster.members[3].config;
-    let (own, place) = (std::mem::replace(&mut fresh.members, second.members), fresh.dir.clone());
-    std::fs::remove_dir_all(&place).expect("its directory");
+    let (own, joiner_dir) = (std::mem::replace(&mut fresh.members, second.members), fresh.dir.clone());
+    std::fs::remove_dir_all(&joiner_dir).expect("the directory is deleted");
     (fresh.join, fresh.node_name) = (false, "b2".to_owned());
     let transport = Transport::bind("127.0.0.1:0").await.expect("a port");
     cluster.members[3].transport = Some(transport);
     cluster.start(number).await.expect("an empty directory");
     let fatal = || cluster.member(number).fatal.lock().as_ref().map(ToString::to_string);
-    until("it stops", || fatal().is_some()).await;
+    until("the member stops", || fatal().is_some()).await;
     let text = fatal().expect("stopped");
-    let living = format!("node 2 (b2) is already running at {}", cluster.address(2));
-    assert!(text.contains(&living), "{text}");
+    let expected = format!("node 2 (b2) is already running at {}", cluster.address(2));
+    assert!(text.contains(&expected), "{text}");
     cluster.propose_anywhere(b"not affected").await;
     assert_eq!(cluster.group(leader).members().len(), 3);
     // With corrected settings, the same directory can be reused.
     cluster.kill(number).await;
     let fresh = &mut cluster.members[3].config;
     (fresh.members, fresh.join, fresh.node_name) = (own, true, "b4".to_owned());
-    cluster.start(number).await.expect("nothing was promised under the other number");
+    cluster.start(number).await.expect("the directory never voted under the old id");
     let added =
         cluster.group(leader).add_learner("b4", &cluster.address(number), soon()).await.expect("added");
     let last = cluster.propose_anywhere(b"of four").await.id.index.0;
@@ -236,26 +221,26 @@ async fn duplicate_node_stops_and_names_the_running_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_moved_is_reached_at_its_new_address() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (mut cluster, _) = filled(3, &dir).await;
+    let (mut cluster, _) = filled_cluster(3, &dir).await;
     let (leader, term) = cluster.leader().await;
     let moved = leader % 3 + 1;
     cluster.shutdown(moved).await;
     let transport = Transport::bind("127.0.0.1:0").await.expect("a port");
     let address = transport.local_addr().to_string();
-    let place = usize::try_from(moved - 1).expect("small");
-    cluster.members[place].config.members[place].raft_address.clone_from(&address);
-    cluster.members[place].config.members[place].api_address = "elsewhere".to_owned();
-    cluster.members[place].transport = Some(transport);
+    let position = usize::try_from(moved - 1).expect("fits in usize");
+    cluster.members[position].config.members[position].raft_address.clone_from(&address);
+    cluster.members[position].config.members[position].api_address = "elsewhere".to_owned();
+    cluster.members[position].transport = Some(transport);
     cluster.start(moved).await.expect("its directory is intact");
     let missed = cluster.propose(leader, term, b"without it").await.expect("acknowledged by two").id.index.0;
     let group = cluster.group(leader).clone();
-    group.update_address(moved, &address, soon()).await.expect("it responds there");
+    group.update_address(moved, &address, soon()).await.expect("the member responds at the new address");
     cluster.applied(missed).await;
     let view = group.members().into_iter().find(|member| member.id == moved).expect("a member");
     assert_eq!((view.raft_address, view.api_address), (address.clone(), "elsewhere".to_owned()));
-    group.update_address(moved, &address, soon()).await.expect("nothing to change");
-    // The third one knows it, too: with the moved one it is a majority.
-    let third = (1..=3).find(|id| *id != leader && *id != moved).expect("three");
+    group.update_address(moved, &address, soon()).await.expect("the update is idempotent");
+    // The third member learns the address too, so the two can form a quorum without the leader.
+    let third = (1..=3).find(|id| *id != leader && *id != moved).expect("three members");
     until("the address is replicated", || {
         cluster.group(third).members().iter().any(|member| member.raft_address == address)
     })
@@ -281,21 +266,21 @@ async fn new_node_joins_a_group_with_a_purged_log() {
     let added =
         cluster.group(leader).add_learner("b4", &cluster.address(fourth), soon()).await.expect("added");
     // The log is unavailable while a snapshot replaces it.
-    let has = |cluster: &Cluster, index: u64| {
+    let has_applied = |cluster: &Cluster, index: u64| {
         let applied = cluster.member(fourth).applied.applied();
         applied.is_some_and(|applied| applied.index.0 >= index)
     };
-    until("it has the state", || has(&cluster, last)).await;
-    until("its log is open", || cluster.group(fourth).log().is_some()).await;
+    until("the learner has applied the snapshot", || has_applied(&cluster, last)).await;
+    until("the log is open", || cluster.group(fourth).log().is_some()).await;
     let log = cluster.group(fourth).log().expect("open");
-    assert_eq!(log.physical_start().0, floor, "by a snapshot");
+    assert_eq!(log.physical_start().0, floor, "the member caught up from a snapshot");
     promote_when_ready(&cluster, leader, added.id).await;
     cluster.kill(fourth).await;
     cluster.start(fourth).await.expect("starts from the installed snapshot");
     assert_eq!(cluster.id_of(fourth), added.id);
     cluster.kill(leader % 3 + 1).await;
     let last = cluster.propose_anywhere(b"with its vote").await.id.index.0;
-    until("it applies new entries", || has(&cluster, last)).await;
+    until("the member applies new entries", || has_applied(&cluster, last)).await;
     assert_eq!(cluster.member(fourth).applied.items(), cluster.member(leader).applied.items());
     for member in &cluster.members {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());

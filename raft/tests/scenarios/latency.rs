@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options};
 
-async fn is_stable_and_fails_over(timers: Timers, round_trip: Duration) {
+async fn assert_stable_and_fails_over(timers: Timers, round_trip: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options { timers, ..Options::default() };
     let mut cluster = Cluster::new(3, dir.path().to_path_buf(), options).await.expect("ports");
@@ -36,15 +36,15 @@ async fn is_stable_and_fails_over(timers: Timers, round_trip: Duration) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_timers_work_at_40_ms() {
-    is_stable_and_fails_over(Timers::lan(), Duration::from_millis(40)).await;
+    assert_stable_and_fails_over(Timers::lan(), Duration::from_millis(40)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_timers_work_at_100_ms() {
-    is_stable_and_fails_over(Timers::lan(), Duration::from_millis(100)).await;
+    assert_stable_and_fails_over(Timers::lan(), Duration::from_millis(100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_timers_work_at_250_ms() {
-    is_stable_and_fails_over(Timers::wan(), Duration::from_millis(250)).await;
+    assert_stable_and_fails_over(Timers::wan(), Duration::from_millis(250)).await;
 }

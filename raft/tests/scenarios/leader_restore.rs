@@ -19,7 +19,7 @@ struct Outcome {
     trace: String,
 }
 
-async fn lose_the_leaders_tail(leader_restore: bool) -> Outcome {
+async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut options = Options { leader_restore, ..Options::default() };
     if leader_restore {
@@ -42,8 +42,8 @@ async fn lose_the_leaders_tail(leader_restore: bool) -> Outcome {
 
     // Simulate an entry that the followers stored but the leader had not yet written.
     let segment = cluster.member(leader).config.dir.join("commitlog").join("00000000000000000000");
-    let mut file = std::fs::OpenOptions::new().write(true).open(segment).expect("its segment");
-    file.seek(SeekFrom::Start(placed.offset.0)).expect("its frame");
+    let mut file = std::fs::OpenOptions::new().write(true).open(segment).expect("the segment opens");
+    file.seek(SeekFrom::Start(placed.offset.0)).expect("seeks to the frame");
     file.write_all(&[0; 256]).expect("zeroed");
     file.sync_all().expect("synced");
 
@@ -52,11 +52,13 @@ async fn lose_the_leaders_tail(leader_restore: bool) -> Outcome {
         cluster.start(other).await.expect("restart");
     }
     // Two more entries: the first may take the lost one's id, the second continues its chain.
-    let (now, term) = cluster.leader_after(Term(0)).await;
-    let second = cluster.propose(now, term, b"second").await;
-    let third = cluster.propose(now, term, b"third").await;
-    let trace =
-        format!("{leader} then {now} in {term}; first {:?}, second {second:?}, third {third:?}", first.id);
+    let (new_leader, term) = cluster.leader_after(Term(0)).await;
+    let second = cluster.propose(new_leader, term, b"second").await;
+    let third = cluster.propose(new_leader, term, b"third").await;
+    let trace = format!(
+        "{leader} then {new_leader} in {term}; first {:?}, second {second:?}, third {third:?}",
+        first.id
+    );
     tokio::time::sleep(Duration::from_millis(300)).await;
     let stopped = cluster.members.iter().any(|m| m.fatal.lock().is_some());
     let logs = cluster.logs();
@@ -74,12 +76,14 @@ async fn lose_the_leaders_tail(leader_restore: bool) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_entry_survives_leader_tail_loss_in_a_full_crash() {
-    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } = lose_the_leaders_tail(false).await;
+    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } =
+        crash_and_lose_leader_tail(false).await;
     assert!(logs_equal && first_kept_everywhere && !stopped, "{trace}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enabling_leader_restore_loses_the_entry_detectably() {
-    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } = lose_the_leaders_tail(true).await;
-    assert!(!logs_equal || !first_kept_everywhere || stopped, "the loss was not found: {trace}");
+    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } =
+        crash_and_lose_leader_tail(true).await;
+    assert!(!logs_equal || !first_kept_everywhere || stopped, "the loss was not detected: {trace}");
 }

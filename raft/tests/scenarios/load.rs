@@ -14,15 +14,16 @@ async fn concurrent_proposals_share_frames_and_get_their_own_results() {
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     let deadline = Instant::now() + Duration::from_secs(8);
-    let calls = (0..600u32).map(|number| {
+    let proposals = (0..600u32).map(|number| {
         let group = cluster.group(leader).clone();
         let items = [number, number].map(|n| EncodedItem::new(1, 0, 1, &[&n.to_le_bytes()])).to_vec();
         async move { (number, group.propose(term, items, deadline).await.expect("acknowledged")) }
     });
-    let responses = futures::future::join_all(calls).await;
+    let responses = futures::future::join_all(proposals).await;
     let mut sequences = BTreeSet::new();
     let mut frames = BTreeSet::new();
-    let last = responses.iter().map(|(_, a)| a.id.index.0).max().expect("some");
+    let last =
+        responses.iter().map(|(_, response)| response.id.index.0).max().expect("at least one response");
     cluster.applied(last).await;
     let items = cluster.member(leader).applied.items();
     for (number, response) in responses {
@@ -32,7 +33,7 @@ async fn concurrent_proposals_share_frames_and_get_their_own_results() {
         assert_eq!(sequence(first) + 1, sequence(second), "items of one proposal are adjacent");
         for at in [sequence(first), sequence(second)] {
             assert!(sequences.insert(at), "two items at {at}");
-            assert_eq!(items[usize::try_from(at).expect("small")], &number.to_le_bytes()[..]);
+            assert_eq!(items[usize::try_from(at).expect("fits in usize")], &number.to_le_bytes()[..]);
         }
     }
     assert!(frames.len() < 300, "{} frames for 600 concurrent proposals", frames.len());
@@ -55,16 +56,16 @@ async fn proposals_above_the_byte_limit_are_rejected_immediately() {
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);
     let deadline = Instant::now() + Duration::from_millis(400);
-    let calls = (0..40).map(|_| {
+    let proposals = (0..40).map(|_| {
         let group = cluster.group(leader).clone();
         let items = vec![EncodedItem::new(1, 0, 1, &[&[7; 4096]])];
         async move { group.propose(term, items, deadline).await }
     });
-    let responses = futures::future::join_all(calls).await;
+    let responses = futures::future::join_all(proposals).await;
     let busy =
         |e: &ProposeError| matches!(e, ProposeError::Busy { what: "uncommitted bytes", limit: 65536, .. });
-    assert!(responses.iter().all(Result::is_err), "nothing is acknowledged by one of three");
-    let rejected = responses.iter().filter(|a| a.as_ref().is_err_and(busy)).count();
+    assert!(responses.iter().all(Result::is_err), "nothing is acknowledged without a quorum");
+    let rejected = responses.iter().filter(|response| response.as_ref().is_err_and(busy)).count();
     assert!((20..=26).contains(&rejected), "{rejected} of 40 rejected: {responses:?}");
     cluster.heal();
     cluster.propose_anywhere(b"admitted again").await;

@@ -68,7 +68,7 @@ async fn kill(cluster: &mut Cluster, ids: &[u64]) {
     }
 }
 
-/// Only A and B have the message, B's copy has the fault, and all members are stopped.
+/// Returns a stopped group in which only A and B have the message, and B's copy has the fault.
 async fn one_intact_copy(fault: Fault) -> (TempDir, Cluster, [u64; 3]) {
     let (dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
     cluster.kill(c).await;
@@ -84,14 +84,15 @@ async fn assert_waits(cluster: &Cluster, id: u64, reason: &str) {
     until(reason, 10, || cluster.group(id).status().waiting_for.starts_with(reason)).await;
 }
 
-/// The running members serve again, with equal logs and unrestricted votes.
+/// Asserts that the running members serve again, with equal logs and unrestricted votes.
 async fn assert_recovers(mut cluster: Cluster, with_message: bool) {
     let last = cluster.propose_anywhere(b"after").await.id.index.0;
     cluster.applied(last).await;
     common_log(&cluster.logs(), last).expect("equal logs");
     for (id, _) in cluster.views() {
         assert_eq!(cluster.member(id).applied.items().iter().any(|item| item == MESSAGE), with_message);
-        until("it votes normally", 10, || cluster.group(id).status().waiting_for.is_empty()).await;
+        until("the vote restriction is lifted", 10, || cluster.group(id).status().waiting_for.is_empty())
+            .await;
     }
     cluster.stop().await;
 }
@@ -135,7 +136,7 @@ async fn a_corrupt_last_entry_that_a_checkpoint_covers_is_repaired_by_the_same_s
     cluster.stop().await;
 }
 
-/// Where a corrupt entry is that recovery must not truncate.
+/// The position of a corrupt entry that recovery must not truncate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Position {
     BeforeAnotherWrite,
@@ -160,8 +161,8 @@ async fn waiting_for_a_repair(position: Position) -> (TempDir, Cluster, [u64; 3]
     cluster.kill(a).await;
     inject(&cluster, b, &frame, Fault::BodyByte);
     start(&mut cluster, &[b, c]).await;
-    let waits = || cluster.group(b).status().waiting_for.starts_with("an intact copy");
-    until(&format!("B waits: {position:?}"), 15, waits).await;
+    let is_waiting = || cluster.group(b).status().waiting_for.starts_with("an intact copy");
+    until(&format!("B waits: {position:?}"), 15, is_waiting).await;
     (dir, cluster, [a, b, c])
 }
 
@@ -217,9 +218,9 @@ async fn a_single_member_starts_with_an_old_corrupt_message_at_the_end_of_a_term
 
 /// Rejects appends, so that a member follows the leader without catching up.
 #[derive(Debug)]
-struct Full;
+struct RejectAppends;
 
-impl mq_raft::CapacityCheck for Full {
+impl mq_raft::CapacityCheck for RejectAppends {
     fn propose(&self) -> Result<(), mq_raft::CapacityExceeded> {
         Ok(())
     }
@@ -230,16 +231,16 @@ impl mq_raft::CapacityCheck for Full {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_fast_election_waits_too() {
+async fn fast_election_also_waits_for_the_intact_copy() {
     let (_dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
-    cluster.group(c).set_capacity_check(std::sync::Arc::new(Full));
+    cluster.group(c).set_capacity_check(std::sync::Arc::new(RejectAppends));
     let offset = cluster.group(a).status().log_end.0;
     cluster.propose_anywhere(MESSAGE).await;
     cluster.kill(b).await;
     inject(&cluster, b, &(offset..offset), Fault::BodyByte);
     cluster.cut(a, b);
     start(&mut cluster, &[b]).await;
-    cluster.group(b).set_capacity_check(std::sync::Arc::new(Full));
+    cluster.group(b).set_capacity_check(std::sync::Arc::new(RejectAppends));
     cluster.heal();
     until("B reaches the leader", 10, || cluster.group(b).status().waiting_for.starts_with("replication"))
         .await;
@@ -282,7 +283,7 @@ async fn a_single_member_with_a_corrupt_tail_waits_for_an_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_override_elects_without_the_intact_copy() {
+async fn accepting_data_loss_elects_without_the_intact_copy() {
     let (_dir, mut cluster, [_, b, c]) = one_intact_copy(Fault::BodyByte).await;
     start(&mut cluster, &[b, c]).await;
     cluster.group(b).accept_data_loss().await.expect("accepted");

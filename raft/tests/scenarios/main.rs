@@ -27,4 +27,5 @@ mod single_node;
 mod snapshot_faults;
 mod snapshots;
 mod storage_suite;
+mod support;
 mod three_nodes;

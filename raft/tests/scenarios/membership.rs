@@ -9,27 +9,13 @@ use mq_raft::{GroupState, Leadership, MemberError, TransferError};
 use mq_store::Term;
 use mq_store::fs::{CrashingFs, FileSystem};
 
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
+use super::support::{soon, until, voters};
 
 async fn started(n: u64, dir: &tempfile::TempDir, options: Options) -> Cluster {
     let cluster = Cluster::started(n, dir.path().to_path_buf(), options).await.expect("all members start");
     let first = cluster.propose_anywhere(b"first").await.id.index.0;
     cluster.applied(first).await;
     cluster
-}
-
-fn voters(cluster: &Cluster, at: u64) -> BTreeSet<u64> {
-    cluster.group(at).members().iter().filter(|member| member.voter).map(|member| member.id).collect()
 }
 
 fn others(n: u64, leader: u64) -> Vec<u64> {
@@ -42,19 +28,22 @@ async fn removed_member_counts_for_neither_commits_nor_elections() {
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [removed, kept] = others(3, leader)[..] else { panic!("three members") };
-    cluster.group(leader).remove(removed, soon()).await.expect("a majority stays");
+    cluster.group(leader).remove(removed, soon()).await.expect("a quorum remains");
     assert_eq!(voters(&cluster, leader), BTreeSet::from([leader, kept]));
     cluster.propose(leader, term, b"by the two that are left").await.expect("acknowledged");
-    // The removed one and the leader were a majority of the old members.
+    // The removed member and the leader would be a quorum of the old membership.
     cluster.kill(kept).await;
-    let alone = cluster.propose(leader, term, b"not by the removed one").await;
-    assert!(alone.is_err(), "acknowledged with a removed member: {alone:?}");
+    let result = cluster.propose(leader, term, b"not by the removed one").await;
+    assert!(result.is_err(), "acknowledged with a removed member: {result:?}");
     // After a restart it still has the old membership and tries to campaign.
     cluster.kill(removed).await;
     cluster.start(removed).await.expect("its directory is intact");
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(2500) {
-        assert!(cluster.views().iter().all(|(id, view)| *id != removed || !view.me), "it leads");
+    let started_at = Instant::now();
+    while started_at.elapsed() < Duration::from_millis(2500) {
+        assert!(
+            cluster.views().iter().all(|(id, view)| *id != removed || !view.me),
+            "the removed member became leader"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     cluster.start(kept).await.expect("restart");
@@ -70,12 +59,13 @@ async fn change_that_would_lose_quorum_is_rejected() {
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let [up, down] = others(3, leader)[..] else { panic!("three members") };
-    let rejected = cluster.group(up).remove(down, soon()).await.expect_err("only the leader can");
+    let rejected = cluster.group(up).remove(down, soon()).await.expect_err("not the leader");
     assert!(
         matches!(rejected, MemberError::NotLeader { leader: Some(ref l) } if l.id == leader),
         "{rejected}"
     );
-    let rejected = cluster.group(leader).remove(leader, soon()).await.expect_err("it leads");
+    let rejected =
+        cluster.group(leader).remove(leader, soon()).await.expect_err("the leader cannot be removed");
     assert_eq!(rejected, MemberError::Leads { id: leader });
     cluster.kill(down).await;
     tokio::time::sleep(Options::default().timers.election_max * 3).await;
@@ -85,7 +75,7 @@ async fn change_that_would_lose_quorum_is_rejected() {
         assert_eq!(rejected, Err(MemberError::MajorityAtRisk { current: 1, voters: 2, needed: 2 }));
     }
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3]));
-    cluster.group(leader).remove(down, soon()).await.expect("the one that is down may go");
+    cluster.group(leader).remove(down, soon()).await.expect("the failed member can be removed");
     cluster.propose(leader, term, b"of two").await.expect("acknowledged");
     cluster.group(leader).remove(up, soon()).await.expect("down to one");
     cluster.propose(leader, term, b"of one").await.expect("acknowledged");
@@ -100,13 +90,13 @@ async fn learner_is_promoted_only_when_caught_up() {
     let mut cluster = started(3, &dir, options).await;
     let (leader, term) = cluster.leader().await;
     let learner = others(3, leader)[1];
-    cluster.group(leader).demote(learner, soon()).await.expect("a majority stays");
-    until("it learns", || cluster.group(learner).status().state == GroupState::Learner).await;
+    cluster.group(leader).demote(learner, soon()).await.expect("a quorum remains");
+    until("the member is a learner", || cluster.group(learner).status().state == GroupState::Learner).await;
     cluster.cut(leader, learner);
     for number in 0..20u8 {
-        cluster.propose(leader, term, &[number]).await.expect("acknowledged without it");
+        cluster.propose(leader, term, &[number]).await.expect("acknowledged by the other members");
     }
-    let rejected = cluster.group(leader).promote(learner, soon()).await.expect_err("behind");
+    let rejected = cluster.group(leader).promote(learner, soon()).await.expect_err("the learner lags");
     let MemberError::TargetBehind { id, behind, limit } = rejected else { panic!("{rejected}") };
     assert!(id == learner && behind > limit && limit == 8, "{behind} of {limit}");
     cluster.heal();
@@ -115,12 +105,13 @@ async fn learner_is_promoted_only_when_caught_up() {
     let group = cluster.group(leader);
     let deadline = soon();
     while let Err(rejected) = group.promote(learner, soon()).await {
-        let waits = matches!(rejected, MemberError::TargetBehind { .. } | MemberError::TargetSilent { .. });
-        assert!(waits && Instant::now() < deadline, "{rejected}");
+        let retryable =
+            matches!(rejected, MemberError::TargetBehind { .. } | MemberError::TargetSilent { .. });
+        assert!(retryable && Instant::now() < deadline, "{rejected}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(voters(&cluster, leader), BTreeSet::from([1, 2, 3]));
-    // Its vote counts: with it and without the third there is a majority.
+    // Its vote counts: with the third member down, the quorum needs it.
     cluster.kill(others(3, leader)[0]).await;
     cluster.propose_anywhere(b"with its vote").await;
     cluster.stop().await;
@@ -140,11 +131,11 @@ async fn concurrent_changes_are_each_applied_or_rejected() {
     for rejected in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
         assert!(rejected.certainly_not_changed(), "{rejected}");
     }
-    let left: BTreeSet<_> = (1..=5).filter(|id| !demoted.contains(id)).collect();
-    assert_eq!(voters(&cluster, leader), left);
+    let remaining: BTreeSet<_> = (1..=5).filter(|id| !demoted.contains(id)).collect();
+    assert_eq!(voters(&cluster, leader), remaining);
     let last = cluster.propose_anywhere(b"after").await.id.index.0;
     cluster.applied(last).await;
-    common_log(&cluster.logs(), last).expect("one log");
+    common_log(&cluster.logs(), last).expect("equal logs");
     cluster.stop().await;
 }
 
@@ -153,22 +144,26 @@ async fn leadership_transfer_requires_a_caught_up_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
-    let [behind, current] = others(3, leader)[..] else { panic!("three members") };
-    cluster.cut(leader, behind);
+    let [lagging, caught_up] = others(3, leader)[..] else { panic!("three members") };
+    cluster.cut(leader, lagging);
     cluster.propose(leader, term, b"not on all").await.expect("acknowledged by two");
-    for (target, wait) in [(behind, 300), (9, 100)] {
+    for (target, wait) in [(lagging, 300), (9, 100)] {
         let deadline = Instant::now() + Duration::from_millis(wait);
         let rejected = cluster.group(leader).transfer_leadership(Some(target), deadline).await;
-        let Err(TransferError::NoTarget(why)) = rejected else { panic!("{rejected:?}") };
-        assert!(why.contains(&format!("node {target}")), "{why}");
+        let Err(TransferError::NoTarget(reason)) = rejected else { panic!("{rejected:?}") };
+        assert!(reason.contains(&format!("node {target}")), "{reason}");
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     cluster.propose(leader, term, b"it still leads").await.expect("acknowledged");
     cluster.heal();
-    cluster.group(leader).transfer_leadership(Some(current), soon()).await.expect("it is caught up");
+    cluster
+        .group(leader)
+        .transfer_leadership(Some(caught_up), soon())
+        .await
+        .expect("the target is caught up");
     cluster.propose_anywhere(b"the next one").await;
-    assert!(began.elapsed() < Duration::from_secs(2), "interrupted for {:?}", began.elapsed());
-    assert_eq!(cluster.leader_after(term).await.0, current);
+    assert!(started_at.elapsed() < Duration::from_secs(2), "interrupted for {:?}", started_at.elapsed());
+    assert_eq!(cluster.leader_after(term).await.0, caught_up);
     cluster.stop().await;
 }
 
@@ -179,16 +174,16 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
-    let behind = others(3, leader)[0];
-    cluster.cut(leader, behind);
+    let lagging = others(3, leader)[0];
+    cluster.cut(leader, lagging);
     cluster.propose(leader, term, b"not on all").await.expect("acknowledged by two");
     for _ in 0..2 {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let transfer =
-            cluster.group(leader).transfer_leadership(Some(behind), began + Duration::from_secs(3));
+            cluster.group(leader).transfer_leadership(Some(lagging), started_at + Duration::from_secs(3));
         let (rejected, gap) = tokio::join!(biased; transfer, async {
             cluster.propose_anywhere(b"meanwhile").await;
-            began.elapsed()
+            started_at.elapsed()
         });
         assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
         assert!(gap < Duration::from_secs(2), "interrupted for {gap:?}");
@@ -202,13 +197,13 @@ async fn leadership_is_not_transferred_to_a_dead_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
-    let [dead, living] = others(3, leader)[..] else { panic!("three members") };
+    let [dead, alive] = others(3, leader)[..] else { panic!("three members") };
     cluster.kill(dead).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let rejected = cluster.group(leader).transfer_leadership(Some(dead), Instant::now()).await;
     assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
-    cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other one is caught up");
-    assert_eq!(cluster.leader_after(term).await.0, living);
+    cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other follower is caught up");
+    assert_eq!(cluster.leader_after(term).await.0, alive);
     cluster.stop().await;
 }
 
@@ -248,10 +243,10 @@ async fn isolated_member_rejoins_without_a_leader_change() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
-    let alone = others(3, leader)[0];
-    cluster.isolate(alone);
+    let isolated = others(3, leader)[0];
+    cluster.isolate(isolated);
     for number in 0..20u8 {
-        cluster.propose(leader, term, &[number]).await.expect("acknowledged without it");
+        cluster.propose(leader, term, &[number]).await.expect("acknowledged by the other members");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.heal();
@@ -277,7 +272,7 @@ async fn five_members_work_with_two_of_them_down() {
     cluster.start(follower).await.expect("restart");
     let last = cluster.propose_anywhere(b"by all").await.id.index.0;
     cluster.applied(last).await;
-    common_log(&cluster.logs(), last).expect("one log");
+    common_log(&cluster.logs(), last).expect("equal logs");
     cluster.stop().await;
 }
 
@@ -285,14 +280,14 @@ async fn five_members_work_with_two_of_them_down() {
 fn record_leader_claims(
     cluster: &Cluster,
     id: u64,
-    seen: &std::sync::Arc<parking_lot::Mutex<BTreeSet<(Term, u64)>>>,
+    claims: &std::sync::Arc<parking_lot::Mutex<BTreeSet<(Term, u64)>>>,
 ) {
-    let (mut leadership, seen) = (cluster.group(id).leadership(), seen.clone());
+    let (mut leadership, claims) = (cluster.group(id).leadership(), claims.clone());
     tokio::runtime::Handle::current().spawn(async move {
         loop {
             let Leadership { term, me, .. } = leadership.borrow_and_update().clone();
             if me {
-                seen.lock().insert((term, id));
+                claims.lock().insert((term, id));
             }
             if leadership.changed().await.is_err() {
                 return;
@@ -301,17 +296,17 @@ fn record_leader_claims(
     });
 }
 
-/// Asserts that at least `least` terms had exactly one leader, and that all members have every acknowledged
-/// entry.
+/// Asserts that at least `min_terms` terms had exactly one leader, and that all members have every
+/// acknowledged entry.
 async fn assert_one_leader_per_term(
     mut cluster: Cluster,
-    seen: &BTreeSet<(Term, u64)>,
-    least: usize,
+    claims: &BTreeSet<(Term, u64)>,
+    min_terms: usize,
     acknowledged: usize,
 ) {
-    let terms: BTreeSet<_> = seen.iter().map(|(term, _)| *term).collect();
-    assert!(terms.len() >= least, "a leader per round: {seen:?}");
-    assert_eq!(terms.len(), seen.len(), "two leaders in a term: {seen:?}");
+    let terms: BTreeSet<_> = claims.iter().map(|(term, _)| *term).collect();
+    assert!(terms.len() >= min_terms, "a leader per round: {claims:?}");
+    assert_eq!(terms.len(), claims.len(), "two leaders in a term: {claims:?}");
     assert!(cluster.members.iter().all(|member| member.applied.items().len() >= acknowledged));
     cluster.stop().await;
 }
@@ -321,18 +316,18 @@ async fn assert_one_leader_per_term(
 async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
-    let seen = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
-    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &seen));
+    let claims = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
+    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &claims));
     let mut acknowledged = 1;
     for round in 0..4u64 {
         let (leader, term) = cluster.leader().await;
         let rest = others(5, leader);
-        for (place, from) in rest.iter().enumerate() {
-            let to = rest[(place + 1) % rest.len()];
-            match (place as u64 + round) % 4 {
+        for (position, from) in rest.iter().enumerate() {
+            let to = rest[(position + 1) % rest.len()];
+            match (position as u64 + round) % 4 {
                 0 => cluster.cut(*from, to),
                 number => {
-                    let faults = cluster.member(*from).transport.as_ref().expect("it runs").faults();
+                    let faults = cluster.member(*from).transport.as_ref().expect("running").faults();
                     // Delays below, at and above the lifetime of a confirmation.
                     faults.delay(to, Duration::from_millis([0, 40, 99, 140][number as usize]));
                 }
@@ -343,14 +338,14 @@ async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
         cluster.heal();
         cluster.leader_after(term).await;
         cluster.start(leader).await.expect("restart");
-        record_leader_claims(&cluster, leader, &seen);
+        record_leader_claims(&cluster, leader, &claims);
         let last = cluster.propose_anywhere(&round.to_le_bytes()).await.id.index.0;
         acknowledged += 1;
         cluster.applied(last).await;
-        common_log(&cluster.logs(), last).expect("one log");
+        common_log(&cluster.logs(), last).expect("equal logs");
     }
-    let seen = seen.lock().clone();
-    assert_one_leader_per_term(cluster, &seen, 5, acknowledged).await;
+    let claims = claims.lock().clone();
+    assert_one_leader_per_term(cluster, &claims, 5, acknowledged).await;
 }
 
 /// Replayed `LeaderGone` confirmations make several members campaign at once. That causes extra elections,
@@ -359,13 +354,13 @@ async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
 async fn replayed_leader_gone_responses_keep_one_leader_per_term() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
-    let seen = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
-    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &seen));
+    let claims = std::sync::Arc::new(parking_lot::Mutex::new(BTreeSet::new()));
+    (1..=5).for_each(|id| record_leader_claims(&cluster, id, &claims));
     let mut acknowledged = 1;
     for round in 0..6u64 {
         let (leader, term) = cluster.leader().await;
         for id in others(5, leader) {
-            let faults = cluster.member(id).transport.as_ref().expect("it runs").faults();
+            let faults = cluster.member(id).transport.as_ref().expect("running").faults();
             // The first rounds record responses for replay.
             faults.repeat_gone(round >= 2);
         }
@@ -379,12 +374,12 @@ async fn replayed_leader_gone_responses_keep_one_leader_per_term() {
         cluster.kill(leader).await;
         cluster.leader_after(term).await;
         cluster.start(leader).await.expect("restart");
-        record_leader_claims(&cluster, leader, &seen);
+        record_leader_claims(&cluster, leader, &claims);
         let last = cluster.propose_anywhere(&round.to_le_bytes()).await.id.index.0;
         acknowledged += 1;
         cluster.applied(last).await;
-        common_log(&cluster.logs(), last).expect("one log");
+        common_log(&cluster.logs(), last).expect("equal logs");
     }
-    let seen = seen.lock().clone();
-    assert_one_leader_per_term(cluster, &seen, 7, acknowledged).await;
+    let claims = claims.lock().clone();
+    assert_one_leader_per_term(cluster, &claims, 7, acknowledged).await;
 }

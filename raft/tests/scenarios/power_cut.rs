@@ -53,18 +53,18 @@ async fn no_acknowledged_write_is_lost_when_all_members_lose_power() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         // Kill first, then cut the power, which discards the page cache.
-        for (place, disk) in disks.iter_mut().enumerate() {
-            let seed = 100 * round + place as u64;
+        for (position, disk) in disks.iter_mut().enumerate() {
+            let seed = 100 * round + position as u64;
             *disk = if round == 1 { disk.kill().power_cut(seed) } else { disk.power_cut(seed) };
         }
         let before = acknowledged.len();
         for load in loads {
             acknowledged.extend(load.await.expect("load"));
         }
-        assert!(acknowledged.len() > before, "the power went while acknowledgements came");
+        assert!(acknowledged.len() > before, "the power was cut under load");
         cluster.stop().await;
-        for (place, disk) in disks.iter().enumerate() {
-            let id = place as u64 + 1;
+        for (position, disk) in disks.iter().enumerate() {
+            let id = position as u64 + 1;
             cluster.set_file_system(id, Arc::new(disk.clone()));
             cluster.start(id).await.unwrap_or_else(|e| panic!("round {round}, member {id}: {e}"));
         }
@@ -88,7 +88,7 @@ async fn a_failed_sync_stops_the_leader_with_code_70_and_the_others_elect() {
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.propose(leader, term, b"before").await.expect("acknowledged");
-    disks[usize::try_from(leader - 1).expect("small")].fail(Failure::ForEver(0));
+    disks[usize::try_from(leader - 1).expect("fits in usize")].fail(Failure::ForEver(0));
     let failed = cluster.propose(leader, term, b"during").await;
     failed.expect_err("the local sync failed");
     let (next, newer) = cluster.leader_after(term).await;

@@ -21,12 +21,12 @@ pub async fn fill(cluster: &Cluster, name: &str, count: u32) -> u64 {
     last
 }
 
-/// Waits until the log of member `id` begins at or above `from`.
+/// Waits until the log of member `id` starts at or above offset `from`.
 pub async fn wait_for_log_start(cluster: &Cluster, id: u64, from: u64) -> CommitLog {
     let deadline = Instant::now() + Duration::from_secs(10);
     let log = cluster.group(id).log().expect("formed");
     while log.physical_start().0 < from {
-        assert!(Instant::now() < deadline, "the log begins at {}, not {from}", log.physical_start());
+        assert!(Instant::now() < deadline, "the log starts at {}, expected {from}", log.physical_start());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     log
@@ -37,24 +37,24 @@ async fn the_log_follows_the_floor_up_to_the_older_checkpoint_and_survives_resta
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let last = fill(&cluster, "a", 80).await;
-    let wanted = 3 * SEGMENT;
+    let floor = 3 * SEGMENT;
     for id in 1..=3 {
         // Raise the floor past the end of the log, so that the checkpoints limit the purge.
-        cluster.raise_floor(id, u64::MAX, wanted);
-        let log = wait_for_log_start(&cluster, id, wanted).await;
-        assert_eq!(log.physical_start().0, wanted);
+        cluster.raise_floor(id, u64::MAX, floor);
+        let log = wait_for_log_start(&cluster, id, floor).await;
+        assert_eq!(log.physical_start().0, floor);
         let purged = log.purged().expect("purged").index.0;
         assert!(purged <= last, "{purged}");
-        assert!(log.last().is_some() || purged == last, "the end stays");
+        assert!(log.last().is_some() || purged == last, "the last entry id is kept");
     }
     let newest = cluster.group(1).log().expect("formed").last_items(None).expect("readable");
-    let lease = newest.expect("the newest frame of items").lease_time;
+    let lease = newest.expect("the newest items frame").lease_time;
     assert!(lease > 0);
     for id in 1..=3 {
         cluster.kill(id).await;
     }
     for id in 1..=3 {
-        cluster.start(id).await.expect("starts on a log that begins later");
+        cluster.start(id).await.expect("starts on a purged log");
     }
     let last = fill(&cluster, "b", 20).await;
     for member in &cluster.members {
@@ -65,10 +65,10 @@ async fn the_log_follows_the_floor_up_to_the_older_checkpoint_and_survives_resta
     for id in 1..=3 {
         cluster.raise_floor(id, u64::MAX, u64::MAX);
     }
-    let log = wait_for_log_start(&cluster, 1, wanted + SEGMENT).await;
+    let log = wait_for_log_start(&cluster, 1, floor + SEGMENT).await;
     assert!(
         log.last_items(None).expect("readable").is_some(),
-        "the newest times stay, whatever is asked for"
+        "the newest items frame is kept regardless of the floor"
     );
     assert!(log.end().0 - log.physical_start().0 <= 3 * SEGMENT, "{last}");
     cluster.stop().await;

@@ -24,7 +24,7 @@ async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
         for id in [leader % 3 + 1, leader] {
             let (group, changes) = (cluster.group(id).clone(), changes.clone());
             let restart = group.restart_in_place(move |files| {
-                assert!(files.meta().is_some_and(|meta| meta.joined), "its own directory");
+                assert!(files.meta().is_some_and(|meta| meta.joined), "the change sees the member's files");
                 changes.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             });
@@ -52,11 +52,11 @@ async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarte
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
     let (_, term) = cluster.leader().await;
     let group = cluster.group(1).clone();
-    let error_fn = || mq_store::StoreError::corrupt("staging".as_ref(), 0, "a segment", "nothing");
-    let failed = group.restart_in_place(move |_| Err(error_fn())).await;
+    let corruption = || mq_store::StoreError::corrupt("staging".as_ref(), 0, "a segment", "nothing");
+    let failed = group.restart_in_place(move |_| Err(corruption())).await;
     failed.expect_err("the change failed");
     assert!(cluster.member(1).fatal.lock().is_some(), "the group has stopped");
-    cluster.propose(1, term, b"late").await.expect_err("nothing is taken any more");
+    cluster.propose(1, term, b"late").await.expect_err("a stopped group rejects proposals");
     group.restart_in_place(|_| panic!("not called")).await.expect_err("stopped");
     let started_at = Instant::now();
     cluster.stop().await;

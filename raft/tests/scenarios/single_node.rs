@@ -1,4 +1,4 @@
-//! A group of one member takes the same path as any other.
+//! Single-member groups, which use the same code paths as larger ones.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use mq_raft::{GroupState, Lost, ProposeError};
 use mq_store::{EncodedItem, Term};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_forms_serves_and_keeps_everything_over_a_restart() {
+async fn single_member_bootstraps_serves_and_survives_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(1, dir.path().to_path_buf(), Options::default()).await.expect("one member");
@@ -20,7 +20,7 @@ async fn one_member_forms_serves_and_keeps_everything_over_a_restart() {
     assert!(barrier.expect("a quorum of one").0 >= 50);
     let deadline = Instant::now() + Duration::from_secs(2);
     loop {
-        // The view's parts are published one after the other.
+        // The status fields are not published atomically.
         let view = cluster.group(1).status();
         assert_eq!(view.state, GroupState::Leader);
         if view.leader_ready && view.applied == view.last && view.flushed == view.last {
@@ -30,7 +30,7 @@ async fn one_member_forms_serves_and_keeps_everything_over_a_restart() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     cluster.shutdown(1).await;
-    assert!(cluster.member(1).applied.stopped(), "the state got its last checkpoint");
+    assert!(cluster.member(1).applied.stopped(), "the state wrote a final checkpoint");
 
     cluster.start(1).await.expect("restart");
     let (_, next) = cluster.leader_after(Term(0)).await;
@@ -69,7 +69,7 @@ async fn a_transfer_to_the_leader_itself_succeeds_without_an_election() {
     let mut cluster = Cluster::started(1, dir.path().into(), Options::default()).await.expect("starts");
     let before = cluster.leader().await;
     let deadline = Instant::now() + Duration::from_secs(1);
-    cluster.group(1).transfer_leadership(Some(1), deadline).await.expect("it already leads");
+    cluster.group(1).transfer_leadership(Some(1), deadline).await.expect("the target is already the leader");
     assert_eq!(cluster.leader().await, before);
     cluster.stop().await;
 }

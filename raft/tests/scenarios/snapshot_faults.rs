@@ -13,15 +13,15 @@ use mq_store::{OsFileSystem, StoreError};
 use super::hooked_fs::{Hook, HookedFs};
 use super::purge::{options, wait_for_log_start};
 use super::snapshots::{
-    SEGMENT, assert_converged, assert_reused, caught_up, files_below, make_lagging_follower, slow,
-    start_partial_transfer, until,
+    SEGMENT, assert_converged, assert_reused, make_lagging_follower, read_files_recursively,
+    start_partial_transfer, throttled_options, until, wait_caught_up,
 };
 
 /// Replaces the default of 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn short_timeouts() -> Options {
-    Options { timers: Timers { transfer_silence: STALL_TIMEOUT, ..Timers::test() }, ..slow() }
+    Options { timers: Timers { transfer_silence: STALL_TIMEOUT, ..Timers::test() }, ..throttled_options() }
 }
 
 fn transfer(cluster: &Cluster, id: u64, incoming: bool) -> Option<TransferView> {
@@ -38,10 +38,10 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
     start_partial_transfer(&mut cluster, follower).await;
-    let seen = transfer(&cluster, follower, true).expect("it runs");
-    assert_eq!(seen.peer, leader);
-    assert!(0 < seen.done && seen.done < seen.of, "bytes done and of how many: {seen:?}");
-    until("the leader knows how far it is", 5, || {
+    let progress = transfer(&cluster, follower, true).expect("running");
+    assert_eq!(progress.peer, leader);
+    assert!(0 < progress.done && progress.done < progress.of, "the transfer is partly done: {progress:?}");
+    until("the leader reports the progress", 5, || {
         transfer(&cluster, leader, false)
             .is_some_and(|sent| sent.peer == follower && sent.done > 0 && sent.of > 0)
     })
@@ -49,22 +49,22 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
     cluster.isolate(follower);
     let partitioned_at = Instant::now();
     let staged = || std::fs::read_dir(cluster.member(follower).config.dir.join("staging")).is_ok();
-    until("the follower gives up", 8, || transfer(&cluster, follower, true).is_none()).await;
+    until("the transfer times out on the follower", 8, || transfer(&cluster, follower, true).is_none()).await;
     assert!(
         partitioned_at.elapsed() + Duration::from_millis(500) >= STALL_TIMEOUT,
-        "not before: {:?}",
+        "timed out too early, after {:?}",
         partitioned_at.elapsed()
     );
     assert!(staged(), "received data is kept");
     let acknowledged =
-        cluster.propose(leader, term, b"meanwhile").await.expect("the others are two").id.index.0;
+        cluster.propose(leader, term, b"meanwhile").await.expect("two members are a quorum").id.index.0;
     // The offer expires, so an unreachable member does not block retention.
     cluster.raise_floor(leader, u64::MAX, 3 * SEGMENT);
     wait_for_log_start(&cluster, leader, 3 * SEGMENT).await;
     assert!(cluster.member(follower).fatal.lock().is_none());
     cluster.heal();
-    caught_up(&cluster, follower, last.max(acknowledged)).await;
-    until("no transfer is left", 10, || transfer(&cluster, follower, true).is_none()).await;
+    wait_caught_up(&cluster, follower, last.max(acknowledged)).await;
+    until("the transfer has ended", 10, || transfer(&cluster, follower, true).is_none()).await;
     assert_converged(&cluster).await;
     cluster.stop().await;
 }
@@ -77,9 +77,9 @@ async fn data_received_before_a_partition_is_not_fetched_again() {
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let staged = start_partial_transfer(&mut cluster, follower).await;
     cluster.isolate(follower);
-    until("the follower gives up", 8, || transfer(&cluster, follower, true).is_none()).await;
+    until("the transfer times out on the follower", 8, || transfer(&cluster, follower, true).is_none()).await;
     cluster.heal();
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     assert_reused(&cluster, follower, &staged);
     assert_converged(&cluster).await;
     cluster.stop().await;
@@ -87,12 +87,12 @@ async fn data_received_before_a_partition_is_not_fetched_again() {
 
 /// Fails writes of staged files with `ENOSPC`.
 #[derive(Debug, Default)]
-struct CapacityExceeded {
+struct FullDisk {
     full: AtomicBool,
     rejected: AtomicBool,
 }
 
-impl Hook for CapacityExceeded {
+impl Hook for FullDisk {
     fn before_write(&self, path: &Path) -> Result<(), StoreError> {
         if self.full.load(Ordering::Relaxed) && path.iter().any(|part| part == "staging") {
             self.rejected.store(true, Ordering::Relaxed);
@@ -110,7 +110,7 @@ async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
         Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
-    let disk = Arc::new(CapacityExceeded::default());
+    let disk = Arc::new(FullDisk::default());
     disk.full.store(true, Ordering::Relaxed);
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
     cluster.start(follower).await.expect("starts on its old directory");
@@ -126,7 +126,7 @@ async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
     assert_eq!((status.term, cluster.group(leader).status().term), (term, term), "no election");
     assert!(cluster.member(follower).fatal.lock().is_none());
     disk.full.store(false, Ordering::Relaxed);
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     cluster.set_file_system(follower, Arc::new(OsFileSystem));
     assert_converged(&cluster).await;
     cluster.stop().await;
@@ -148,16 +148,17 @@ impl Hook for SlowScan {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offer_stays_valid_while_the_receiver_scans_its_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let options = Options { timers: Timers { offer_unused: STALL_TIMEOUT, ..Timers::test() }, ..slow() };
+    let options =
+        Options { timers: Timers { offer_unused: STALL_TIMEOUT, ..Timers::test() }, ..throttled_options() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let disk = Arc::new(SlowScan::default());
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
     cluster.start(follower).await.expect("starts on its old directory");
-    until("it compares", 15, || disk.0.load(Ordering::Relaxed)).await;
+    until("the receiver scans its files", 15, || disk.0.load(Ordering::Relaxed)).await;
     until("data arrives", 15, || transfer(&cluster, follower, true).expect("the same transfer").done > 0)
         .await;
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     cluster.stop().await;
 }
 
@@ -169,7 +170,7 @@ async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
     let state = cluster.member(leader).config.dir.join("state");
-    let rows = files_below(&state)
+    let rows = read_files_recursively(&state)
         .into_iter()
         .filter(|(path, bytes)| bytes.len() > 4_000 && !path.starts_with(state.join("live")));
     for (path, bytes) in rows {
@@ -179,7 +180,7 @@ async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
     cluster.start(follower).await.expect("starts on its old directory");
     cluster.leader_after(term).await;
     for id in [follower, leader] {
-        caught_up(&cluster, id, last).await;
+        wait_caught_up(&cluster, id, last).await;
     }
     assert_converged(&cluster).await;
     cluster.stop().await;

@@ -12,10 +12,10 @@ use super::purge::{fill, options, wait_for_log_start};
 
 pub const SEGMENT: u64 = 64 << 10;
 /// Slow enough to inject a fault during a transfer of half a megabyte.
-const SLOW: u64 = 200 << 10;
+const SLOW_BYTES_PER_SECOND: u64 = 200 << 10;
 
-pub fn slow() -> Options {
-    let limits = Limits { snapshot_bytes_per_second: SLOW, ..Limits::default() };
+pub fn throttled_options() -> Options {
+    let limits = Limits { snapshot_bytes_per_second: SLOW_BYTES_PER_SECOND, ..Limits::default() };
     Options { limits, ..options() }
 }
 
@@ -33,29 +33,29 @@ pub async fn make_lagging_follower(cluster: &mut Cluster) -> (u64, u64) {
     (follower, last)
 }
 
-pub async fn until(what: &str, seconds: u64, mut done: impl FnMut() -> bool) {
+pub async fn until(description: &str, seconds: u64, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     while !done() {
-        assert!(Instant::now() < deadline, "not within {seconds} s: {what}");
+        assert!(Instant::now() < deadline, "not within {seconds} s: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-pub async fn caught_up(cluster: &Cluster, id: u64, last: u64) {
+pub async fn wait_caught_up(cluster: &Cluster, id: u64, last: u64) {
     let applied = || {
         let member = cluster.member(id);
-        let runs = member.group.as_ref().is_some_and(|group| group.log().is_some());
-        runs && member.applied.applied().is_some_and(|applied| applied.index.0 >= last)
+        let running = member.group.as_ref().is_some_and(|group| group.log().is_some());
+        running && member.applied.applied().is_some_and(|applied| applied.index.0 >= last)
     };
     until(&format!("member {id} has entry {last}"), 20, applied).await;
 }
 
-pub fn files_below(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn read_files_recursively(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten() {
         let path = entry.expect("readable").path();
         if path.is_dir() {
-            found.extend(files_below(&path));
+            found.extend(read_files_recursively(&path));
         } else {
             let bytes = std::fs::read(&path).expect("readable");
             found.insert(path, bytes);
@@ -73,14 +73,16 @@ fn settled(cluster: &Cluster) -> bool {
 
 /// Asserts that all members have identical readable data and that none has stopped.
 pub async fn assert_converged(cluster: &Cluster) {
-    until("every member has everything", 10, || settled(cluster)).await;
+    until("all members have flushed every entry", 10, || settled(cluster)).await;
     let first = cluster.member(1);
     let queues = |id| {
         let dir = cluster.member(id).config.dir.join("consumequeue");
-        let files = files_below(&dir);
+        let files = read_files_recursively(&dir);
         files
             .into_iter()
-            .map(|(path, bytes)| (path.strip_prefix(&dir).expect("below").to_path_buf(), bytes))
+            .map(|(path, bytes)| {
+                (path.strip_prefix(&dir).expect("a path in the directory").to_path_buf(), bytes)
+            })
             .collect::<BTreeMap<_, _>>()
     };
     for id in 1..=3 {
@@ -88,17 +90,17 @@ pub async fn assert_converged(cluster: &Cluster) {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
         assert_eq!(member.applied.items(), first.applied.items(), "member {id}");
         assert!(queues(id) == queues(1), "queues of member {id}");
-        assert!(!member.config.dir.join("staging").exists(), "member {id}: nothing is left over");
-        let log = member.group.as_ref().expect("runs").log().expect("formed");
-        let other = first.group.as_ref().expect("runs").log().expect("formed");
+        assert!(!member.config.dir.join("staging").exists(), "member {id}: the staging directory remains");
+        let log = member.group.as_ref().expect("running").log().expect("formed");
+        let other = first.group.as_ref().expect("running").log().expect("formed");
         assert_eq!((log.end(), log.chain_at_end()), (other.end(), other.chain_at_end()), "member {id}");
         let summary = |log: &mq_store::CommitLog| {
             let last = log.last().or(log.purged()).expect("entries");
             log.segment_summaries(last.index)
         };
-        let (mine, all) = (summary(&log).expect("readable"), summary(&other).expect("readable"));
+        let (local, all) = (summary(&log).expect("readable"), summary(&other).expect("readable"));
         for segment in
-            mine.iter().filter(|segment| all.iter().any(|one| one.outline.base == segment.outline.base))
+            local.iter().filter(|segment| all.iter().any(|other| other.outline.base == segment.outline.base))
         {
             assert!(all.contains(segment), "member {id}: {segment:?}");
         }
@@ -111,27 +113,31 @@ async fn a_follower_whose_log_was_purged_catches_up_without_new_writes() {
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     cluster.start(follower).await.expect("starts on its old directory");
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     let log = cluster.group(follower).log().expect("formed");
     assert!(log.purged().is_some_and(|purged| purged.index.0 > 20), "by a snapshot: {:?}", log.purged());
     assert_eq!(log.physical_start().0, 2 * SEGMENT);
-    // It is a full member: it survives a restart, holds new entries, can lead.
+    // It is a full member: it survives a restart, stores new entries and can lead.
     let last = fill(&cluster, "after", 5).await;
     cluster.kill(follower).await;
     cluster.start(follower).await.expect("starts from the installed snapshot");
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     assert_converged(&cluster).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let (leader, term) = cluster.leader().await;
-    cluster.group(leader).transfer_leadership(Some(follower), deadline).await.expect("it has everything");
-    let (now, _) = cluster.leader_after(term).await;
-    assert_eq!(now, follower);
+    cluster
+        .group(leader)
+        .transfer_leadership(Some(follower), deadline)
+        .await
+        .expect("the target is caught up");
+    let (new_leader, _) = cluster.leader_after(term).await;
+    assert_eq!(new_leader, follower);
     fill(&cluster, "led", 5).await;
     assert_converged(&cluster).await;
     cluster.stop().await;
 }
 
-/// The staged segments of a member and their inodes, the last one left out: it is being written.
+/// Returns the inodes of a member's staged segments, except the last, which is still being written.
 fn staged_segments(cluster: &Cluster, id: u64) -> BTreeMap<String, u64> {
     inodes(&cluster.member(id).config.dir.join("staging").join("commitlog"))
 }
@@ -141,9 +147,9 @@ fn inodes(dir: &Path) -> BTreeMap<String, u64> {
     let mut found: BTreeMap<String, u64> = entries
         .map(|entry| entry.expect("readable"))
         .filter_map(|entry| {
-            // Removed or renamed in this moment.
+            // The file may have been deleted or renamed concurrently.
             let meta = entry.metadata().ok()?;
-            Some((entry.file_name().into_string().expect("plain"), meta.ino()))
+            Some((entry.file_name().into_string().expect("a UTF-8 name"), meta.ino()))
         })
         .collect();
     found.pop_last();
@@ -153,7 +159,7 @@ fn inodes(dir: &Path) -> BTreeMap<String, u64> {
 /// Starts the follower and waits until some segments are on its disk.
 pub async fn start_partial_transfer(cluster: &mut Cluster, follower: u64) -> BTreeMap<String, u64> {
     cluster.start(follower).await.expect("starts on its old directory");
-    until("some segments came", 15, || staged_segments(cluster, follower).len() >= 3).await;
+    until("some segments are staged", 15, || staged_segments(cluster, follower).len() >= 3).await;
     staged_segments(cluster, follower)
 }
 
@@ -166,13 +172,14 @@ pub fn assert_reused(cluster: &Cluster, follower: u64, staged: &BTreeMap<String,
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_resumes_after_the_receiver_is_killed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), throttled_options()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let staged = start_partial_transfer(&mut cluster, follower).await;
     cluster.kill(follower).await;
     assert_eq!(cluster.group(follower % 3 + 1).log().expect("formed").physical_start().0, 2 * SEGMENT);
     cluster.start(follower).await.expect("starts with half a snapshot");
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     assert_reused(&cluster, follower, &staged);
     assert_converged(&cluster).await;
     cluster.stop().await;
@@ -181,14 +188,15 @@ async fn transfer_resumes_after_the_receiver_is_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_resumes_from_the_next_leader() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), throttled_options()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let staged = start_partial_transfer(&mut cluster, follower).await;
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader).await;
     let (next, _) = cluster.leader_after(term).await;
-    assert_ne!(next, follower, "it lacks entries");
-    caught_up(&cluster, follower, last).await;
+    assert_ne!(next, follower, "a lagging member cannot be elected");
+    wait_caught_up(&cluster, follower, last).await;
     assert_reused(&cluster, follower, &staged);
     cluster.start(leader).await.expect("starts again");
     let last = fill(&cluster, "after", 5).await;
@@ -200,7 +208,8 @@ async fn transfer_resumes_from_the_next_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_keeps_data_that_a_transfer_still_reads() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), slow()).await.expect("three members");
+    let mut cluster =
+        Cluster::started(3, dir.path().to_path_buf(), throttled_options()).await.expect("three members");
     let (follower, _) = make_lagging_follower(&mut cluster).await;
     start_partial_transfer(&mut cluster, follower).await;
     let (leader, _) = cluster.leader().await;
@@ -211,11 +220,11 @@ async fn retention_keeps_data_that_a_transfer_still_reads() {
     // After two purge rounds nothing is deleted, and the entries after the snapshot still exist.
     tokio::time::sleep(Duration::from_millis(2_200)).await;
     let log = cluster.group(leader).log().expect("formed");
-    let arriving = staged_segments(&cluster, follower).len();
-    assert!(arriving > 0, "the transfer still runs");
-    assert_eq!(log.physical_start().0, 2 * SEGMENT, "the transfer's bytes stay");
+    let staged = staged_segments(&cluster, follower).len();
+    assert!(staged > 0, "the transfer still runs");
+    assert_eq!(log.physical_start().0, 2 * SEGMENT, "the data of the transfer is retained");
     let last = cluster.propose_anywhere(b"last").await.id.index.0;
-    caught_up(&cluster, follower, last).await;
+    wait_caught_up(&cluster, follower, last).await;
     assert_converged(&cluster).await;
     cluster.stop().await;
 }
@@ -235,24 +244,27 @@ async fn a_node_that_is_added_later_starts_from_a_snapshot() {
     let added = cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline()).await;
     let added = added.expect("added");
     let last = cluster.propose_anywhere(b"with four").await.id.index.0;
-    caught_up(&cluster, fourth, last).await;
+    wait_caught_up(&cluster, fourth, last).await;
     let log = cluster.group(fourth).log().expect("formed");
-    assert_eq!(log.physical_start().0, 2 * SEGMENT, "by a snapshot");
+    assert_eq!(log.physical_start().0, 2 * SEGMENT, "the member caught up from a snapshot");
     assert_eq!(cluster.member(fourth).applied.items(), cluster.member(1).applied.items());
-    until("it may vote", 10, || log.last().or(log.purged()).is_some_and(|id| id.index.0 >= last)).await;
-    cluster.group(leader).promote(added.id, deadline()).await.expect("it is caught up");
+    until("the learner has caught up", 10, || {
+        log.last().or(log.purged()).is_some_and(|id| id.index.0 >= last)
+    })
+    .await;
+    cluster.group(leader).promote(added.id, deadline()).await.expect("the target is caught up");
     cluster.kill(fourth).await;
     cluster.members[3].config.join = false;
     cluster.start(fourth).await.expect("starts again");
     let last = fill(&cluster, "after", 5).await;
-    caught_up(&cluster, fourth, last).await;
+    wait_caught_up(&cluster, fourth, last).await;
     assert!(cluster.member(fourth).fatal.lock().is_none());
     cluster.stop().await;
 }
 
 /// Flips a bit in every checkpoint and returns their number.
 fn corrupt_checkpoints(dir: &Path) -> usize {
-    let states = files_below(&dir.join("state")).into_iter();
+    let states = read_files_recursively(&dir.join("state")).into_iter();
     let states = states.filter(|(path, _)| path.file_name().is_some_and(|name| name == "state"));
     let corrupted = states.map(|(path, bytes)| {
         let at = bytes.len() / 2;
@@ -277,11 +289,11 @@ async fn corrupt_state_is_fetched_and_the_log_tail_is_kept() {
     let segments = inodes(&cluster.member(follower).config.dir.join("commitlog"));
     assert!(corrupt_checkpoints(&cluster.member(follower).config.dir) >= 2, "both checkpoints");
     cluster.start(other).await.expect("starts, far behind");
-    cluster.start(follower).await.expect("its state came from another member");
+    cluster.start(follower).await.expect("fetches the state from another member");
     let log = cluster.group(follower).log().expect("formed");
-    assert!(log.end() >= cluster.group(leader).log().expect("formed").end(), "nothing acknowledged is gone");
+    assert!(log.end() >= cluster.group(leader).log().expect("formed").end(), "no acknowledged entry is lost");
     let now = inodes(&cluster.member(follower).config.dir.join("commitlog"));
-    assert_eq!(now, segments, "its own segments, none was transferred");
+    assert_eq!(now, segments, "the local segments are reused");
     cluster.applied(last).await;
     fill(&cluster, "after", 5).await;
     assert_converged(&cluster).await;
@@ -298,18 +310,18 @@ async fn single_member_with_corrupt_state_fails_to_start() {
     cluster.kill(1).await;
     let data_dir = cluster.member(1).config.dir.clone();
     assert!(corrupt_checkpoints(&data_dir) >= 2, "both checkpoints");
-    let before = files_below(&data_dir);
+    let before = read_files_recursively(&data_dir);
     let started_at = Instant::now();
     let error = cluster.start(1).await.expect_err("no intact state exists");
     assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert_eq!(error.exit() as i32, mq_runtime::exit::Exit::Damage as i32);
     assert!(error.to_string().contains("cannot be used"), "{error}");
-    let after = files_below(&data_dir);
+    let after = read_files_recursively(&data_dir);
     let log = |files: &BTreeMap<PathBuf, Vec<u8>>| {
         let log = files.iter().filter(|(path, _)| path.starts_with(data_dir.join("commitlog")));
         log.map(|(path, bytes)| (path.clone(), bytes.clone())).collect::<Vec<_>>()
     };
-    assert!(log(&before) == log(&after), "nothing was touched");
+    assert!(log(&before) == log(&after), "the files are unchanged");
     // The same without a state directory: an empty state must never start on a purged log.
     std::fs::remove_dir_all(data_dir.join("state")).expect("removable");
     cluster.start(1).await.expect_err("no intact state exists");
@@ -318,7 +330,7 @@ async fn single_member_with_corrupt_state_fails_to_start() {
 
 /// Cross-checks this file's comparison helper frame by frame, on logs that are not purged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_floor_the_log_stays_whole() {
+async fn log_is_not_purged_without_a_retention_floor() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
     let last = fill(&cluster, "whole", 40).await;
