@@ -137,7 +137,7 @@ async fn request_confirmation(
     last: Option<LogId>,
 ) -> Option<(NodeId, Option<LogId>)> {
     #[cfg(feature = "testkit")]
-    if let Some(last) = endpoint.faults.repeated_gone(member) {
+    if let Some(last) = endpoint.faults.replayed_gone_response(member) {
         return Some((member, last));
     }
     let request = wire::LeaderGoneRequest {
@@ -155,7 +155,7 @@ async fn request_confirmation(
     let last = last.as_ref().map(convert::log_id_from_wire);
     #[cfg(feature = "testkit")]
     if gone {
-        endpoint.faults.remember_gone(member, last);
+        endpoint.faults.record_gone_response(member, last);
     }
     gone.then_some((member, last))
 }

@@ -59,7 +59,7 @@ impl Faults {
 #[cfg(feature = "testkit")]
 #[derive(Debug, Default)]
 struct LeaderGoneReplay {
-    repeating: bool,
+    replaying: bool,
     responses: BTreeMap<NodeId, Option<crate::types::LogId>>,
 }
 
@@ -68,16 +68,16 @@ impl Faults {
     /// Replays each member's last positive `LeaderGone` response immediately, for any later request and any
     /// vote.
     pub fn repeat_gone(&self, repeat: bool) {
-        self.gone.lock().repeating = repeat;
+        self.gone.lock().replaying = repeat;
     }
 
-    pub(crate) fn remember_gone(&self, member: NodeId, last: Option<crate::types::LogId>) {
+    pub(crate) fn record_gone_response(&self, member: NodeId, last: Option<crate::types::LogId>) {
         self.gone.lock().responses.insert(member, last);
     }
 
-    pub(crate) fn repeated_gone(&self, member: NodeId) -> Option<Option<crate::types::LogId>> {
+    pub(crate) fn replayed_gone_response(&self, member: NodeId) -> Option<Option<crate::types::LogId>> {
         let gone = self.gone.lock();
-        gone.responses.get(&member).filter(|_| gone.repeating).copied()
+        gone.responses.get(&member).filter(|_| gone.replaying).copied()
     }
 
     /// Blocks everything sent to `to`.

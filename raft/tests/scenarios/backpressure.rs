@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
 
+/// Throughput of each disk.
 const DISK_BYTES_PER_SECOND: u64 = 4 << 20;
 const BODY_LEN: usize = 32 << 10;
 const SENDERS: u64 = 256;

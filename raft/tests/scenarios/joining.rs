@@ -171,7 +171,7 @@ async fn address_of_another_member_is_rejected_with_both_names() {
     assert!(text.contains(&format!("node id is \"{one}\", expected \"{other}\"")), "{text}");
     let rejected = group.add_learner("b4", "127.0.0.1:1", soon()).await.expect_err("unreachable");
     assert!(rejected.certainly_not_changed(), "{rejected}");
-    // Neither an unreachable node nor a member of another group with the same name can be added.
+    // A member of another group with the same name cannot be added.
     let foreign = tempfile::tempdir().expect("a temporary directory");
     let mut foreign_cluster =
         Cluster::started(1, foreign.path().to_path_buf(), Options::default()).await.expect("starts");
