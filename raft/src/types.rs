@@ -1,7 +1,7 @@
-//! The one type configuration of openraft, for all groups of both servers.
+//! The openraft type configuration, shared by all groups of both servers.
 //!
-//! An entry's payload keeps the bytes that are stored and sent: a proposal is never encoded twice, a membership
-//! keeps its bytes as they came, so that a frame is the same on every replica.
+//! A payload keeps the bytes that are stored and sent. Proposals and memberships are never re-encoded, so a
+//! frame is identical on every replica.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,12 +9,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mq_store::commit_log::{AppendEntry, FrameKind, LogEntry, PlacedEntry};
 use mq_store::{EntryId, LogIndex, LogOffset, Term};
+use openraft::OptionalSend;
 use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::impls::leader_id_std;
+use openraft::raft::responder::Responder;
 
 use crate::config::{NodeId, Role};
+use crate::error::Malformed;
 use crate::membership::codec;
-use crate::responder::FrameResponder;
 
 /// A member's record in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +57,6 @@ pub(crate) struct FrameResponse {
     pub items: Vec<Bytes>,
 }
 
-/// NodeId u64, one leader per term, own entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
@@ -73,11 +74,11 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Responder<T>
         = FrameResponder<T>
     where
-        T: openraft::OptionalSend + 'static;
+        T: OptionalSend + 'static;
     type Batch<T>
         = openraft::impls::InlineBatch<T>
     where
-        T: openraft::OptionalSend + 'static;
+        T: OptionalSend + 'static;
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
@@ -115,7 +116,7 @@ impl EncodedMembers {
         Self { members: Arc::new(members), bytes, crc }
     }
 
-    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, codec::Malformed> {
+    pub(crate) fn decode(bytes: Bytes, crc: u32) -> Result<Self, Malformed> {
         let members = codec::decode(&bytes)?;
         Ok(Self { members: Arc::new(members), bytes, crc })
     }
@@ -183,7 +184,7 @@ impl Location {
     }
 }
 
-/// One Raft entry = one frame.
+/// A Raft entry, stored as one frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub log_id: LogId,
@@ -247,12 +248,12 @@ impl Entry {
         AppendEntry { entry, expected_head_crc: self.location.head_crc() }
     }
 
-    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, codec::Malformed> {
+    pub(crate) fn from_placed(placed: PlacedEntry) -> Result<Self, Malformed> {
         let PlacedEntry { entry, offset, prev_crc: _, head_crc } = placed;
         Self::from_log_entry(entry, Location::Local { offset, head_crc })
     }
 
-    pub(crate) fn from_log_entry(entry: LogEntry, location: Location) -> Result<Self, codec::Malformed> {
+    pub(crate) fn from_log_entry(entry: LogEntry, location: Location) -> Result<Self, Malformed> {
         let LogEntry { kind, flags, term, index, store_time, lease_time, count, body, body_crc } = entry;
         let payload = match kind {
             FrameKind::Items => {
@@ -262,5 +263,52 @@ impl Entry {
             FrameKind::Blank => Payload::Blank,
         };
         Ok(Self { log_id: log_id(EntryId { term, index }), payload, location })
+    }
+}
+
+type Done<T> = Box<dyn FnOnce(Option<T>) + Send>;
+
+/// Delivers a frame's outcome exactly once: `None`, meaning unknown, if openraft drops the responder.
+pub struct FrameResponder<T: 'static> {
+    done: Option<Done<T>>,
+}
+
+impl<T: 'static> FrameResponder<T> {
+    pub(crate) fn new(done: impl FnOnce(Option<T>) + Send + 'static) -> Self {
+        Self { done: Some(Box::new(done)) }
+    }
+
+    fn finish(&mut self, outcome: Option<T>) {
+        if let Some(done) = self.done.take() {
+            done(outcome);
+        }
+    }
+}
+
+impl<T: 'static> Drop for FrameResponder<T> {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}
+
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for FrameResponder<T> {
+    fn on_complete(mut self, result: T) {
+        self.finish(Some(result));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn reports_once_when_completed_or_dropped() {
+        let (sender, receiver) = channel();
+        let again = sender.clone();
+        drop(FrameResponder::<u8>::new(move |outcome| sender.send(outcome).expect("receiver lives")));
+        FrameResponder::new(move |outcome| again.send(outcome).expect("receiver lives")).on_complete(7);
+        assert_eq!(receiver.iter().collect::<Vec<Option<u8>>>(), [None, Some(7)]);
     }
 }

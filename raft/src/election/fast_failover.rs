@@ -1,20 +1,28 @@
 //! Fast failover after the leader's process dies.
 //!
-//! When a follower's control connection to the leader closes and reconnecting fails with `ECONNREFUSED`, it
-//! polls the other voters. If a majority of *all* voters observed the same, the one with the longest log
-//! starts an election that bypasses the leader lease. A false positive costs an election but not safety: the
-//! lease only prevents disruption.
+//! Each member holds one stream open to every peer on the control connection. A peer counts as dead only if that stream ends
+//! and reconnecting fails with `ECONNREFUSED`; a broken connection alone may be a network fault and is left to the election
+//! timers.
+//!
+//! When a follower finds its leader dead, it polls the other voters. If a majority of *all* voters observed the same, the
+//! one with the longest log starts an election that bypasses the leader lease. A false positive costs an election but not
+//! safety: the lease only prevents disruption.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::cluster as wire;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use tokio::net::TcpStream;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::config::NodeId;
+use crate::endpoint::Endpoint;
 use crate::network::convert;
-use crate::network::endpoint::Endpoint;
 use crate::network::local::Uuid;
 use crate::types::{LogId, Members, Node, Raft, Vote};
 
@@ -23,14 +31,22 @@ const CONFIRMATION_TTL: Duration = Duration::from_millis(100);
 const DETECTION_GRACE: Duration = Duration::from_millis(50);
 /// Delay between successive candidates.
 const CANDIDATE_DELAY: Duration = Duration::from_millis(50);
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Returns whether this voter also saw the leader of `vote` die, and its last log id.
-pub(crate) async fn confirm_gone(endpoint: &Endpoint, raft: &Raft, vote: Vote) -> (bool, Option<LogId>) {
+pub(crate) async fn confirm_leader_down(
+    endpoint: &Endpoint,
+    raft: &Raft,
+    vote: Vote,
+) -> (bool, Option<LogId>) {
     let leader = vote.leader_id.voted_for;
     let same = |raft: &Raft| current(raft).vote == vote;
     let gone = leader != endpoint.local.me()
         && same(raft)
-        && endpoint.presence.wait_gone(leader, CONFIRMATION_TTL, DETECTION_GRACE).await
+        && endpoint.presence.wait_down(leader, CONFIRMATION_TTL, DETECTION_GRACE).await
         && same(raft);
     (gone, endpoint.last())
 }
@@ -55,7 +71,6 @@ struct ElectionState {
 }
 
 fn current(raft: &Raft) -> ElectionState {
-    use openraft::async_runtime::watch::WatchReceiver;
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
     ElectionState {
@@ -83,12 +98,12 @@ async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Re
     let requests = others.map(|(id, node)| request_confirmation(endpoint, *id, node, vote, last));
     let responses = futures::future::join_all(requests).await;
     let confirmed_at = Instant::now();
-    let mut agreeing: Vec<_> = responses.into_iter().flatten().collect();
-    agreeing.push((me, last));
-    if agreeing.len() <= voters.len() / 2 {
+    let mut confirmations: Vec<_> = responses.into_iter().flatten().collect();
+    confirmations.push((me, last));
+    if confirmations.len() <= voters.len() / 2 {
         return Err("no quorum confirmed the failure");
     }
-    tokio::time::sleep(CANDIDATE_DELAY * rank(&agreeing, me)).await;
+    tokio::time::sleep(CANDIDATE_DELAY * rank(&confirmations, me)).await;
     if confirmed_at.elapsed() > CONFIRMATION_TTL {
         return Err("the confirmations expired");
     }
@@ -104,8 +119,8 @@ async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Re
 }
 
 /// Returns this node's position among the candidates: longest log first, then lowest id.
-fn rank(agreeing: &[(NodeId, Option<LogId>)], me: NodeId) -> u32 {
-    let mut order: Vec<_> = agreeing.iter().collect();
+fn rank(confirmations: &[(NodeId, Option<LogId>)], me: NodeId) -> u32 {
+    let mut order: Vec<_> = confirmations.iter().collect();
     order.sort_by(|(a, a_last), (b, b_last)| b_last.cmp(a_last).then(a.cmp(b)));
     order
         .iter()
@@ -122,7 +137,7 @@ async fn request_confirmation(
     last: Option<LogId>,
 ) -> Option<(NodeId, Option<LogId>)> {
     #[cfg(feature = "testkit")]
-    if let Some(last) = endpoint.faults.repeated_gone(member) {
+    if let Some(last) = endpoint.faults.replayed_gone_response(member) {
         return Some((member, last));
     }
     let request = wire::LeaderGoneRequest {
@@ -131,7 +146,7 @@ async fn request_confirmation(
         last: last.as_ref().map(convert::log_id_to_wire),
     };
     let rpc = async {
-        endpoint.faults.pass(member).await;
+        endpoint.faults.wait_for_link(member).await;
         endpoint.peers.get(&node.raft_address).ok()?.control().leader_gone(request).await.ok()
     };
     let response = tokio::time::timeout(DETECTION_GRACE + CANDIDATE_DELAY, rpc).await.ok()??.into_inner();
@@ -140,9 +155,109 @@ async fn request_confirmation(
     let last = last.as_ref().map(convert::log_id_from_wire);
     #[cfg(feature = "testkit")]
     if gone {
-        endpoint.faults.remember_gone(member, last);
+        endpoint.faults.record_gone_response(member, last);
     }
     gone.then_some((member, last))
+}
+
+/// Watches the members of the newest membership for as long as Raft runs.
+pub(crate) async fn watch_members(endpoint: Arc<Endpoint>, raft: Raft) {
+    let mut changes = raft.server_metrics();
+    let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::<NodeId, (String, AbortHandle)>::new());
+    loop {
+        let server = changes.borrow_watched().clone();
+        let members = server.membership_config.membership();
+        let now: BTreeMap<_, _> = members
+            .nodes()
+            .filter(|(id, _)| **id != endpoint.local.me())
+            .map(|(id, node)| (*id, node.raft_address.clone()))
+            .collect();
+        watched.retain(|id, (address, task)| {
+            let stays = now.get(id) == Some(address);
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for (id, address) in now {
+            watched.entry(id).or_insert_with(|| {
+                let task = watch_member(endpoint.clone(), id, address.clone());
+                (address, tasks.spawn(task))
+            });
+        }
+        while tasks.try_join_next().is_some() {}
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Watches one member until the group closes.
+async fn watch_member(endpoint: Arc<Endpoint>, member: NodeId, address: String) {
+    let mut backoff = MIN_BACKOFF;
+    loop {
+        let watched = async {
+            match hold_stream(&endpoint, member, &address).await {
+                // An established stream ended: check whether the process is dead.
+                Ok(()) => {
+                    backoff = MIN_BACKOFF;
+                    if is_port_closed(&address).await {
+                        endpoint.presence.mark_down(member);
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(group = %endpoint.local.group, member, error, "failed to open the liveness stream");
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                }
+            }
+            tokio::time::sleep(backoff).await;
+        };
+        tokio::select! {
+            () = watched => {}
+            () = endpoint.closed() => return,
+        }
+    }
+}
+
+/// Holds the liveness stream open. Returns `Ok` if it was established and then ended.
+async fn hold_stream(endpoint: &Endpoint, member: NodeId, address: &str) -> Result<(), String> {
+    let request = wire::HoldRequest { header: Some(endpoint.local.header(member)) };
+    let opened = async {
+        endpoint.faults.wait_for_link(member).await;
+        let mut control = endpoint.peers.get(address)?.control();
+        let mut events = control.hold(request).await.map_err(|e| e.to_string())?.into_inner();
+        let first =
+            events.message().await.map_err(|e| e.to_string())?.ok_or("the stream ended immediately")?;
+        endpoint
+            .local
+            .check_response(first.header.as_ref(), member, Uuid::Equal)
+            .map_err(|e| e.to_string())?;
+        Ok::<_, String>(events)
+    };
+    let mut events = tokio::time::timeout(OPEN_TIMEOUT, opened)
+        .await
+        .map_err(|_| format!("timed out after {OPEN_TIMEOUT:?}"))??;
+    endpoint.presence.mark_up(member);
+    if let Some(raft) = endpoint.raft() {
+        // Retry a returning member immediately instead of after its backoff.
+        raft.trigger().reset_backoff([member]).await.ok();
+    }
+    while let Ok(Some(wire::HoldEvent { header: _ })) = events.message().await {}
+    Ok(())
+}
+
+/// Returns whether the port is closed. Retries, because a dying process may close its connections before its
+/// listener.
+async fn is_port_closed(address: &str) -> bool {
+    for backoff in [0, 5, 10, 20, 30] {
+        tokio::time::sleep(Duration::from_millis(backoff)).await;
+        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
+            Ok(Err(_) | Ok(_)) => {}
+            Err(_) => return false,
+        }
+    }
+    false
 }
 
 #[cfg(test)]
@@ -152,7 +267,7 @@ mod tests {
     #[test]
     fn candidates_rank_by_log_length_then_id() {
         let at = |term, index| Some(LogId::new_term_index(term, index));
-        let agreeing = [(3, at(2, 9)), (1, at(2, 8)), (2, at(2, 9)), (4, None)];
-        assert_eq!([2, 3, 1, 4].map(|id| rank(&agreeing, id)), [0, 1, 2, 3]);
+        let confirmations = [(3, at(2, 9)), (1, at(2, 8)), (2, at(2, 9)), (4, None)];
+        assert_eq!([2, 3, 1, 4].map(|id| rank(&confirmations, id)), [0, 1, 2, 3]);
     }
 }

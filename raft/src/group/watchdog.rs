@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use crate::context::Owner;
 use crate::election::transfer::transfer_leadership;
-use crate::network::transport::Transport;
+use crate::server::transport::Transport;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Age of the oldest unflushed write at which a leader transfers leadership and a follower's heartbeat
@@ -48,7 +48,7 @@ pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
         let elapsed = last_poll.elapsed();
         last_poll = Instant::now();
         let age = stall.poll(log.oldest_unflushed(), elapsed);
-        cx.endpoint.set_disk_hangs(age > TRANSFER_AFTER);
+        cx.endpoint.set_disk_hung(age > TRANSFER_AFTER);
         // A node that left the network must restart, even if the disk recovers.
         if age > FAIL_AFTER || (disconnected && age < DISCONNECT_AFTER) {
             let text = format!("a write was not flushed for {} s", age.max(DISCONNECT_AFTER).as_secs());

@@ -25,7 +25,7 @@ pub struct Faults {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    cut: bool,
+    partitioned: bool,
     delay: Duration,
 }
 
@@ -35,7 +35,7 @@ impl Faults {
     }
 
     /// Waits until the injected faults let a message to `to` through.
-    pub(crate) async fn pass(&self, to: NodeId) {
+    pub(crate) async fn wait_for_link(&self, to: NodeId) {
         if !self.any.load(Ordering::Acquire) {
             return;
         }
@@ -44,7 +44,7 @@ impl Faults {
             tokio::pin!(changed);
             changed.as_mut().enable();
             let link = self.links.lock().get(&to).copied().unwrap_or_default();
-            if !link.cut {
+            if !link.partitioned {
                 if !link.delay.is_zero() {
                     tokio::time::sleep(link.delay).await;
                 }
@@ -59,7 +59,7 @@ impl Faults {
 #[cfg(feature = "testkit")]
 #[derive(Debug, Default)]
 struct LeaderGoneReplay {
-    repeating: bool,
+    replaying: bool,
     responses: BTreeMap<NodeId, Option<crate::types::LogId>>,
 }
 
@@ -68,21 +68,21 @@ impl Faults {
     /// Replays each member's last positive `LeaderGone` response immediately, for any later request and any
     /// vote.
     pub fn repeat_gone(&self, repeat: bool) {
-        self.gone.lock().repeating = repeat;
+        self.gone.lock().replaying = repeat;
     }
 
-    pub(crate) fn remember_gone(&self, member: NodeId, last: Option<crate::types::LogId>) {
+    pub(crate) fn record_gone_response(&self, member: NodeId, last: Option<crate::types::LogId>) {
         self.gone.lock().responses.insert(member, last);
     }
 
-    pub(crate) fn repeated_gone(&self, member: NodeId) -> Option<Option<crate::types::LogId>> {
+    pub(crate) fn replayed_gone_response(&self, member: NodeId) -> Option<Option<crate::types::LogId>> {
         let gone = self.gone.lock();
-        gone.responses.get(&member).filter(|_| gone.repeating).copied()
+        gone.responses.get(&member).filter(|_| gone.replaying).copied()
     }
 
     /// Blocks everything sent to `to`.
     pub fn cut(&self, to: NodeId) {
-        self.change(to, |link| link.cut = true);
+        self.change(to, |link| link.partitioned = true);
     }
 
     /// Delays everything sent to `to`.
