@@ -1,9 +1,9 @@
 //! From a checked send to the group's log: admission by state and load, encoding (once), proposal, result.
 
-mod admit;
-#[cfg(feature = "seeded-bugs")]
-mod early;
 mod encode;
+#[cfg(feature = "seeded-bugs")]
+mod seeded_bugs;
+mod validate;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -62,11 +62,11 @@ impl BrokerGroup {
         }
         let now = self.raft.due_time().max(self.open()?.view.due_time());
         let latest = now.max(call.received_ms).saturating_add(call.delay_ms_max);
-        let bounds = admit::Bounds { now, latest, check_after_ms: call.check_after_ms };
+        let bounds = validate::Bounds { now, latest, check_after_ms: call.check_after_ms };
         let mut releases = Vec::with_capacity(call.messages.len());
         for message in call.messages {
-            admit::check_type(&topic.name, topic.message_type, message)?;
-            releases.push(admit::release(message, &bounds)?);
+            validate::check_type(&topic.name, topic.message_type, message)?;
+            releases.push(validate::release(message, &bounds)?);
         }
         if let Some(numbers) = call.producer {
             check_window(numbers, call.messages.len())?;
@@ -80,9 +80,9 @@ impl BrokerGroup {
             items.push(encode::item(call, at, message, *queue, release)?);
         }
         #[cfg(feature = "seeded-bugs")]
-        let proposed = match early::propose(self, call, items, &queues).await? {
-            early::Outcome::Proposed(proposed) => proposed,
-            early::Outcome::Told(results) => return Ok(results.into_iter().map(Ok).collect()),
+        let proposed = match seeded_bugs::propose(self, call, items, &queues).await? {
+            seeded_bugs::Outcome::Proposed(proposed) => proposed,
+            seeded_bugs::Outcome::Told(results) => return Ok(results.into_iter().map(Ok).collect()),
         };
         #[cfg(not(feature = "seeded-bugs"))]
         let proposed = self.raft.propose(call.term, items, call.deadline).await.map_err(BrokerError::from)?;

@@ -2,7 +2,7 @@
 //! bound. What is decided is in the log, so that all members keep the same; files go locally, behind it.
 
 pub mod policy;
-mod rescue;
+mod relocate;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -144,7 +144,7 @@ async fn free(
         let (view, segments) = (view.clone(), segments.to_vec());
         let looking = tokio::task::spawn_blocking(move || {
             let count = not_needed(&view, &segments)?;
-            Ok::<_, StoreError>((count, rescue::worth(&view, &segments[count..], log_end)?))
+            Ok::<_, StoreError>((count, relocate::worth(&view, &segments[count..], log_end)?))
         });
         async {
             let looked = looking.await;
@@ -155,8 +155,8 @@ async fn free(
     let Some(worth) = worth else { return Ok(count) };
     let pinned = &segments[count..count + worth];
     if let Some((first, last)) = pinned.first().zip(pinned.last()) {
-        let (range, times) = ((first.base, last.end), (rescue::until(deadline), deadline));
-        if let Err(error) = rescue::rescue(group, term, range, times).await {
+        let (range, times) = ((first.base, last.end), (relocate::until(deadline), deadline));
+        if let Err(error) = relocate::rescue(group, term, range, times).await {
             tracing::warn!(group = group.name, %error, "records that hold files of the log stay where they are");
         }
     }
