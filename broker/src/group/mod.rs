@@ -1,7 +1,7 @@
-//! One broker group as this process takes part in it: its Raft group, the read side of its state, its consumer.
+//! A broker group as seen by this process: its Raft member, a view of its state and its consume service.
 //!
-//! Answers are decided on the leader. A name that the leader does not know is looked up again behind a read barrier
-//! before "unknown" is said, because a deposed leader may not have heard of it yet.
+//! The leader serves requests. Before it reports a topic or consumer group as unknown, it repeats the lookup
+//! after a read barrier, because a deposed leader may have stale state.
 
 pub mod consume;
 pub mod delay;
@@ -12,10 +12,10 @@ pub mod ready;
 pub mod retention;
 pub mod transaction;
 
-use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mq_protocol::cluster::{
@@ -24,51 +24,50 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::command;
 use mq_raft::{Leadership, MemberView, RaftGroup, Role};
-use mq_store::Term;
 use mq_store::item::EncodedItem;
+use mq_store::{StoreError, Term};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
 use crate::group::consume::Consumer;
-use crate::group::disk::{DiskRoom, MajorityRoom};
+use crate::group::disk::{DiskRoom, QuorumCapacity};
 use crate::group::outage::Outage;
 use crate::model::BrokerError;
 use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
 
-/// What exists once the group is formed and its state is open.
+/// Commit timeout for proposals from background tasks.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The parts of a group that exist once it has formed and opened its state.
 #[derive(Clone)]
 pub struct Open {
-    /// Read side of the state.
+    /// Read-only view of the state machine.
     pub view: StateView,
-    /// Picks, reservations, acks.
+    /// Serves receives, pulls and acks.
     pub consumer: Arc<Consumer>,
 }
 
-/// One broker group of this process.
+/// This process's member of a broker group.
 pub struct BrokerGroup {
-    /// `brokerName`.
+    /// RocketMQ's `brokerName`.
     pub name: String,
     /// The replicated log.
     pub raft: RaftGroup,
-    /// Bytes of sends that wait for their commit: permits, one per byte.
-    pub in_flight: Arc<Semaphore>,
-    /// The permits that `in_flight` began with.
-    pub in_flight_max: u64,
-    /// Room on this node's disk; one for all groups of the process.
-    pub disk: Arc<DiskRoom>,
-    /// Room on the disks of the group's members.
-    pub disk_of_majority: Arc<MajorityRoom>,
-    /// This member has applied what its leader had a second before.
-    pub(crate) keeps_up: AtomicBool,
-    /// The name servers reject this leader's reports.
+    /// One permit per byte of sends awaiting commit.
+    in_flight: Semaphore,
+    in_flight_max: u64,
+    /// Shared by all groups of the process.
+    pub(crate) disk: Arc<DiskRoom>,
+    pub(crate) quorum_capacity: Arc<QuorumCapacity>,
+    /// Whether this member has applied everything that its leader had applied a second earlier.
+    caught_up: AtomicBool,
+    /// Tracks failures to register with the name servers.
     pub(crate) registration: Outage,
-    /// Set when the group has stopped here, with damage mostly, and the process goes on.
     stopped: Arc<AtomicBool>,
-    /// The newest leader's address for clients; kept while there is no leader.
     last_leader: Mutex<Option<String>>,
-    /// Whose turn it is among the queues of a topic (leader's memory; the log decides the offsets).
-    pub turn: AtomicU32,
+    /// Round-robin counter for queue selection. Not replicated.
+    next_queue: AtomicU32,
     open: OnceLock<Open>,
 }
 
@@ -79,7 +78,6 @@ impl std::fmt::Debug for BrokerGroup {
 }
 
 impl BrokerGroup {
-    /// A group that has not opened its state yet.
     pub(crate) fn new(
         name: String,
         raft: RaftGroup,
@@ -91,52 +89,51 @@ impl BrokerGroup {
         Self {
             name,
             raft,
-            in_flight: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
+            in_flight: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
             in_flight_max: in_flight_bytes_max,
             disk,
-            disk_of_majority: Arc::default(),
-            keeps_up: AtomicBool::new(false),
+            quorum_capacity: Arc::default(),
+            caught_up: AtomicBool::new(false),
             registration: Outage::default(),
             stopped,
             last_leader: Mutex::new(None),
-            turn: AtomicU32::new(0),
+            next_queue: AtomicU32::new(0),
             open: OnceLock::new(),
         }
     }
 
-    /// Called once, when the state is open.
-    pub fn opened(&self, open: Open) {
+    pub(crate) fn opened(&self, open: Open) {
         let first = self.open.set(open).is_ok();
-        debug_assert!(first, "the state of a group opens once");
+        debug_assert!(first, "group state was opened twice");
     }
 
-    /// The state, or "no leader yet" while the group is not formed.
+    /// Returns the open state, or `NotLeader` until the group has formed.
     pub fn open(&self) -> Result<&Open, BrokerError> {
         self.open.get().ok_or(BrokerError::NotLeader { leader: None })
     }
 
-    /// True once the group has stopped here, for good.
+    /// Returns whether this member has stopped permanently, usually because of corruption.
     pub fn has_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Who leads.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.raft.leadership()
     }
 
-    /// Where clients reach the leader: the present one, else the last one that was seen.
+    /// Returns the client address of the current leader or, if there is none, of the last known one.
     pub fn leader_client_address(&self) -> Option<String> {
-        let present =
+        let current =
             self.raft.leadership().borrow().leader.as_ref().map(|leader| leader.client_address.clone());
         let mut last = self.last_leader.lock();
-        if let Some(present) = present.filter(|address| !address.is_empty()) {
-            *last = Some(present);
+        if let Some(current) = current.filter(|address| !address.is_empty()) {
+            *last = Some(current);
         }
         last.clone()
     }
 
-    /// Where clients reach the other voters that serve them, by id.
+    /// Returns the client addresses of the data voters other than `leader`, ordered by member id.
     pub fn other_client_addresses(&self, leader: &str) -> Vec<String> {
         let members = self.raft.status().members;
         let serves = |member: &MemberView| {
@@ -146,74 +143,74 @@ impl BrokerGroup {
         addresses.filter(|address| address != leader).collect()
     }
 
-    /// True while this node leads the group and may serve.
+    /// Returns whether this node is the leader and ready to serve.
     pub fn leads(&self) -> bool {
         let leadership = self.raft.leadership();
         let leadership = leadership.borrow();
         leadership.me && leadership.ready
     }
 
-    /// What is known here of a topic; may be behind the leader.
+    /// Looks up a topic in the local state, which may be stale.
     pub fn topic(&self, namespace: &str, name: &str) -> Option<Arc<Topic>> {
         self.open.get()?.view.topic(namespace, name)
     }
 
-    /// What is known here of a subscription group; may be behind the leader.
+    /// Looks up a consumer group in the local state, which may be stale.
     pub fn subscription_group(&self, namespace: &str, name: &str) -> Option<Arc<SubscriptionGroup>> {
         self.open.get()?.view.group(namespace, name)
     }
 
-    /// The topic, made now when `create` is set. "Unknown" is said only after a read barrier.
-    pub async fn require_topic(&self, call: Lookup<'_>) -> Result<Arc<Topic>, BrokerError> {
+    /// Returns the topic, creating it if it is missing and `lookup.create` is set.
+    pub async fn require_topic(&self, lookup: Lookup<'_>) -> Result<Arc<Topic>, BrokerError> {
         let view = &self.open()?.view;
-        if let Some(topic) = view.topic(call.namespace, call.name) {
+        if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
-        self.barrier(call.deadline).await?;
-        if let Some(topic) = view.topic(call.namespace, call.name) {
+        self.barrier(lookup.deadline).await?;
+        if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
-        if call.create {
+        if lookup.create {
             let command = TopicCommand {
                 action: topic_command::Action::Create as i32,
-                namespace: call.namespace.to_owned(),
-                name: call.name.to_owned(),
+                namespace: lookup.namespace.to_owned(),
+                name: lookup.name.to_owned(),
                 queues: Some(DEFAULT_QUEUES),
                 ..TopicCommand::default()
             };
-            self.put_topic(&command, call.term, call.deadline).await?;
+            self.put_topic(&command, lookup.term, lookup.deadline).await?;
         }
-        let topic = view.topic(call.namespace, call.name);
-        topic.ok_or_else(|| BrokerError::UnknownTopic { topic: call.name.to_owned() })
+        let topic = view.topic(lookup.namespace, lookup.name);
+        topic.ok_or_else(|| BrokerError::UnknownTopic { topic: lookup.name.to_owned() })
     }
 
-    /// The subscription group, made now when `create` is set.
+    /// Returns the consumer group, creating it if it is missing and `lookup.create` is set.
     pub async fn require_subscription_group(
         &self,
-        call: Lookup<'_>,
+        lookup: Lookup<'_>,
     ) -> Result<Arc<SubscriptionGroup>, BrokerError> {
         let view = &self.open()?.view;
-        if let Some(group) = view.group(call.namespace, call.name) {
+        if let Some(group) = view.group(lookup.namespace, lookup.name) {
             return Ok(group);
         }
-        self.barrier(call.deadline).await?;
-        if let Some(group) = view.group(call.namespace, call.name) {
+        self.barrier(lookup.deadline).await?;
+        if let Some(group) = view.group(lookup.namespace, lookup.name) {
             return Ok(group);
         }
-        if call.create {
+        if lookup.create {
             let command = SubscriptionGroupCommand {
                 action: subscription_group_command::Action::Create as i32,
-                namespace: call.namespace.to_owned(),
-                name: call.name.to_owned(),
+                namespace: lookup.namespace.to_owned(),
+                name: lookup.name.to_owned(),
                 ..SubscriptionGroupCommand::default()
             };
-            self.put_subscription_group(&command, call.term, call.deadline).await?;
+            self.put_subscription_group(&command, lookup.term, lookup.deadline).await?;
         }
-        let group = view.group(call.namespace, call.name);
-        group.ok_or_else(|| BrokerError::UnknownGroup { group: call.name.to_owned() })
+        let group = view.group(lookup.namespace, lookup.name);
+        group.ok_or_else(|| BrokerError::UnknownGroup { group: lookup.name.to_owned() })
     }
 
-    /// Proposes a topic command. Done = on a majority's disks and visible here.
+    /// Proposes a topic command and waits until it is committed and applied locally.
     pub async fn put_topic(
         &self,
         command: &TopicCommand,
@@ -224,7 +221,7 @@ impl BrokerGroup {
         self.propose_one(item, &command.name, term, deadline).await
     }
 
-    /// Proposes a subscription group command. Done = on a majority's disks and visible here.
+    /// Proposes a consumer group command and waits until it is committed and applied locally.
     pub async fn put_subscription_group(
         &self,
         command: &SubscriptionGroupCommand,
@@ -235,7 +232,7 @@ impl BrokerGroup {
         self.propose_one(item, &command.name, term, deadline).await
     }
 
-    /// Proposes one item and reads its result; `name` is what errors are about. `Exists` is a result, not an error.
+    /// Proposes one item and returns its result. `Exists` counts as success. Errors mention `name`.
     pub async fn propose_one(
         &self,
         item: EncodedItem,
@@ -248,139 +245,141 @@ impl BrokerGroup {
         if result.code() == item_result::Code::Exists {
             return Ok(result);
         }
-        match BrokerError::from_result(&result, name) {
-            Some(error) => Err(error),
-            None => Ok(result),
-        }
+        BrokerError::from_result(&result, name).map_or(Ok(result), Err)
     }
 
-    /// Everything that was answered before this call is visible here when it returns.
+    /// Waits until every write acknowledged before this call is visible locally.
     pub async fn barrier(&self, deadline: Instant) -> Result<(), BrokerError> {
         Ok(self.raft.read_barrier(deadline).await.map(drop)?)
     }
 }
 
-/// A name that a call needs.
+/// Parameters for resolving a topic or consumer group.
 #[derive(Debug, Clone, Copy)]
 pub struct Lookup<'a> {
-    /// Tenant prefix; mostly empty.
+    /// Tenant prefix, usually empty.
     pub namespace: &'a str,
     /// Name of the topic or group.
     pub name: &'a str,
-    /// Make it when it is not there.
+    /// Whether to create it if it is missing.
     pub create: bool,
-    /// The term in which the call is served.
+    /// The leader's term.
     pub term: Term,
-    /// The caller waits until here.
+    /// The request's deadline.
     pub deadline: Instant,
 }
 
-/// A command as an item of the log.
-pub fn encode_command(kind: u8, command: &impl prost::Message) -> EncodedItem {
+pub(crate) fn encode_command(kind: u8, command: &impl prost::Message) -> EncodedItem {
     EncodedItem::new(kind, 0, command::VERSION, &[&command.encode_to_vec()])
 }
 
-/// The result that apply answered for an item.
-pub fn decode_result(result: Option<&Bytes>) -> Result<ItemResult, BrokerError> {
-    let bytes = result.ok_or_else(|| BrokerError::Internal { detail: "apply gave no result".into() })?;
-    ItemResult::decode(bytes.clone())
-        .map_err(|error| BrokerError::Internal { detail: format!("result of apply: {error}") })
+pub(crate) fn decode_result(result: Option<&Bytes>) -> Result<ItemResult, BrokerError> {
+    let bytes = result.ok_or_else(|| internal("apply returned no result"))?;
+    ItemResult::decode(bytes.clone()).map_err(|error| internal(format!("invalid apply result: {error}")))
 }
 
-/// The broker groups of this process. Each has its place from the start and is found in it once it has started.
+fn internal(detail: impl Into<String>) -> BrokerError {
+    BrokerError::Internal { detail: detail.into() }
+}
+
+/// Runs a state read on the blocking thread pool.
+async fn blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, BrokerError> {
+    Ok(tokio::task::spawn_blocking(read).await??)
+}
+
+/// Waits until this node is a ready leader and returns its term, or `None` if Raft has stopped.
+async fn wait_until_leader(leadership: &mut watch::Receiver<Leadership>) -> Option<Term> {
+    leadership.wait_for(|state| state.me && state.ready).await.ok().map(|state| state.term)
+}
+
+/// The configured broker groups of this process. A group's slot is empty until it has started.
 #[derive(Debug, Default)]
 pub struct Groups {
-    places: Vec<Place>,
+    slots: Vec<GroupSlot>,
 }
 
-#[derive(Debug)]
-struct Place {
+#[derive(Debug, Default)]
+struct GroupSlot {
     name: String,
     group: OnceLock<Arc<BrokerGroup>>,
-    /// Why it will not start.
-    failed: OnceLock<String>,
+    start_error: OnceLock<String>,
 }
 
 impl Groups {
-    /// Groups that are to start, in the order of the settings.
+    /// Creates an empty slot for each name, in configuration order.
     pub fn expecting(names: impl IntoIterator<Item = String>) -> Self {
-        let place = |name| Place { name, group: OnceLock::new(), failed: OnceLock::new() };
-        Self { places: names.into_iter().map(place).collect() }
+        let slot = |name| GroupSlot { name, ..GroupSlot::default() };
+        Self { slots: names.into_iter().map(slot).collect() }
     }
 
-    /// One has started.
-    pub(crate) fn started(&self, group: Arc<BrokerGroup>) {
-        let place = self.places.iter().find(|place| place.name == group.name);
-        let first = place.is_some_and(|place| place.group.set(group).is_ok());
-        debug_assert!(first, "a group of the settings starts once");
+    fn slot(&self, name: &str) -> Option<&GroupSlot> {
+        self.slots.iter().find(|slot| slot.name == name)
     }
 
-    /// One does not start.
-    pub(crate) fn not_started(&self, name: &str, reason: String) {
-        if let Some(place) = self.places.iter().find(|place| place.name == name) {
-            let _ = place.failed.set(reason);
+    pub(crate) fn insert(&self, group: Arc<BrokerGroup>) {
+        let first = self.slot(&group.name).is_some_and(|slot| slot.group.set(group).is_ok());
+        debug_assert!(first, "group is not configured or was started twice");
+    }
+
+    pub(crate) fn set_start_error(&self, name: &str, reason: String) {
+        if let Some(slot) = self.slot(name) {
+            let _ = slot.start_error.set(reason);
         }
     }
 
-    /// Those that have started.
+    /// Iterates over the groups that have started.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<BrokerGroup>> {
-        self.places.iter().filter_map(|place| place.group.get())
+        self.slots.iter().filter_map(|slot| slot.group.get())
     }
 
-    /// Those that have not, each with the reason if it will not.
+    /// Iterates over the names of the groups that have not started, with the error if startup failed.
     pub fn absent(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
-        let absent = self.places.iter().filter(|place| place.group.get().is_none());
-        absent.map(|place| (place.name.as_str(), place.failed.get().map(String::as_str)))
+        let absent = self.slots.iter().filter(|slot| slot.group.get().is_none());
+        absent.map(|slot| (slot.name.as_str(), slot.start_error.get().map(String::as_str)))
     }
 
-    /// Those that take part: what has stopped here is served by its other members.
+    /// Iterates over the groups that have started and not stopped. Other members serve the rest.
     pub fn serving(&self) -> impl Iterator<Item = &Arc<BrokerGroup>> {
         self.iter().filter(|group| !group.has_stopped())
     }
 
-    /// The one of that name, if it takes part.
-    pub fn serving_named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
+    pub(crate) fn serving_named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
         self.serving().find(|group| group.name == name)
     }
 
-    /// The one of that name.
+    /// Returns the named group if it has started.
     pub fn named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
         self.iter().find(|group| group.name == name)
     }
 
-    /// Whether the one of that name takes part and is not behind: a topic that it does not know here, it does not have.
+    /// Returns whether the named group is serving and caught up, so that a topic missing here does not exist.
     pub fn is_current(&self, name: &str) -> bool {
-        self.serving_named(name).is_some_and(|group| group.leads() || group.keeps_up.load(Ordering::Relaxed))
+        self.serving_named(name).is_some_and(|group| group.leads() || group.caught_up.load(Ordering::Relaxed))
     }
 
-    /// Whether the settings name it, running or not.
-    pub fn expects(&self, name: &str) -> bool {
-        self.places.iter().any(|place| place.name == name)
+    pub(crate) fn expects(&self, name: &str) -> bool {
+        self.slot(name).is_some()
     }
 
-    /// The only one, when the process has exactly one.
+    /// Returns the group if exactly one is configured and it has started.
     pub fn only(&self) -> Option<&Arc<BrokerGroup>> {
-        match self.places.as_slice() {
+        match self.slots.as_slice() {
             [only] => only.group.get(),
             _ => None,
         }
     }
 
-    /// Where a call goes that names a topic only: a group with the topic that this node leads (clients come here
-    /// because the route named this node), else any with the topic.
+    /// Returns a group that has the topic. Prefers one that this node leads, since a route sent the client
+    /// here.
     pub fn with_topic(&self, namespace: &str, name: &str) -> Option<&Arc<BrokerGroup>> {
-        let mut found = None;
-        for group in self.serving().filter(|group| group.topic(namespace, name).is_some()) {
-            if group.leads() {
-                return Some(group);
-            }
-            found = found.or(Some(group));
-        }
-        found
+        let groups = || self.serving().filter(|group| group.topic(namespace, name).is_some());
+        groups().find(|group| group.leads()).or_else(|| groups().next())
     }
 
-    /// The group to ask when no group here knows the topic: one that another node leads, whose leader may know
-    /// more; else the first, which decides about "unknown" or makes it.
+    /// Returns the group to use for a topic that no local group has. Prefers one led by another node, whose
+    /// state may be newer; otherwise the first group rejects the request or creates the topic.
     pub fn to_ask(&self) -> Option<&Arc<BrokerGroup>> {
         self.serving().find(|group| !group.leads()).or_else(|| self.serving().next())
     }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 /// Shorter failures, such as those during an election, are not reported.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// The outcome of an operation that is attempted again and again.
+/// The failure state of an operation that is retried indefinitely.
 #[derive(Debug, Default)]
 pub(crate) struct Outage(Mutex<Option<Failing>>);
 
@@ -30,7 +30,7 @@ impl Outage {
         self.0.lock().take().is_some_and(|failing| failing.reported.is_some())
     }
 
-    /// The latest reason, during an outage.
+    /// Returns the latest failure reason during an outage.
     pub(crate) fn reason(&self) -> Option<String> {
         self.0.lock().as_ref()?.reported.clone()
     }

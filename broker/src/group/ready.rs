@@ -1,44 +1,42 @@
-//! Is this broker of use? `/readyz` says yes when every broker group of the process is in contact with a quorum,
-//! else for whom or what each one waits.
+//! The `/readyz` check: a broker is ready when each of its groups is in contact with a quorum.
 
 use serde::Serialize;
 
 use crate::group::Groups;
 
-/// Answer of `/readyz`.
+/// The response body of `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Readiness {
-    /// All groups serve.
+    /// Whether all groups are serving and the broker is not shutting down.
     pub ready: bool,
     /// One entry per group.
     pub groups: Vec<GroupReadiness>,
 }
 
-/// One broker group.
+/// The readiness of one broker group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GroupReadiness {
-    /// `brokerName`.
+    /// RocketMQ's `brokerName`.
     pub group: String,
-    /// waiting, follower, candidate, leader, stopped.
+    /// `waiting`, `follower`, `candidate`, `leader` or `stopped`.
     pub state: &'static str,
-    /// Node that leads, when known.
+    /// The leader's node name, if known.
     pub leader: Option<String>,
-    /// Why the group does not serve; empty when it does.
+    /// The reason the group is not serving, or empty if it is.
     pub waiting_for: String,
 }
 
-/// The groups that are still starting or have failed to start.
+/// Reports the groups that are still starting or have failed to start.
 pub(crate) fn absent(groups: &Groups) -> impl Iterator<Item = GroupReadiness> {
     groups.absent().map(|(name, reason)| GroupReadiness {
         group: name.to_owned(),
         state: if reason.is_some() { "stopped" } else { "waiting" },
         leader: None,
-        waiting_for: reason.unwrap_or("its files, or its members to give it what they lack").to_owned(),
+        waiting_for: reason.unwrap_or("log recovery, or repair from other members").to_owned(),
     })
 }
 
-/// The present answer.
-pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
+pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     let started = groups.iter().map(|group| {
         let status = group.raft.status();
         let leader = status.confirmed_leader();

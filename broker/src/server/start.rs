@@ -1,12 +1,11 @@
-//! Starts the broker groups of a process, all at the same time: one of them may have to fetch what its disk lost.
+//! Starts the broker groups concurrently, because one may be slow while it repairs its log from peers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use mq_raft::{Fatal, GroupConfig, MemberConfig, RaftGroup, Role, Transport};
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure as _;
@@ -16,95 +15,86 @@ use mq_store::QueueConfig;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Deps, Parts, StartError};
+use super::{Deps, Services, StartError};
 use crate::config::{Config, GroupSection};
 use crate::group::consume::Consumer;
-use crate::group::disk::GroupRoom;
+use crate::group::disk::GroupCapacity;
 use crate::group::{BrokerGroup, Open};
 use crate::state::{self, StateView};
 
-/// Once a group has started, the others have this long until it is served without them.
-const OTHERS_MAX: Duration = Duration::from_secs(2);
+/// Once a group has started, how long to wait for the next one before serving without the rest.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Started = (String, Result<Arc<BrokerGroup>, StartError>);
+type StartResult = Result<Arc<BrokerGroup>, StartError>;
 
-/// What all starts need.
-struct Shared {
+struct StartContext {
     config: Config,
     deps: Deps,
     transport: Arc<Transport>,
-    parts: Arc<Parts>,
-    /// Groups that have not stopped.
-    left: Arc<AtomicUsize>,
+    services: Arc<Services>,
+    /// Number of groups that have not stopped.
+    remaining: Arc<AtomicUsize>,
 }
 
-/// Groups on their way.
-pub(super) struct Starting {
-    shared: Arc<Shared>,
-    running: FuturesUnordered<BoxFuture<'static, Started>>,
-}
-
-impl Starting {
-    pub(super) fn new(config: &Config, deps: &Deps, transport: &Arc<Transport>, parts: &Arc<Parts>) -> Self {
-        let sections = &config.broker.group;
-        let shared = Arc::new(Shared {
-            config: config.clone(),
-            deps: deps.clone(),
-            transport: Arc::clone(transport),
-            parts: Arc::clone(parts),
-            left: Arc::new(AtomicUsize::new(sections.len())),
-        });
-        let start = |section: &GroupSection| -> BoxFuture<'static, Started> {
-            let (shared, section) = (Arc::clone(&shared), section.clone());
-            Box::pin(async move { (section.name.clone(), start_group(&shared, &section).await) })
+/// Starts all groups and returns once at least one can serve. Slow groups finish in the background.
+/// Corruption stops only the affected group, unless it is the last one. Any other error is fatal.
+pub(super) async fn start_groups(
+    config: &Config,
+    deps: &Deps,
+    transport: &Arc<Transport>,
+    services: &Arc<Services>,
+) -> Result<(), StartError> {
+    let context = Arc::new(StartContext {
+        config: config.clone(),
+        deps: deps.clone(),
+        transport: Arc::clone(transport),
+        services: Arc::clone(services),
+        remaining: Arc::new(AtomicUsize::new(config.broker.group.len())),
+    });
+    let mut starting = FuturesUnordered::new();
+    for section in config.broker.group.clone() {
+        let context = Arc::clone(&context);
+        starting.push(async move { (section.name.clone(), start_group(&context, &section).await) }.boxed());
+    }
+    let mut serving = false;
+    loop {
+        let next = match serving {
+            false => Ok(starting.next().await),
+            true => tokio::time::timeout(STRAGGLER_TIMEOUT, starting.next()).await,
         };
-        Self { running: sections.iter().map(start).collect(), shared }
-    }
-
-    /// Waits until there is something to serve. Groups that take longer come when they are ready. Damage stops its own
-    /// group (D11); it is an error when no other is left, as everything else is.
-    pub(super) async fn first(mut self) -> Result<(), StartError> {
-        let mut served = false;
-        loop {
-            let next = self.running.next();
-            let ended = match served {
-                false => next.await,
-                true => match tokio::time::timeout(OTHERS_MAX, next).await {
-                    Ok(ended) => ended,
-                    Err(_) => break,
-                },
-            };
-            let Some((name, started)) = ended else { return Ok(()) };
-            served |= self.shared.take_in(&name, started)?;
+        match next {
+            Ok(Some((name, result))) => serving |= context.register(&name, result)?,
+            Ok(None) => return Ok(()),
+            Err(_) => break,
         }
-        let tasks = self.shared.parts.service.tasks.clone();
-        tasks.clone().spawn("start broker groups", OnError::StopProcess, async move {
-            let (stopping, shutdown) = (tasks.token(), tasks.shutdown().clone());
-            while let Some(Some((name, started))) = stopping.run_until_cancelled(self.running.next()).await {
-                if let Err(error) = self.shared.take_in(&name, started) {
-                    shutdown.fail(error.exit(), error.to_string());
-                }
-            }
-        });
-        Ok(())
     }
+    let tasks = &services.service.tasks;
+    let (stopping, shutdown) = (tasks.token(), tasks.shutdown().clone());
+    tasks.spawn("start broker groups", OnError::StopProcess, async move {
+        while let Some(Some((name, result))) = stopping.run_until_cancelled(starting.next()).await {
+            if let Err(error) = context.register(&name, result) {
+                shutdown.fail(error.exit(), error.to_string());
+            }
+        }
+    });
+    Ok(())
 }
 
-impl Shared {
-    /// One start has ended; true when there is one more group to serve.
-    fn take_in(&self, name: &str, started: Result<Arc<BrokerGroup>, StartError>) -> Result<bool, StartError> {
-        match started {
+impl StartContext {
+    /// Records the result of starting a group. Returns whether the group can serve.
+    fn register(&self, name: &str, result: StartResult) -> Result<bool, StartError> {
+        match result {
             Ok(group) => {
-                self.parts.add_group(&group);
+                self.services.add_group(&group);
                 Ok(true)
             }
             Err(error) if error.exit() == Exit::Damage => {
-                let left = one_less(&self.left);
-                if left == 0 {
+                let remaining = decrement(&self.remaining);
+                if remaining == 0 {
                     return Err(error);
                 }
-                tracing::error!(group = name, "does not start, {left} other groups go on: {error}");
-                self.parts.service.cluster.groups.not_started(name, error.to_string());
+                tracing::error!(group = name, remaining, %error, "group failed to start; others continue");
+                self.services.service.cluster.groups.set_start_error(name, error.to_string());
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -112,58 +102,53 @@ impl Shared {
     }
 }
 
-/// How many groups are left when one has stopped.
-fn one_less(left: &AtomicUsize) -> usize {
-    left.fetch_sub(1, Ordering::AcqRel).saturating_sub(1)
+/// Counts one group as stopped and returns how many remain.
+fn decrement(remaining: &AtomicUsize) -> usize {
+    remaining.fetch_sub(1, Ordering::AcqRel).saturating_sub(1)
 }
 
-async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<BrokerGroup>, StartError> {
-    let Shared { config, deps, transport, parts, left } = shared;
-    let (disk, tasks) = (&parts.admin.disk, &parts.service.tasks);
-    let (view_out, view) = oneshot::channel::<StateView>();
-    let opened = Mutex::new((Some(view_out), None::<StateView>));
+async fn start_group(context: &StartContext, section: &GroupSection) -> StartResult {
+    let StartContext { config, deps, transport, services, remaining } = context;
+    let (disk, tasks) = (&services.admin.disk, &services.service.tasks);
+    let (view_tx, view_rx) = oneshot::channel::<StateView>();
+    let opened = Mutex::new((Some(view_tx), None::<StateView>));
     let backend = deps.backend;
     let files = QueueConfig { open_files: config.limits.queue_files_max as usize, ..QueueConfig::default() };
     let make_apply: mq_raft::MakeApply = Arc::new(move |deps| {
-        let mut opened = opened.lock();
-        if let Some(view) = &opened.1 {
+        let (view_tx, existing) = &mut *opened.lock();
+        if let Some(view) = existing {
             return Ok(Box::new(state::reopen(deps, (backend, files), view)?));
         }
         let (apply, view) = state::open(deps, (backend, files))?;
-        opened.1 = Some(view.clone());
-        if let Some(view_out) = opened.0.take() {
-            // Nobody listens any more when the broker stops before the group is formed.
-            let _ = view_out.send(view);
+        *existing = Some(view.clone());
+        if let Some(view_tx) = view_tx.take() {
+            // The receiver is gone if the broker stopped before the group formed.
+            let _ = view_tx.send(view);
         }
         Ok(Box::new(apply))
     });
-    let (left, shutdown) = (Arc::clone(left), tasks.shutdown().clone());
-    let stopped_here = Arc::new(AtomicBool::new(false));
-    let ended = Arc::clone(&stopped_here);
+    let (remaining, shutdown) = (Arc::clone(remaining), tasks.shutdown().clone());
+    let stopped = Arc::new(AtomicBool::new(false));
+    let stop_flag = Arc::clone(&stopped);
     let raft_deps = mq_raft::Deps {
         fs: Arc::clone(&deps.fs),
         clock: Arc::clone(&deps.clock),
         random: deps.random.clone(),
         on_fatal: Arc::new(move |event| {
-            ended.store(true, Ordering::Release);
-            stopped(&event, &left, &shutdown);
+            stop_flag.store(true, Ordering::Release);
+            on_fatal(&event, &remaining, &shutdown);
         }),
     };
     let raft =
         RaftGroup::start(group_config(config, section), Arc::clone(transport), raft_deps, make_apply).await?;
-    let group = Arc::new(BrokerGroup::new(
-        section.name.clone(),
-        raft,
-        config.limits.in_flight_bytes_max,
-        Arc::clone(disk),
-        stopped_here,
-    ));
-    let (disk, majority) = (Arc::clone(disk), Arc::clone(&group.disk_of_majority));
-    group.raft.set_capacity_check(Arc::new(GroupRoom { disk, majority }));
+    let (name, in_flight_max) = (section.name.clone(), config.limits.in_flight_bytes_max);
+    let group = Arc::new(BrokerGroup::new(name, raft, in_flight_max, Arc::clone(disk), stopped));
+    let (disk, quorum) = (Arc::clone(disk), Arc::clone(&group.quorum_capacity));
+    group.raft.set_capacity_check(Arc::new(GroupCapacity { disk, quorum }));
     let (opened, settings) = (Arc::clone(&group), config.consume.clone());
     let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {
-        if let Some(Ok(view)) = stopping.run_until_cancelled(view).await {
+        if let Some(Ok(view)) = stopping.run_until_cancelled(view_rx).await {
             let consumer = Consumer::new(&opened.name, opened.raft.clone(), view.clone(), settings);
             opened.opened(Open { view, consumer });
         }
@@ -171,17 +156,17 @@ async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<Brok
     Ok(group)
 }
 
-/// What the end of one group means for the process (D11): damage stops the group, and the process only when none of
-/// its groups is left; anything else stops the process.
-fn stopped(event: &Fatal, left: &AtomicUsize, shutdown: &Shutdown) {
-    let left = one_less(left);
+/// Handles a group's fatal error. Corruption stops the process only if no group remains; other errors always
+/// do.
+fn on_fatal(event: &Fatal, remaining: &AtomicUsize, shutdown: &Shutdown) {
+    let remaining = decrement(remaining);
     let exit = match event {
         Fatal::Disk { .. } | Fatal::Internal { .. } => Exit::Disk,
         Fatal::Identity { .. } => Exit::Identity,
         Fatal::Unsupported { .. } => Exit::Config,
-        Fatal::Damage { .. } | Fatal::Divergence { .. } if left == 0 => Exit::Damage,
+        Fatal::Damage { .. } | Fatal::Divergence { .. } if remaining == 0 => Exit::Damage,
         Fatal::Damage { .. } | Fatal::Divergence { .. } => {
-            tracing::error!(group = event.group(), "stopped, {left} other groups go on: {event}");
+            tracing::error!(group = event.group(), remaining, %event, "group stopped; others continue");
             return;
         }
     };

@@ -1,5 +1,5 @@
-//! Delayed messages whose topic is gone. The leader takes them back, so that they hold neither their room in the state nor
-//! files of the log until they would have been due.
+//! Recalls the delayed messages of deleted topics, so that they do not occupy state and pin log segments
+//! until their due time.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,27 +9,26 @@ use mq_protocol::command;
 use mq_store::Term;
 use tokio::sync::watch;
 
-use super::{COMMIT_MAX, POINTERS};
-use crate::group::{BrokerGroup, encode_command};
+use super::POINTERS_PER_FRAME;
+use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, encode_command};
 use crate::model::BrokerError;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::Entry;
 
-/// Entries that one step looks at.
-const SEEN: usize = 4_096;
+const SCAN_BATCH: usize = 4_096;
 
-/// How far one leadership has looked for them.
+/// Progress of the scan for abandoned messages within one leader term.
 #[derive(Debug, Default)]
-pub(super) struct Abandoned {
+pub(super) struct AbandonedScan {
     topics: Option<watch::Receiver<u64>>,
-    /// Topics that were deleted since the state was opened, when the last pass began.
-    removed: Option<u64>,
-    /// Where the pass under way goes on.
-    from: Option<Vec<u8>>,
+    /// The state's count of deleted topics when the last scan began.
+    topics_removed: Option<u64>,
+    /// The key at which the current scan resumes.
+    cursor: Option<Vec<u8>>,
 }
 
-impl Abandoned {
-    /// A topic was made, changed or deleted.
+impl AbandonedScan {
+    /// Waits until a topic is created, updated or deleted.
     pub(super) async fn changed(&mut self) {
         if let Some(topics) = &mut self.topics
             && topics.changed().await.is_ok()
@@ -39,36 +38,39 @@ impl Abandoned {
         std::future::pending().await
     }
 
-    /// One step of a pass over all that waits, if one is due: at the begin of a leadership, and after a topic was deleted.
-    /// True when there is more to do.
-    pub(super) async fn take_back(&mut self, group: &BrokerGroup, term: Term) -> Result<bool, BrokerError> {
+    /// Advances the scan by one batch and returns whether more remains. A scan starts at the beginning of a
+    /// term and after a topic is deleted.
+    pub(super) async fn recall_batch(
+        &mut self,
+        group: &BrokerGroup,
+        term: Term,
+    ) -> Result<bool, BrokerError> {
         let view = group.open()?.view.clone();
         self.topics.get_or_insert_with(|| view.topics_changed());
-        let removed = view.topics_removed();
-        if self.removed.replace(removed) != Some(removed) {
-            self.from = Some(Vec::new());
+        let topics_removed = view.topics_removed();
+        if self.topics_removed.replace(topics_removed) != Some(topics_removed) {
+            self.cursor = Some(Vec::new());
         }
         let timers = Arc::clone(&view.shared().timers);
         if timers.len() == 0 {
-            self.from = None;
+            self.cursor = None;
         }
-        let Some(from) = self.from.clone() else { return Ok(false) };
-        // Whatever waits in the state, its topic was there before; if it is not there now, it never comes back.
-        let gone = move |entry: &Entry| {
-            let life = |PointerTarget { queue, .. }| {
-                view.topic_by_id(queue.topic_id).is_some_and(|topic| topic.incarnation == queue.incarnation)
-            };
-            PointerTarget::decode(&entry.value).is_some_and(|target| !life(target))
+        let Some(cursor) = self.cursor.clone() else { return Ok(false) };
+        // A timer's topic existed when the timer was stored, so a missing incarnation never comes back.
+        let is_abandoned = move |entry: &Entry| {
+            PointerTarget::decode(&entry.value).is_some_and(|PointerTarget { queue, .. }| {
+                view.topic_by_id(queue.topic_id).is_none_or(|topic| topic.incarnation != queue.incarnation)
+            })
         };
-        let looking =
-            tokio::task::spawn_blocking(move || timers.scan_page(&from, (POINTERS, SEEN), gone)).await;
-        let (found, next) = looking??;
+        let (found, next) =
+            blocking(move || timers.scan_page(&cursor, (POINTERS_PER_FRAME, SCAN_BATCH), is_abandoned))
+                .await?;
         let items: Vec<_> = found.iter().filter_map(recall).collect();
         if !items.is_empty() {
-            group.raft.propose_ignoring_capacity(term, items, Instant::now() + COMMIT_MAX).await?;
+            group.raft.propose_ignoring_capacity(term, items, Instant::now() + COMMIT_TIMEOUT).await?;
         }
-        self.from = next.map(|next| next.to_vec());
-        Ok(self.from.is_some())
+        self.cursor = next.map(|next| next.to_vec());
+        Ok(self.cursor.is_some())
     }
 }
 

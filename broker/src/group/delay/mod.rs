@@ -1,5 +1,6 @@
-//! Shows delayed messages when they are due. The leader looks which are, by the group's due time, and proposes this time
-//! with their pointers; apply checks each again, so that none is shown early, or twice, whoever leads.
+//! Makes delayed messages visible when they are due. The leader proposes the group's due time together with
+//! pointers to the due messages. Apply checks each pointer again, so no message becomes visible early or
+//! twice, even across leader changes.
 
 mod abandoned;
 
@@ -15,114 +16,100 @@ use mq_store::item::EncodedItem;
 use mq_store::{LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
-use self::abandoned::Abandoned;
+use self::abandoned::AbandonedScan;
 use crate::group::consume::read;
-use crate::group::{BrokerGroup, encode_command};
+use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, encode_command, internal, wait_until_leader};
 use crate::model::BrokerError;
 use crate::state::Topic;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::{Due, Entry, time_key};
 
-/// Pointers in one frame: about 10 KiB, below the smallest frame limit that can be set.
-pub(super) const POINTERS: usize = 128;
-/// Frames that are on their way at the same time: when a slow disk has let many become due, one sync shows them all.
-const FRAMES: usize = 8;
-/// Longest wait for the commit of one frame.
-pub(super) const COMMIT_MAX: Duration = Duration::from_secs(5);
-/// After a frame that did not get through, or while the time stands still.
-const PAUSE: Duration = Duration::from_millis(50);
-/// The time is looked at so often at least while something waits for it.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// About 10 KiB, which is below the smallest configurable frame limit.
+const POINTERS_PER_FRAME: usize = 128;
+/// Concurrent frames let one fsync release the backlog that builds up behind a slow disk.
+const FRAMES_IN_FLIGHT: usize = 8;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Longest sleep while an entry is scheduled, since the group's clocks can deviate from the local one.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Looks after the delayed messages of one group until stopped.
-pub async fn run(group: Arc<BrokerGroup>, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = lead(&group) => {}
-    }
+pub(crate) async fn run(group: Arc<BrokerGroup>, stop: CancellationToken) {
+    stop.run_until_cancelled(lead(&group)).await;
 }
 
 async fn lead(group: &BrokerGroup) {
     let mut leadership = group.leadership();
-    let (mut term, mut abandoned) = (None, Abandoned::default());
-    loop {
-        let Ok(now) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.clone()) else {
-            return;
-        };
-        if term.replace(now.term) != Some(now.term) {
-            abandoned = Abandoned::default();
+    let (mut last_term, mut abandoned) = (None, AbandonedScan::default());
+    while let Some(term) = wait_until_leader(&mut leadership).await {
+        if last_term.replace(term) != Some(term) {
+            abandoned = AbandonedScan::default();
         }
-        let Ok(bell) = group.open().map(|open| Arc::clone(&open.view.shared().timers.notifier)) else {
-            tokio::time::sleep(PAUSE).await;
+        let Ok(open) = group.open() else {
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let done = async {
-            let pause = show_due(group, now.term).await;
-            // Also when there is no room to show anything: it makes some.
-            let more = abandoned.take_back(group, now.term).await?;
-            Ok::<_, BrokerError>(if more { Some(Duration::ZERO) } else { pause? })
-        };
-        let pause = match done.await {
-            Ok(pause) => pause,
-            Err(error) => {
-                tracing::debug!(group = group.name, %error, "delayed messages were not shown; tried again");
-                Some(PAUSE)
-            }
-        };
+        let released = release_due(group, term).await;
+        // Recall even if the release failed on a full disk, because recalling frees space.
+        let more = abandoned.recall_batch(group, term).await;
+        let wait = more.and_then(|more| if more { Ok(Some(Duration::ZERO)) } else { released });
+        let wait = wait.unwrap_or_else(|error| {
+            tracing::debug!(group = group.name, %error, "failed to release delayed messages; retrying");
+            Some(RETRY_DELAY)
+        });
         tokio::select! {
-            () = sleep(pause) => {}
-            () = bell.notified() => {}
+            () = sleep(wait) => {}
+            () = open.view.shared().timers.notifier.notified() => {}
             () = abandoned.changed() => {}
             _ = leadership.changed() => {}
         }
     }
 }
 
-pub(super) async fn sleep(pause: Option<Duration>) {
-    match pause {
-        Some(pause) => tokio::time::sleep(pause).await,
+pub(super) async fn sleep(wait: Option<Duration>) {
+    match wait {
+        Some(wait) => tokio::time::sleep(wait).await,
         None => std::future::pending().await,
     }
 }
 
-/// Shows what is due; gives the time until the next look, `None` = when something comes.
-async fn show_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>, BrokerError> {
+/// Returns how long to sleep at `now` for an entry scheduled at `next`, both in ms.
+pub(super) fn time_until(next: u64, now: u64) -> Duration {
+    Duration::from_millis(next.saturating_sub(now).max(1)).min(POLL_INTERVAL_MAX)
+}
+
+/// Releases all due messages. Returns the time until the next scan, or `None` if nothing is scheduled.
+async fn release_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>, BrokerError> {
     let view = &group.open()?.view;
     loop {
         let due_time = group.raft.due_time().max(view.due_time());
         let timers = Arc::clone(&view.shared().timers);
-        let looking = tokio::task::spawn_blocking(move || timers.due(due_time, FRAMES * POINTERS)).await;
-        let Due { entries, next } = looking??;
+        let Due { entries, next } =
+            blocking(move || timers.due(due_time, FRAMES_IN_FLIGHT * POINTERS_PER_FRAME)).await?;
         if entries.is_empty() {
-            let left = |next: u64| Duration::from_millis(next.saturating_sub(due_time));
-            return Ok(next.map(|next| left(next).clamp(Duration::from_millis(1), LOOK_AGAIN)));
+            return Ok(next.map(|next| time_until(next, due_time)));
         }
-        let deadline = Instant::now() + COMMIT_MAX;
-        let mut frames = Vec::with_capacity(FRAMES);
-        for entries in entries.chunks(POINTERS) {
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let mut frames = Vec::with_capacity(FRAMES_IN_FLIGHT);
+        for entries in entries.chunks(POINTERS_PER_FRAME) {
             let mut items = vec![encode_command(command::TIME, &TimeCommand { due_time })];
             for entry in entries {
                 items.push(pointer(entry)?);
             }
             frames.push(group.raft.propose(term, items, deadline));
         }
-        // All of them to their end: what one of them has not shown, the next look finds.
-        for shown in join_all(frames).await {
-            shown?;
-        }
+        // Wait for every frame, even if one fails. The next scan finds the messages of a failed frame.
+        join_all(frames).await.into_iter().try_for_each(|result| result.map(drop))?;
     }
 }
 
 fn pointer(entry: &Entry) -> Result<EncodedItem, BrokerError> {
-    let damaged = |what: String| BrokerError::Internal { detail: format!("a timer: {what}") };
-    let target = PointerTarget::decode(&entry.value).ok_or_else(|| damaged("no target".to_owned()))?;
-    let key = time_key(entry.time, entry.id);
-    let body = target.pointer(Source::Delay, &key).encode().map_err(|error| damaged(error.to_string()))?;
+    let target = PointerTarget::decode(&entry.value).ok_or_else(|| internal("corrupt timer: no target"))?;
+    let body = target.pointer(Source::Delay, &time_key(entry.time, entry.id)).encode();
+    let body = body.map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
     Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
 }
 
 impl BrokerGroup {
-    /// Takes a delayed message of the topic back; gives its id. OK means that it will never be shown; repeated, too.
+    /// Recalls a delayed message and returns its id. Idempotent; `Ok` means that it will never be delivered.
     pub async fn recall(
         &self,
         topic: &Topic,
@@ -142,11 +129,8 @@ impl BrokerGroup {
         let records = self.open()?.view.shared().records.clone();
         let reading =
             tokio::time::timeout_at(deadline.into(), read::read(&records, vec![LogOffset(item_offset)]));
-        // It is taken back in any case; the id is a courtesy.
-        let stored = match reading.await {
-            Ok(Ok(mut stored)) => stored.pop().flatten(),
-            _ => None,
-        };
+        // The recall has succeeded, so reading the id is best effort.
+        let stored = reading.await.ok().and_then(|stored| stored.ok()?.pop()?);
         let id = stored.and_then(|stored| {
             let properties = stored.properties().ok()?;
             properties::find(&properties, name::UNIQ_KEY).map(str::to_owned)

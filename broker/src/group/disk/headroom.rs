@@ -1,5 +1,5 @@
-//! Bytes that are kept on the disk for the moment when it is full: a file that gives its blocks back, so that acks,
-//! deletions and checkpoints go on, and space can come back.
+//! Reserves disk space in a file that is truncated when the disk fills up, so that acks, deletions and
+//! checkpoints can still be written and free more space.
 
 use std::fs::File as OsFile;
 use std::io::IoSlice;
@@ -13,116 +13,91 @@ use parking_lot::Mutex;
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// A write that failed for want of space is tried again if something was given back this short a time ago.
-const JUST_GIVEN: Duration = Duration::from_secs(5);
+/// For this long after the headroom is released, writes that fail with `ENOSPC` are retried.
+const RETRY_WINDOW: Duration = Duration::from_secs(5);
 
-/// The file `<data>/headroom`. It holds nothing; what counts is that its blocks are taken.
+/// The file `<data>/headroom`. Only its allocated blocks matter, not its content.
 #[derive(Debug)]
 pub struct Headroom {
     path: PathBuf,
-    bytes: u64,
-    given: Mutex<Given>,
+    pub(super) bytes: u64,
+    state: Mutex<Reservation>,
 }
 
 #[derive(Debug)]
-struct Given {
-    held: bool,
-    at: Option<Instant>,
+struct Reservation {
+    reserved: bool,
+    released_at: Option<Instant>,
 }
 
 impl Headroom {
-    /// Of so many bytes; what an earlier run left there is held already.
+    /// Creates a headroom of `bytes`. A file of that size from an earlier run counts as reserved.
     pub fn new(data: &Path, bytes: u64) -> Self {
         let path = data.join("headroom");
-        let held = bytes > 0 && std::fs::metadata(&path).is_ok_and(|found| found.len() == bytes);
-        Self { path, bytes, given: Mutex::new(Given { held, at: None }) }
+        let reserved = bytes > 0 && std::fs::metadata(&path).is_ok_and(|metadata| metadata.len() == bytes);
+        Self { path, bytes, state: Mutex::new(Reservation { reserved, released_at: None }) }
     }
 
-    /// How much is kept when all of it is there.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub(super) fn is_reserved(&self) -> bool {
+        self.state.lock().reserved
     }
 
-    /// Whether the disk's blocks are taken.
-    pub fn is_held(&self) -> bool {
-        self.given.lock().held
-    }
-
-    /// Takes the blocks.
-    ///
-    /// # Errors
-    /// The file system cannot give them; what it gave of them is given back.
-    pub fn take(&self) -> std::io::Result<()> {
-        let mut given = self.given.lock();
-        if given.held || self.bytes == 0 {
+    /// Allocates the blocks. On failure, frees any that were allocated.
+    pub(super) fn reserve(&self) -> std::io::Result<()> {
+        let mut state = self.state.lock();
+        if state.reserved || self.bytes == 0 {
             return Ok(());
         }
         let file = OsFile::options().create(true).write(true).truncate(true).open(&self.path)?;
-        match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, self.bytes) {
-            Ok(()) => {
-                given.held = true;
-                Ok(())
-            }
-            Err(error) => {
-                file.set_len(0)?;
-                Err(error.into())
-            }
+        if let Err(error) = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, self.bytes) {
+            file.set_len(0)?;
+            return Err(error.into());
         }
+        state.reserved = true;
+        Ok(())
     }
 
-    /// Gives the blocks back. True when somebody may write into them now.
-    pub fn give(&self) -> bool {
-        let mut given = self.given.lock();
-        if !given.held {
-            return given.at.is_some_and(|at| at.elapsed() < JUST_GIVEN);
+    /// Frees the blocks. Returns whether they were freed now or recently, so a failed write may be retried.
+    pub(super) fn release(&self) -> bool {
+        let mut state = self.state.lock();
+        if !state.reserved {
+            return state.released_at.is_some_and(|at| at.elapsed() < RETRY_WINDOW);
         }
-        let cut = OsFile::options().write(true).open(&self.path).and_then(|file| file.set_len(0));
-        given.held = false;
-        match cut {
-            Ok(()) => {
-                given.at = Some(Instant::now());
-                let bytes = self.bytes;
-                tracing::error!(bytes, "disk full: the headroom is given back");
-                true
-            }
-            Err(error) => {
-                tracing::error!(path = %self.path.display(), %error, "the headroom cannot be given back");
-                false
-            }
+        let truncated = OsFile::options().write(true).open(&self.path).and_then(|file| file.set_len(0));
+        state.reserved = false;
+        if let Err(error) = truncated {
+            tracing::error!(path = %self.path.display(), %error, "failed to release disk headroom");
+            return false;
         }
+        state.released_at = Some(Instant::now());
+        tracing::error!(bytes = self.bytes, "disk full: released headroom");
+        true
     }
 }
 
-/// The file layer above a headroom: what finds no space is tried once more after the headroom was given back. Not so zeros,
-/// which are written ahead of need, and not so syncs: a failed sync is final.
+/// A file system that, on `ENOSPC`, releases the headroom and retries once. It does not retry writes of
+/// zeros, which only preallocate, or syncs, whose failure is final.
 #[derive(Debug)]
-pub struct HeadroomFs {
-    inner: Arc<dyn FileSystem>,
-    headroom: Arc<Headroom>,
+pub(crate) struct HeadroomFs {
+    pub inner: Arc<dyn FileSystem>,
+    pub headroom: Arc<Headroom>,
 }
 
-impl HeadroomFs {
-    /// Above `inner`.
-    pub fn new(inner: Arc<dyn FileSystem>, headroom: Arc<Headroom>) -> Self {
-        Self { inner, headroom }
-    }
-}
-
-fn again<T>(headroom: &Headroom, call: impl Fn() -> Result<T>) -> Result<T> {
-    match call() {
-        Err(error) if error.is_no_space() && headroom.give() => call(),
-        done => done,
+fn retry_on_no_space<T>(headroom: &Headroom, operation: impl Fn() -> Result<T>) -> Result<T> {
+    match operation() {
+        Err(error) if error.is_no_space() && headroom.release() => operation(),
+        result => result,
     }
 }
 
 impl FileSystem for HeadroomFs {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        let inner = again(&self.headroom, || self.inner.open(path, mode))?;
+        let inner = retry_on_no_space(&self.headroom, || self.inner.open(path, mode))?;
         Ok(Arc::new(HeadroomFile { inner, headroom: Arc::clone(&self.headroom) }))
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<()> {
-        again(&self.headroom, || self.inner.create_dir_all(path))
+        retry_on_no_space(&self.headroom, || self.inner.create_dir_all(path))
     }
 
     fn read_dir(&self, path: &Path) -> Result<Vec<String>> {
@@ -130,7 +105,7 @@ impl FileSystem for HeadroomFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        again(&self.headroom, || self.inner.rename(from, to))
+        retry_on_no_space(&self.headroom, || self.inner.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
@@ -142,11 +117,11 @@ impl FileSystem for HeadroomFs {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<()> {
-        again(&self.headroom, || self.inner.hard_link(from, to))
+        retry_on_no_space(&self.headroom, || self.inner.hard_link(from, to))
     }
 
     fn copy(&self, from: &Path, to: &Path) -> Result<()> {
-        again(&self.headroom, || self.inner.copy(from, to))
+        retry_on_no_space(&self.headroom, || self.inner.copy(from, to))
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
@@ -175,11 +150,11 @@ struct HeadroomFile {
 impl File for HeadroomFile {
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()> {
         match self.inner.write_at(parts, offset) {
-            // The same bytes at the same place: whatever part of them was written is written again.
-            Err(error) if error.is_no_space() && !only_zeros(parts) && self.headroom.give() => {
+            // Repeating a positional write is safe even after a partial write.
+            Err(error) if error.is_no_space() && !only_zeros(parts) && self.headroom.release() => {
                 self.inner.write_at(parts, offset)
             }
-            done => done,
+            result => result,
         }
     }
 
@@ -200,7 +175,7 @@ impl File for HeadroomFile {
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        again(&self.headroom, || self.inner.set_len(len))
+        retry_on_no_space(&self.headroom, || self.inner.set_len(len))
     }
 
     fn len(&self) -> Result<u64> {
@@ -226,16 +201,16 @@ mod tests {
 
     use super::*;
 
-    /// A file that finds no space for its next writes.
+    /// A file whose next `failures` writes fail with `ENOSPC`.
     #[derive(Debug)]
-    struct Full {
-        refusals: AtomicUsize,
+    struct FailingFile {
+        failures: AtomicUsize,
         inner: Arc<dyn File>,
     }
 
-    impl File for Full {
+    impl File for FailingFile {
         fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<()> {
-            let left = self.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            let left = self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
             if left.is_ok() {
                 // ENOSPC
                 let full = io::Error::from_raw_os_error(28);
@@ -263,47 +238,47 @@ mod tests {
         }
     }
 
-    fn file(folder: &Path, refusals: usize, headroom: &Arc<Headroom>) -> HeadroomFile {
-        let inner = OsFileSystem.open(&folder.join("log"), OpenMode::Create).expect("creates");
-        let inner = Arc::new(Full { refusals: refusals.into(), inner });
+    fn file(dir: &Path, failures: usize, headroom: &Arc<Headroom>) -> HeadroomFile {
+        let inner = OsFileSystem.open(&dir.join("log"), OpenMode::Create).expect("creates");
+        let inner = Arc::new(FailingFile { failures: failures.into(), inner });
         HeadroomFile { inner, headroom: Arc::clone(headroom) }
     }
 
     #[test]
-    fn blocks_are_taken_given_back_and_found_again() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let headroom = Headroom::new(folder.path(), 1 << 20);
-        assert!(!headroom.is_held() && !headroom.give(), "nothing to give");
-        headroom.take().expect("room for 1 MiB");
-        let blocks = || std::fs::metadata(folder.path().join("headroom")).expect("there").blocks() * 512;
-        assert!(blocks() >= 1 << 20, "{} bytes are really taken", blocks());
-        assert!(Headroom::new(folder.path(), 1 << 20).is_held(), "a restart finds them");
-        assert!(!Headroom::new(folder.path(), 2 << 20).is_held(), "of another size");
-        assert!(headroom.give() && headroom.give(), "who comes a moment later may write as well");
-        assert!(!headroom.is_held() && blocks() == 0);
-        headroom.take().expect("again");
-        assert!(headroom.is_held());
-        let none = Headroom::new(folder.path(), 0);
-        none.take().expect("nothing to do");
-        assert!(!none.is_held() && !none.give());
+    fn headroom_is_reserved_released_and_found_after_restart() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let headroom = Headroom::new(dir.path(), 1 << 20);
+        assert!(!headroom.is_reserved() && !headroom.release(), "nothing to release");
+        headroom.reserve().expect("reserve 1 MiB");
+        let blocks = || std::fs::metadata(dir.path().join("headroom")).expect("stat").blocks() * 512;
+        assert!(blocks() >= 1 << 20, "only {} bytes are allocated", blocks());
+        assert!(Headroom::new(dir.path(), 1 << 20).is_reserved(), "the reservation survives a restart");
+        assert!(!Headroom::new(dir.path(), 2 << 20).is_reserved(), "the size differs");
+        assert!(headroom.release() && headroom.release(), "a second writer may retry too");
+        assert!(!headroom.is_reserved() && blocks() == 0);
+        headroom.reserve().expect("reserve again");
+        assert!(headroom.is_reserved());
+        let none = Headroom::new(dir.path(), 0);
+        none.reserve().expect("nothing to do");
+        assert!(!none.is_reserved() && !none.release());
     }
 
     #[test]
-    fn a_write_without_space_gets_the_headroom_once() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let headroom = Arc::new(Headroom::new(folder.path(), 1 << 20));
+    fn write_without_space_releases_the_headroom_and_retries_once() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let headroom = Arc::new(Headroom::new(dir.path(), 1 << 20));
         let parts = [IoSlice::new(b"frame")];
-        assert!(file(folder.path(), 1, &headroom).write_at(&parts, 0).is_err(), "nothing is held");
-        headroom.take().expect("room for 1 MiB");
+        assert!(file(dir.path(), 1, &headroom).write_at(&parts, 0).is_err(), "nothing is reserved");
+        headroom.reserve().expect("reserve 1 MiB");
         let zeros = [IoSlice::new(&[0; 9])];
-        assert!(file(folder.path(), 1, &headroom).write_at(&zeros, 0).is_err() && headroom.is_held());
-        let twice = file(folder.path(), 2, &headroom);
+        assert!(file(dir.path(), 1, &headroom).write_at(&zeros, 0).is_err() && headroom.is_reserved());
+        let twice = file(dir.path(), 2, &headroom);
         let failed = twice.write_at(&parts, 0).expect_err("still no space");
-        assert!(failed.is_no_space() && !headroom.is_held(), "{failed}");
-        headroom.take().expect("room for 1 MiB");
-        let once = file(folder.path(), 1, &headroom);
-        once.write_at(&parts, 0).expect("in the headroom");
-        let mut found = [0; 5];
-        assert_eq!((once.read_at(&mut found, 0).expect("reads"), &found), (5, b"frame"));
+        assert!(failed.is_no_space() && !headroom.is_reserved(), "{failed}");
+        headroom.reserve().expect("reserve 1 MiB");
+        let once = file(dir.path(), 1, &headroom);
+        once.write_at(&parts, 0).expect("the retry succeeds");
+        let mut buffer = [0; 5];
+        assert_eq!((once.read_at(&mut buffer, 0).expect("reads"), &buffer), (5, b"frame"));
     }
 }

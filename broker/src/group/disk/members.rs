@@ -1,12 +1,13 @@
-//! Room on the disks of the other members, as they tell it: whether a majority can still take messages, who could lead
-//! instead of a node whose disk is full, and who was seen lately.
+//! Polls the status of the other members to learn whether a quorum has free space, which member can take over
+//! from a leader with a full disk, and which members were recently active.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::future::{FutureExt as _, join_all};
 use mq_protocol::cluster::GetStatusResponse;
-use mq_raft::{GroupState, GroupStatusView};
+use mq_raft::{GroupState, GroupStatusView, MemberView};
 use mq_store::{LogIndex, LogOffset};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -14,191 +15,196 @@ use tokio_util::sync::CancellationToken;
 
 use crate::group::{BrokerGroup, Groups};
 
-/// Pause between two rounds of questions.
-const EVERY: Duration = Duration::from_secs(1);
-/// A member has this long to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// What was told longer ago says nothing about room any more.
-const FRESH: Duration = Duration::from_secs(5);
-/// Pause after leadership was to move and did not.
-const TRANSFER_PAUSE: Duration = Duration::from_secs(10);
-/// A transfer may take this long.
-const TRANSFER_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const REPORT_TTL: Duration = Duration::from_secs(5);
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
-struct Told {
-    at: Instant,
+struct DiskReport {
+    received_at: Instant,
     used_percent: u64,
     refuse_percent: u64,
-    closed: bool,
+    exhausted: bool,
 }
 
-/// What other nodes told last, by API address. Bounded by the members of the groups.
+impl DiskReport {
+    fn is_above_watermark(self) -> bool {
+        self.refuse_percent > 0 && self.used_percent >= self.refuse_percent
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct MemberProgress {
+    applied: LogIndex,
+    active_at: Instant,
+}
+
+/// The latest status of the other members. Entries are removed when a node is no longer a member.
 #[derive(Debug)]
 pub struct MembersRoom {
-    began: Instant,
-    told: Mutex<FxHashMap<String, Told>>,
-    /// When a member last said that it takes part in a broker group: by group and API address. Bounded as `told` is.
-    took_part: Mutex<FxHashMap<(String, String), Instant>>,
-    /// The last entry that it has applied, likewise.
-    applied: Mutex<FxHashMap<(String, String), LogIndex>>,
+    started_at: Instant,
+    /// Keyed by API address.
+    disks: Mutex<FxHashMap<String, DiskReport>>,
+    /// Keyed by group and API address.
+    progress: Mutex<FxHashMap<(String, String), MemberProgress>>,
 }
 
 impl Default for MembersRoom {
     fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            told: Mutex::default(),
-            took_part: Mutex::default(),
-            applied: Mutex::default(),
-        }
+        Self { started_at: Instant::now(), disks: Mutex::default(), progress: Mutex::default() }
     }
 }
 
+fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
+    status.members.iter().filter(|member| member.id != status.node_id)
+}
+
 impl MembersRoom {
-    /// Whether the node took part in the broker group within that time: one whose group has stopped, with damage mostly,
-    /// may go on answering for others, and one whose disk is full takes no entries.
-    /// What was before this process began is not known: assumed.
-    pub fn seen_within(&self, group: &str, api_address: &str, within: Duration) -> bool {
-        let key = (group.to_owned(), api_address.to_owned());
-        self.took_part.lock().get(&key).unwrap_or(&self.began).elapsed() < within
+    /// Returns the last log index that every other member active within `window` has.
+    ///
+    /// A member is inactive while its group is stopped or its disk is exhausted, even if its node responds.
+    /// One that has never reported counts as active when this process started.
+    pub(crate) fn min_matched(&self, status: &GroupStatusView, window: Duration) -> LogIndex {
+        let active = peers(status).filter_map(|member| {
+            let progress = self.progress(&status.group, &member.api_address);
+            // A new leader has no match index for a member that accepts no entries.
+            (progress.active_at.elapsed() < window).then(|| member.matched.unwrap_or(progress.applied))
+        });
+        active.min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// The last entry that a member said it has applied. Of one that takes no entries a new leader learns it in no other way.
-    pub fn applied(&self, group: &str, api_address: &str) -> LogIndex {
-        self.applied.lock().get(&(group.to_owned(), api_address.to_owned())).copied().unwrap_or(LogIndex(0))
+    fn progress(&self, group: &str, api_address: &str) -> MemberProgress {
+        let progress = self.progress.lock().get(&(group.to_owned(), api_address.to_owned())).copied();
+        progress.unwrap_or(MemberProgress { applied: LogIndex(0), active_at: self.started_at })
     }
 
-    fn fresh(&self, api_address: &str) -> Option<Told> {
-        self.told.lock().get(api_address).copied().filter(|told| told.at.elapsed() < FRESH)
+    fn fresh_report(&self, member: &MemberView) -> Option<DiskReport> {
+        let report = self.disks.lock().get(&member.api_address).copied();
+        report.filter(|report| report.received_at.elapsed() < REPORT_TTL)
     }
 
-    /// Use of the fullest disk among the other members that answer, in percent.
-    pub fn fullest(&self, status: &GroupStatusView) -> u64 {
-        let others = status.members.iter().filter(|member| member.id != status.node_id);
-        others
-            .filter_map(|member| self.fresh(&member.api_address))
-            .map(|told| told.used_percent)
-            .max()
-            .unwrap_or(0)
+    /// Returns the highest disk usage among the other reachable members.
+    pub(crate) fn max_used_percent(&self, status: &GroupStatusView) -> u64 {
+        peers(status).filter_map(|member| Some(self.fresh_report(member)?.used_percent)).max().unwrap_or(0)
     }
 
-    /// How many voters with room (as `is_short` judges what they told) are missing for a majority. Who does not answer counts as
-    /// having room: whether it can be reached is Raft's matter.
-    fn missing(&self, status: &GroupStatusView, me_short: bool, is_short: fn(Told) -> bool) -> u64 {
+    /// Returns how many voters that are not full are missing for a quorum. An unreachable voter counts as not
+    /// full, since Raft handles reachability.
+    fn quorum_shortfall(
+        &self,
+        status: &GroupStatusView,
+        local_full: bool,
+        is_full: fn(DiskReport) -> bool,
+    ) -> u64 {
         let voters = || status.members.iter().filter(|member| member.voter);
         let full = voters().filter(|member| match member.id == status.node_id {
-            true => me_short,
-            false => self.fresh(&member.api_address).is_some_and(is_short),
+            true => local_full,
+            false => self.fresh_report(member).is_some_and(is_full),
         });
         full.count().saturating_sub(voters().count().saturating_sub(1) / 2) as u64
     }
 
-    /// The member with the most room that has all of the log.
-    fn with_room(&self, status: &GroupStatusView) -> Option<u64> {
-        let current = status.members.iter().filter(|member| {
-            member.id != status.node_id && member.voter && member.matched >= status.committed
+    /// Returns the caught-up voter with the lowest disk usage, provided that it is below its watermark.
+    fn transfer_target(&self, status: &GroupStatusView) -> Option<u64> {
+        let caught_up = peers(status).filter(|member| member.voter && member.matched >= status.committed);
+        let candidates = caught_up.filter_map(|member| {
+            let report = self.fresh_report(member).filter(|report| !report.is_above_watermark())?;
+            Some((report.used_percent, member.id))
         });
-        let room = current.filter_map(|member| {
-            let told = self.fresh(&member.api_address).filter(|told| !told.is_full())?;
-            Some((told.used_percent, member.id))
-        });
-        room.min().map(|(_, id)| id)
+        candidates.min().map(|(_, id)| id)
     }
 
-    /// Asks all other members of the groups, and acts on what they say, until stopped.
-    pub async fn watch<F: Future<Output = Option<GetStatusResponse>>>(
+    /// Polls the other members, updates each group's quorum capacity and moves leadership off a full disk.
+    pub(crate) async fn run<F: Future<Output = Option<GetStatusResponse>>>(
         self: Arc<Self>,
         groups: Arc<Groups>,
         fetch_status: impl Fn(String, Duration) -> F,
         stop: CancellationToken,
     ) {
-        let mut moved: FxHashMap<String, Instant> = FxHashMap::default();
-        while tokio::time::timeout(EVERY, stop.cancelled()).await.is_err() {
+        let mut last_transfer: FxHashMap<String, Instant> = FxHashMap::default();
+        while tokio::time::timeout(POLL_INTERVAL, stop.cancelled()).await.is_err() {
             let statuses: Vec<_> = groups.iter().map(|group| (group, group.raft.status())).collect();
-            let others: FxHashSet<String> = (statuses.iter())
-                .flat_map(|(_, status)| status.members.iter().filter(|member| member.id != status.node_id))
-                .map(|member| member.api_address.clone())
-                .collect();
-            self.told.lock().retain(|address, _| others.contains(address));
-            self.took_part.lock().retain(|(_, address), _| others.contains(address));
-            self.applied.lock().retain(|(_, address), _| others.contains(address));
-            let asked = others
-                .into_iter()
-                .map(|address| self.ask(fetch_status(address.clone(), ANSWER_MAX), address, &groups));
-            tokio::select! {
-                _ = futures::future::join_all(asked) => {}
-                () = stop.cancelled() => return,
+            let mut addresses: FxHashSet<String> = FxHashSet::default();
+            for (_, status) in &statuses {
+                addresses.extend(peers(status).map(|member| member.api_address.clone()));
+            }
+            self.disks.lock().retain(|address, _| addresses.contains(address));
+            self.progress.lock().retain(|(_, address), _| addresses.contains(address));
+            let polls = addresses.into_iter().map(|address| {
+                fetch_status(address.clone(), STATUS_TIMEOUT)
+                    .map(|status| status.map(|status| self.record(address, status, &groups)))
+            });
+            if stop.run_until_cancelled(join_all(polls)).await.is_none() {
+                return;
             }
             for (group, status) in statuses {
-                let full = group.disk.is_full();
-                let closed = self.missing(&status, group.disk.is_closed(), |told| told.closed);
-                group.disk_of_majority.told(self.missing(&status, full, Told::is_full), closed, &group.name);
-                let waits = moved.get(&group.name).is_some_and(|at| at.elapsed() < TRANSFER_PAUSE);
-                if full && status.leader_ready && !waits && self.hand_over(group, &status).await {
-                    moved.insert(group.name.clone(), Instant::now());
+                let full = group.disk.is_above_watermark();
+                let shortfall = self.quorum_shortfall(&status, full, DiskReport::is_above_watermark);
+                let exhausted = self.quorum_shortfall(&status, group.disk.is_closed(), |disk| disk.exhausted);
+                group.quorum_capacity.update(shortfall, exhausted, &group.name);
+                let backing_off =
+                    last_transfer.get(&group.name).is_some_and(|at| at.elapsed() < TRANSFER_BACKOFF);
+                if full
+                    && status.leader_ready
+                    && !backing_off
+                    && self.transfer_leadership(group, &status).await
+                {
+                    last_transfer.insert(group.name.clone(), Instant::now());
                 }
             }
         }
     }
 
-    async fn ask(
-        &self,
-        status: impl Future<Output = Option<GetStatusResponse>>,
-        address: String,
-        groups: &Groups,
-    ) {
-        let Some(answer) = status.await else { return };
-        let told = Told {
-            at: Instant::now(),
-            used_percent: answer.disk_used_percent,
-            refuse_percent: answer.disk_refuse_percent,
-            closed: answer.disk_closed,
+    fn record(&self, address: String, status: GetStatusResponse, groups: &Groups) {
+        let report = DiskReport {
+            received_at: Instant::now(),
+            used_percent: status.disk_used_percent,
+            refuse_percent: status.disk_refuse_percent,
+            exhausted: status.disk_closed,
         };
-        for there in answer.groups {
-            let Some(group) = groups.named(&there.group) else { continue };
-            if group.disk.is_closed() && there.group_uuid == group.raft.uuid() {
-                follow_bound(group, LogOffset(there.log_start));
+        for remote in status.groups {
+            let Some(group) = groups.named(&remote.group) else { continue };
+            if group.disk.is_closed() && remote.group_uuid == group.raft.uuid() {
+                follow_retention_floor(group, LogOffset(remote.log_start));
             }
-            let applied = LogIndex(there.applied_index);
-            let before = self.applied.lock().insert((there.group.clone(), address.clone()), applied);
-            if there.state == GroupState::Leader.as_str() {
-                group
-                    .keeps_up
-                    .store(group.raft.status().applied >= before.or(Some(applied)), Ordering::Relaxed);
+            let applied = LogIndex(remote.applied_index);
+            let mut members = self.progress.lock();
+            let entry = members.entry((remote.group, address.clone()));
+            let progress = entry.or_insert(MemberProgress { applied, active_at: self.started_at });
+            let previous = std::mem::replace(&mut progress.applied, applied);
+            if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
+                progress.active_at = report.received_at;
             }
-            if there.state != GroupState::Stopped.as_str() && !told.closed {
-                self.took_part.lock().insert((there.group, address.clone()), told.at);
+            drop(members);
+            if remote.state == GroupState::Leader.as_str() {
+                group.caught_up.store(group.raft.status().applied >= Some(previous), Ordering::Relaxed);
             }
         }
-        self.told.lock().insert(address, told);
+        self.disks.lock().insert(address, report);
     }
 
-    /// Leadership of a node whose disk is full goes to one with room, if there is one.
-    async fn hand_over(&self, group: &BrokerGroup, status: &GroupStatusView) -> bool {
-        let Some(target) = self.with_room(status) else { return false };
+    /// Tries to transfer leadership to a member with free space. Returns false if there is none.
+    async fn transfer_leadership(&self, group: &BrokerGroup, status: &GroupStatusView) -> bool {
+        let Some(target) = self.transfer_target(status) else { return false };
         let (name, used_percent) = (&group.name, group.disk.used_percent());
-        tracing::warn!(group = name, used_percent, target, "disk nearly full: handing over leadership");
-        if let Err(error) = group.raft.transfer_leadership(Some(target), Instant::now() + TRANSFER_MAX).await
-        {
-            tracing::warn!(group = name, target, %error, "leadership stays on the node with the full disk");
+        tracing::warn!(group = name, used_percent, target, "disk nearly full: transferring leadership");
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        if let Err(error) = group.raft.transfer_leadership(Some(target), deadline).await {
+            tracing::warn!(group = name, target, %error, "failed to transfer leadership off a full disk");
         }
         true
     }
 }
 
-/// A member without room takes no entries, so not the bound either that would make room. But a bound is committed before
-/// any member's log begins there: what another one has given up may go here, as far as it is applied.
-fn follow_bound(group: &BrokerGroup, log_start: LogOffset) {
+/// Purges the applied segments that another member has already purged. A member with an exhausted disk cannot
+/// append the retention entry that would free space. This is safe because members purge only below a
+/// committed floor.
+fn follow_retention_floor(group: &BrokerGroup, log_start: LogOffset) {
     let Ok(open) = group.open() else { return };
     if let Some(last) = open.view.sealed_segments().iter().rfind(|segment| segment.end <= log_start) {
         group.raft.retention_floor().raise(last.last, last.end);
-    }
-}
-
-impl Told {
-    fn is_full(self) -> bool {
-        self.refuse_percent > 0 && self.used_percent >= self.refuse_percent
     }
 }
 
@@ -224,50 +230,56 @@ mod tests {
         }
     }
 
-    fn room(told: &[(&str, u64)]) -> MembersRoom {
-        let room = MembersRoom::default();
-        for (address, used_percent) in told {
-            let told =
-                Told { at: Instant::now(), used_percent: *used_percent, refuse_percent: 90, closed: false };
-            room.told.lock().insert((*address).to_owned(), told);
+    fn monitor(usage: &[(&str, u64)]) -> MembersRoom {
+        let monitor = MembersRoom::default();
+        for &(address, used_percent) in usage {
+            let report = DiskReport {
+                received_at: Instant::now(),
+                used_percent,
+                refuse_percent: 90,
+                exhausted: false,
+            };
+            monitor.disks.lock().insert(address.to_owned(), report);
         }
-        room
+        monitor
     }
 
     #[test]
-    fn sends_need_room_on_a_majority() {
-        let full = |told: &[(&str, u64)], me| room(told).missing(&status(), me, Told::is_full) > 0;
-        assert!(!full(&[], true), "who does not answer is not known to be full");
+    fn sends_need_free_space_on_a_quorum() {
+        let is_full = DiskReport::is_above_watermark;
+        let full =
+            |usage: &[(&str, u64)], local| monitor(usage).quorum_shortfall(&status(), local, is_full) > 0;
+        assert!(!full(&[], true), "unreachable members do not count as full");
         assert!(!full(&[("n2", 95)], false));
         assert!(full(&[("n2", 95)], true));
         assert!(full(&[("n2", 90), ("n3", 99)], false));
         assert!(!full(&[("n2", 89), ("n3", 99)], false));
         assert!(
-            MembersRoom::default().missing(&GroupStatusView::default(), true, Told::is_full) == 0,
+            MembersRoom::default().quorum_shortfall(&GroupStatusView::default(), true, is_full) == 0,
             "no members yet"
         );
     }
 
     #[test]
-    fn leadership_goes_to_the_most_room_among_those_that_are_current() {
-        assert_eq!(room(&[("n2", 80), ("n3", 50)]).with_room(&status()), Some(3));
-        assert_eq!(room(&[("n2", 80), ("n3", 95)]).with_room(&status()), Some(2));
-        assert_eq!(room(&[("n2", 92)]).with_room(&status()), None);
+    fn transfer_target_is_the_caught_up_voter_with_the_lowest_usage() {
+        assert_eq!(monitor(&[("n2", 80), ("n3", 50)]).transfer_target(&status()), Some(3));
+        assert_eq!(monitor(&[("n2", 80), ("n3", 95)]).transfer_target(&status()), Some(2));
+        assert_eq!(monitor(&[("n2", 92)]).transfer_target(&status()), None);
         let mut behind = status();
         behind.members[2].matched = Some(LogIndex(9));
-        assert_eq!(room(&[("n2", 80), ("n3", 50)]).with_room(&behind), Some(2));
+        assert_eq!(monitor(&[("n2", 80), ("n3", 50)]).transfer_target(&behind), Some(2));
         behind.members[1].voter = false;
-        assert_eq!(room(&[("n2", 80), ("n3", 50)]).with_room(&behind), None);
+        assert_eq!(monitor(&[("n2", 80), ("n3", 50)]).transfer_target(&behind), None);
     }
 
     #[test]
-    fn who_never_answered_counts_as_seen_when_this_process_began() {
-        let room = room(&[("n2", 10)]);
-        assert!(
-            room.seen_within("g", "n3", Duration::from_secs(60))
-                && room.seen_within("g", "n2", Duration::from_secs(60))
-        );
-        assert!(!room.seen_within("g", "n3", Duration::ZERO));
-        assert_eq!(room.fullest(&status()), 10);
+    fn member_without_a_report_counts_as_active_at_startup() {
+        let monitor = monitor(&[("n2", 10)]);
+        let active_within = |address, window| monitor.progress("g", address).active_at.elapsed() < window;
+        assert!(active_within("n3", Duration::from_secs(60)) && active_within("n2", Duration::from_secs(60)));
+        assert!(!active_within("n3", Duration::ZERO));
+        assert_eq!(monitor.min_matched(&status(), Duration::from_secs(60)), LogIndex(10));
+        assert_eq!(monitor.min_matched(&status(), Duration::ZERO), LogIndex(u64::MAX));
+        assert_eq!(monitor.max_used_percent(&status()), 10);
     }
 }

@@ -1,5 +1,5 @@
-//! Room on the file system of the data folder. Above the mark sends are refused, before anything fails to be written;
-//! acks, changes and deletions go on in the room that is kept for them. Below the mark sends go on by themselves.
+//! Monitors free space in the data directory. At the watermark, sends are rejected before any write can fail,
+//! which leaves space for acks, invisible-duration changes and deletions. Sends resume below it.
 
 pub mod headroom;
 pub mod members;
@@ -9,276 +9,249 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mq_raft::{CapacityCheck, CapacityExceeded};
 use tokio_util::sync::CancellationToken;
 
 use self::headroom::Headroom;
 use crate::model::BrokerError;
-use mq_raft::{CapacityCheck, CapacityExceeded};
 
-/// Pause between two looks at the file system.
-const EVERY: Duration = Duration::from_secs(1);
-/// The same where it could soon be full.
-const OFTEN: Duration = Duration::from_millis(50);
-/// So close to the mark, in percent, it could soon be full.
-const NEAR: u64 = 10;
-/// With fewer bytes left, the headroom is given back.
-const GIVE_BYTES: u64 = 1 << 20;
-/// The bytes that are left when everything is refused, at least.
-const CLOSE_BYTES_MIN: u64 = 4 << 20;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Disk usage is polled faster within this many percentage points of the watermark.
+const FAST_POLL_MARGIN_PERCENT: u64 = 10;
+/// The headroom is released when free space falls below this.
+const RELEASE_HEADROOM_BYTES: u64 = 1 << 20;
+const EXHAUSTED_BYTES_MIN: u64 = 4 << 20;
 
-/// How full the file system is, and from when on sends are refused.
+/// Tracks this node's disk usage against the watermark for sends.
 #[derive(Debug)]
 pub struct DiskRoom {
     refuse_percent: u64,
     used_percent: AtomicU64,
+    /// Free bytes, including the headroom.
     available: AtomicU64,
     headroom: Arc<Headroom>,
 }
 
 impl DiskRoom {
-    /// Refuses sends from that share of use on. Nothing is measured yet: empty.
+    /// Creates a monitor that rejects sends at `refuse_percent`. The disk counts as empty until measured.
     pub fn new(refuse_percent: u64, headroom: Arc<Headroom>) -> Self {
         let (used_percent, available) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         Self { refuse_percent, used_percent, available, headroom }
     }
 
-    /// Bytes that this process could still write, with the headroom.
-    pub fn available(&self) -> u64 {
-        self.available.load(Ordering::Relaxed)
+    /// Returns the free space below which all proposals are rejected.
+    fn exhausted_bytes(&self) -> u64 {
+        (self.headroom.bytes / 4).max(EXHAUSTED_BYTES_MIN)
     }
 
-    /// With fewer bytes left than this, nothing is proposed.
-    fn close_bytes(&self) -> u64 {
-        (self.headroom.bytes() / 4).max(CLOSE_BYTES_MIN)
-    }
-
-    /// Whether not even acks are taken any more.
+    /// Returns whether free space is so low that even acks are rejected.
     pub fn is_closed(&self) -> bool {
-        self.available() < self.close_bytes()
+        self.available.load(Ordering::Relaxed) < self.exhausted_bytes()
     }
 
-    /// Share in use when it was last measured.
-    pub fn used_percent(&self) -> u64 {
+    pub(crate) fn used_percent(&self) -> u64 {
         self.used_percent.load(Ordering::Relaxed)
     }
 
-    fn bytes_left(&self, needed: u64) -> Result<(), CapacityExceeded> {
-        CapacityExceeded::unless_free(needed, self.available())
+    fn require_free(&self, bytes: u64) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(bytes, self.available.load(Ordering::Relaxed))
     }
 
-    /// From which share on sends are refused.
-    pub fn refuse_percent(&self) -> u64 {
+    pub(crate) fn refuse_percent(&self) -> u64 {
         self.refuse_percent
     }
 
-    /// Whether sends are refused here.
-    pub fn is_full(&self) -> bool {
+    fn is_above_watermark(&self) -> bool {
         self.used_percent() >= self.refuse_percent
     }
 
-    /// Busy when a send would take room that is kept for what makes room.
-    pub fn admit(&self) -> Result<(), BrokerError> {
+    /// Rejects a send with `Busy` at or above the watermark.
+    pub(super) fn admit(&self) -> Result<(), BrokerError> {
         let (value, limit) = (self.used_percent(), self.refuse_percent);
         if value < limit {
             return Ok(());
         }
-        Err(BrokerError::Busy { what: "use of the data folder's file system in percent", value, limit })
+        Err(BrokerError::Busy { what: "disk usage in percent", value, limit })
     }
 
-    fn measured(&self, used_percent: u64, available: u64) {
-        let closed = self.is_closed();
+    fn record(&self, used_percent: u64, available: u64) {
+        let exhausted = self.is_closed();
         self.available.store(available, Ordering::Relaxed);
-        match (closed, self.is_closed()) {
-            (false, true) => tracing::error!(available, "disk full: nothing is taken in any more"),
-            (true, false) => tracing::info!(available, "disk is no longer full: acks go on"),
+        match (exhausted, self.is_closed()) {
+            (false, true) => tracing::error!(available, "disk full: rejecting all writes"),
+            (true, false) => tracing::info!(available, "disk no longer full: accepting acks"),
             _ => {}
         }
         let before = self.used_percent.swap(used_percent, Ordering::Relaxed);
         let limit = self.refuse_percent;
         match (before >= limit, used_percent >= limit) {
-            (false, true) => tracing::error!(used_percent, limit, "disk nearly full: sends are refused"),
-            (true, false) => tracing::info!(used_percent, limit, "disk has room again: sends go on"),
+            (false, true) => tracing::error!(used_percent, limit, "disk nearly full: rejecting sends"),
+            (true, false) => tracing::info!(used_percent, limit, "disk below watermark: accepting sends"),
             _ => {}
         }
     }
 
-    /// Measures once. A file system that does not answer keeps its last value.
-    pub fn measure(&self, data: &Path) {
-        match found(data) {
-            Ok((used, mut available)) => {
-                let kept = self.headroom.bytes();
-                if self.headroom.is_held() && available < GIVE_BYTES {
-                    // Not earlier: what fills the disk would fill the headroom as well.
-                    self.headroom.give();
-                    available = available.saturating_add(kept);
-                } else if self.headroom.is_held() {
-                    available = available.saturating_add(kept);
-                } else if kept > 0 && !self.headroom.is_held() && available > kept.saturating_mul(3) {
-                    self.keep_headroom();
-                }
-                self.measured(used, available);
+    /// Measures disk usage, and reserves or releases the headroom. On error, keeps the previous values.
+    pub(crate) fn measure(&self, data: &Path) {
+        let (used, mut available) = match disk_usage(data) {
+            Ok(usage) => usage,
+            Err(error) => {
+                return tracing::warn!(path = %data.display(), %error, "failed to measure disk usage");
             }
-            Err(error) => tracing::warn!(path = %data.display(), %error, "room on disk is not known"),
+        };
+        let bytes = self.headroom.bytes;
+        if self.headroom.is_reserved() {
+            // Release as late as possible: whatever is filling the disk would fill the headroom too.
+            if available < RELEASE_HEADROOM_BYTES {
+                self.headroom.release();
+            }
+            available = available.saturating_add(bytes);
+        } else if bytes > 0 && available > bytes.saturating_mul(3) {
+            match self.headroom.reserve() {
+                Ok(()) => tracing::info!(bytes, "reserved disk headroom"),
+                Err(error) => tracing::warn!(%error, "failed to reserve disk headroom"),
+            }
         }
+        self.record(used, available);
     }
 
-    fn keep_headroom(&self) {
-        match self.headroom.take() {
-            Ok(()) => tracing::info!(bytes = self.headroom.bytes(), "headroom for a full disk is kept"),
-            Err(error) => tracing::warn!(%error, "no headroom for a full disk"),
-        }
+    fn poll_interval(&self) -> Duration {
+        let near_watermark = self.used_percent() + FAST_POLL_MARGIN_PERCENT >= self.refuse_percent;
+        if near_watermark { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
-    fn pause(&self) -> Duration {
-        if self.used_percent() + NEAR >= self.refuse_percent { OFTEN } else { EVERY }
-    }
-
-    /// Measures every second, more often near the mark, on a thread that may wait, until the process stops.
-    pub async fn watch(self: Arc<Self>, data: PathBuf, stop: CancellationToken) {
-        while tokio::time::timeout(self.pause(), stop.cancelled()).await.is_err() {
-            let (room, data) = (Arc::clone(&self), data.clone());
-            let measuring = tokio::task::spawn_blocking(move || room.measure(&data));
-            tokio::select! {
-                // A file system that hangs is the log watchdog's matter; only one thread waits for it here.
-                _ = measuring => {}
-                () = stop.cancelled() => return,
+    pub(crate) async fn run(self: Arc<Self>, data: PathBuf, stop: CancellationToken) {
+        while tokio::time::timeout(self.poll_interval(), stop.cancelled()).await.is_err() {
+            let (monitor, data) = (Arc::clone(&self), data.clone());
+            // A hung file system blocks at most one thread here. The log watchdog handles the hang.
+            let measuring = tokio::task::spawn_blocking(move || monitor.measure(&data));
+            if stop.run_until_cancelled(measuring).await.is_none() {
+                return;
             }
         }
     }
 }
 
-/// By how many members a group's majority is short of disks that are not nearly full, and that are not full.
+/// How many voters a group lacks for a quorum with enough free space.
 #[derive(Debug, Default)]
-pub struct MajorityRoom {
+pub(crate) struct QuorumCapacity {
+    /// Shortfall of voters below the watermark.
     full: AtomicU64,
-    closed: AtomicU64,
+    /// Shortfall of voters whose disks are not exhausted.
+    exhausted: AtomicU64,
 }
 
-/// What a group asks before it takes anything in.
+/// The free-space check that Raft runs before it accepts a proposal or an append.
 #[derive(Debug)]
-pub struct GroupRoom {
-    /// This node's disk.
+pub(crate) struct GroupCapacity {
     pub disk: Arc<DiskRoom>,
-    /// The members' disks.
-    pub majority: Arc<MajorityRoom>,
+    pub quorum: Arc<QuorumCapacity>,
 }
 
-impl CapacityCheck for GroupRoom {
+impl CapacityCheck for GroupCapacity {
     fn propose(&self) -> Result<(), CapacityExceeded> {
-        self.disk.bytes_left(self.disk.close_bytes())?;
-        match self.majority.closed.load(Ordering::Relaxed) {
+        self.disk.require_free(self.disk.exhausted_bytes())?;
+        match self.quorum.exhausted.load(Ordering::Relaxed) {
             0 => Ok(()),
-            value => Err(CapacityExceeded {
-                what: "the number of full disks beyond what a majority can spare",
-                value,
-                limit: 0,
-            }),
+            value => Err(CapacityExceeded { what: "quorum shortfall due to full disks", value, limit: 0 }),
         }
     }
 
     fn append(&self) -> Result<(), CapacityExceeded> {
-        self.disk.bytes_left(self.disk.close_bytes() / 2)
+        self.disk.require_free(self.disk.exhausted_bytes() / 2)
     }
 }
 
-impl MajorityRoom {
-    /// Busy while there is no majority with room.
-    pub fn admit(&self) -> Result<(), BrokerError> {
+impl QuorumCapacity {
+    /// Rejects a send with `Busy` unless a quorum is below the watermark.
+    pub(super) fn admit(&self) -> Result<(), BrokerError> {
         match self.full.load(Ordering::Relaxed) {
             0 => Ok(()),
-            value => Err(BrokerError::Busy {
-                what: "the number of nearly full disks beyond what a majority can spare",
-                value,
-                limit: 0,
-            }),
+            value => Err(BrokerError::Busy { what: "quorum shortfall due to disk usage", value, limit: 0 }),
         }
     }
 
-    pub(crate) fn told(&self, full: u64, closed: u64, group: &str) {
-        self.closed.store(closed, Ordering::Relaxed);
+    fn update(&self, full: u64, exhausted: u64, group: &str) {
+        self.exhausted.store(exhausted, Ordering::Relaxed);
         match (self.full.swap(full, Ordering::Relaxed) > 0, full > 0) {
-            (false, true) => {
-                tracing::error!(group, "the disks of a majority are nearly full: sends are refused");
-            }
-            (true, false) => tracing::info!(group, "a majority has room again: sends go on"),
+            (false, true) => tracing::error!(group, "no quorum below the disk watermark: rejecting sends"),
+            (true, false) => tracing::info!(group, "quorum below the disk watermark: accepting sends"),
             _ => {}
         }
     }
 }
 
-/// Share in use as `df` shows it (of what this process could use, rounded up), and bytes that are left.
-fn found(data: &Path) -> std::io::Result<(u64, u64)> {
-    let found = rustix::fs::statvfs(data)?;
-    let used = found.f_blocks.saturating_sub(found.f_bfree);
-    let available = found.f_bavail.saturating_mul(found.f_frsize);
-    Ok((percent(used, used.saturating_add(found.f_bavail)), available))
+/// Returns the used percentage as `df` reports it (of the usable space, rounded up) and the free bytes.
+fn disk_usage(data: &Path) -> std::io::Result<(u64, u64)> {
+    let stats = rustix::fs::statvfs(data)?;
+    let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+    let available = stats.f_bavail.saturating_mul(stats.f_frsize);
+    Ok((percent(used, used.saturating_add(stats.f_bavail)), available))
 }
 
 fn percent(used: u64, usable: u64) -> u64 {
     if usable == 0 {
         return 100;
     }
-    let percent = (u128::from(used) * 100).div_ceil(u128::from(usable));
-    u64::try_from(percent).unwrap_or(100)
+    u64::try_from((u128::from(used) * 100).div_ceil(u128::from(usable))).unwrap_or(100)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn room(refuse_percent: u64) -> DiskRoom {
+    fn monitor(refuse_percent: u64) -> DiskRoom {
         DiskRoom::new(refuse_percent, Arc::new(Headroom::new(Path::new("/nowhere"), 64 << 20)))
     }
 
     #[test]
-    fn sends_are_refused_from_the_mark_on_and_go_on_below_it() {
-        let room = room(90);
-        assert!(room.admit().is_ok());
-        room.measured(89, 1 << 30);
-        assert!(room.admit().is_ok());
-        room.measured(90, 1 << 30);
-        let refused = room.admit().expect_err("at the mark");
-        assert!(matches!(refused, BrokerError::Busy { value: 90, limit: 90, .. }), "{refused}");
-        room.measured(89, 1 << 30);
-        assert!(room.admit().is_ok());
+    fn sends_are_rejected_at_the_watermark_and_resume_below_it() {
+        let monitor = monitor(90);
+        assert!(monitor.admit().is_ok());
+        monitor.record(89, 1 << 30);
+        assert!(monitor.admit().is_ok());
+        monitor.record(90, 1 << 30);
+        let rejected = monitor.admit().expect_err("at the watermark");
+        assert!(matches!(rejected, BrokerError::Busy { value: 90, limit: 90, .. }), "{rejected}");
+        monitor.record(89, 1 << 30);
+        assert!(monitor.admit().is_ok());
     }
 
     #[test]
-    fn acks_are_taken_longer_than_sends_and_appends_longer_than_acks() {
-        let disk = Arc::new(room(90));
-        let of_group = GroupRoom { disk: Arc::clone(&disk), majority: Arc::default() };
-        let answers = |available| {
-            disk.measured(99, available);
-            [disk.admit().is_ok(), of_group.propose().is_ok(), of_group.append().is_ok()]
+    fn filling_disk_rejects_sends_then_proposals_then_appends() {
+        let disk = Arc::new(monitor(90));
+        let capacity = GroupCapacity { disk: Arc::clone(&disk), quorum: Arc::default() };
+        let admitted = |available| {
+            disk.record(99, available);
+            [disk.admit().is_ok(), capacity.propose().is_ok(), capacity.append().is_ok()]
         };
-        assert_eq!(answers(16 << 20), [false, true, true]);
-        assert_eq!(answers((16 << 20) - 1), [false, false, true]);
-        assert_eq!(answers((8 << 20) - 1), [false, false, false]);
-        let short = of_group.append().expect_err("one byte short");
-        assert_eq!((short.value, short.limit), (1, 0));
-        assert_eq!(answers(1 << 30), [false, true, true], "by itself");
-        of_group.majority.told(1, 1, "g");
-        assert!(
-            of_group.majority.admit().is_err() && of_group.propose().is_err() && of_group.append().is_ok()
-        );
+        assert_eq!(admitted(16 << 20), [false, true, true]);
+        assert_eq!(admitted((16 << 20) - 1), [false, false, true]);
+        assert_eq!(admitted((8 << 20) - 1), [false, false, false]);
+        let shortfall = capacity.append().expect_err("one byte short");
+        assert_eq!((shortfall.value, shortfall.limit), (1, 0));
+        assert_eq!(admitted(1 << 30), [false, true, true], "recovers automatically");
+        capacity.quorum.update(1, 1, "g");
+        assert!(capacity.quorum.admit().is_err() && capacity.propose().is_err() && capacity.append().is_ok());
     }
 
     #[test]
-    fn a_share_is_rounded_up_and_nothing_usable_is_full() {
+    fn percent_rounds_up_and_zero_capacity_is_full() {
         assert_eq!([percent(0, 10), percent(1, 1_000), percent(899, 1_000), percent(1, 1)], [0, 1, 90, 100]);
         assert_eq!(percent(0, 0), 100);
     }
 
     #[test]
-    fn a_real_file_system_is_measured() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (used, available) = found(folder.path()).expect("it answers");
+    fn measures_a_real_file_system() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (used, available) = disk_usage(dir.path()).expect("statvfs");
         assert!((1..=100).contains(&used) && available > 0, "{used} {available}");
-        let headroom = Arc::new(Headroom::new(folder.path(), 1 << 20));
-        let room = DiskRoom::new(99, Arc::clone(&headroom));
-        room.measure(Path::new("/nowhere/at/all"));
-        assert_eq!((room.used_percent(), headroom.is_held()), (0, false), "no answer changes nothing");
-        room.measure(folder.path());
-        assert!(headroom.is_held(), "with room, headroom is kept");
+        let headroom = Arc::new(Headroom::new(dir.path(), 1 << 20));
+        let monitor = DiskRoom::new(99, Arc::clone(&headroom));
+        monitor.measure(Path::new("/nowhere/at/all"));
+        assert_eq!((monitor.used_percent(), headroom.is_reserved()), (0, false), "an error changes nothing");
+        monitor.measure(dir.path());
+        assert!(headroom.is_reserved(), "headroom is reserved when there is enough free space");
     }
 }

@@ -12,7 +12,8 @@ use mq_protocol::{FormatError, command};
 use mq_store::item::EncodedItem;
 
 use super::Produce;
-use crate::model::{BrokerError, Error, Message, property};
+use crate::group::internal;
+use crate::model::{Error, Message, property};
 
 /// The born host of a request without a client address.
 const UNKNOWN_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -83,6 +84,6 @@ pub(crate) fn format_error(error: FormatError) -> Error {
         FormatError::Separator { key } => {
             Invalid::new(Field::PropertyKey, &key, Problem::Character { found: '\u{1}', position: 0 }).into()
         }
-        other => BrokerError::Internal { detail: other.to_string() }.into(),
+        other => internal(other.to_string()).into(),
     }
 }

@@ -1,4 +1,4 @@
-//! From a checked send to the group's log: admission by state and load, encoding (once), proposal, result.
+//! The send path on the leader: validation, admission control, encoding and the Raft proposal.
 
 mod encode;
 #[cfg(feature = "seeded-bugs")]
@@ -17,93 +17,93 @@ use mq_store::Term;
 use tokio::sync::SemaphorePermit;
 
 pub(crate) use self::encode::{encode_record, format_error};
-use crate::group::{BrokerGroup, decode_result};
+use crate::group::{BrokerGroup, decode_result, internal};
 use crate::model::{BrokerError, Error, Message, ProducerSequence, property};
 use crate::state::{PRODUCER_WINDOW, Topic};
 
-/// Messages of one topic that are to be stored together.
+/// A batch of messages to store in one topic.
 #[derive(Debug)]
 pub struct Produce<'a> {
-    /// The topic as the leader knows it.
+    /// The topic in the leader's state.
     pub topic: Arc<Topic>,
     /// The validated messages.
     pub messages: &'a [Message],
-    /// Who sends.
+    /// The producer's client id.
     pub client_id: &'a str,
-    /// Numbers of a native producer.
+    /// Sequence numbers of an idempotent send.
     pub producer: Option<ProducerSequence>,
-    /// Where the call came from, as far as known.
+    /// The client's address, if known.
     pub born_host: Option<SocketAddr>,
-    /// Node that stores.
+    /// This node's address.
     pub store_host: SocketAddr,
-    /// Wall clock of this node, ms; the born time of a message that names none.
+    /// This node's wall clock in ms, used as the born time of messages without one.
     pub received_ms: u64,
-    /// The term in which this node leads.
+    /// The leader's term.
     pub term: Term,
-    /// Until when the commit is waited for.
+    /// Deadline for the commit.
     pub deadline: Instant,
-    /// Longest delay, ms.
+    /// Maximum delivery delay.
     pub delay_ms_max: u64,
-    /// Pause before the first check of a transaction whose message names none, ms.
+    /// Default delay before the first transaction check.
     pub check_after_ms: u64,
 }
 
 impl BrokerGroup {
-    /// Stores messages of one topic: one result per message, in order. Whoever gets an OK result may forget the
-    /// message: it is fsynced on a majority of the group and visible to consumers here. All messages of a call lie
-    /// in one frame. An error of the whole call means that nothing was stored, unless it is `Unknown`.
+    /// Stores the messages in one frame and returns a result for each, in order. `Ok` means that the message
+    /// is fsynced on a quorum and applied locally. If the whole request fails, nothing was stored, unless the
+    /// error is `Unknown`.
     pub async fn produce(
         &self,
-        call: &Produce<'_>,
+        request: &Produce<'_>,
     ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
-        let topic = &call.topic;
+        let topic = &request.topic;
         if !topic.writable() {
             return Err(BrokerError::NotWritable { topic: topic.name.clone() }.into());
         }
         let now = self.raft.due_time().max(self.open()?.view.due_time());
-        let latest = now.max(call.received_ms).saturating_add(call.delay_ms_max);
-        let bounds = validate::Bounds { now, latest, check_after_ms: call.check_after_ms };
-        let mut releases = Vec::with_capacity(call.messages.len());
-        for message in call.messages {
+        let latest = now.max(request.received_ms).saturating_add(request.delay_ms_max);
+        let limits = validate::TimeLimits { now, latest, check_after_ms: request.check_after_ms };
+        let mut releases = Vec::with_capacity(request.messages.len());
+        for message in request.messages {
             validate::check_type(&topic.name, topic.message_type, message)?;
-            releases.push(validate::release(message, &bounds)?);
+            releases.push(validate::release(message, &limits)?);
         }
-        if let Some(numbers) = call.producer {
-            check_window(numbers, call.messages.len())?;
+        if let Some(sequence) = request.producer {
+            check_window(sequence, request.messages.len())?;
         }
         self.disk.admit()?;
-        self.disk_of_majority.admit()?;
-        let _in_flight = self.take_bytes(call.messages)?;
-        let queues: Vec<u32> = call.messages.iter().map(|message| self.queue_for(topic, message)).collect();
-        let mut items = Vec::with_capacity(call.messages.len());
-        for (((at, message), queue), release) in (0..).zip(call.messages).zip(&queues).zip(releases) {
-            items.push(encode::item(call, at, message, *queue, release)?);
+        self.quorum_capacity.admit()?;
+        let _in_flight = self.reserve_in_flight(request.messages)?;
+        let queues: Vec<u32> =
+            request.messages.iter().map(|message| self.queue_for(topic, message)).collect();
+        let mut items = Vec::with_capacity(request.messages.len());
+        for (((index, message), queue), release) in (0..).zip(request.messages).zip(&queues).zip(releases) {
+            items.push(encode::item(request, index, message, *queue, release)?);
         }
         #[cfg(feature = "seeded-bugs")]
-        let proposed = match seeded_bugs::propose(self, call, items, &queues).await? {
+        let proposed = match seeded_bugs::propose(self, request, items, &queues).await? {
             seeded_bugs::Outcome::Proposed(proposed) => proposed,
-            seeded_bugs::Outcome::Told(results) => return Ok(results.into_iter().map(Ok).collect()),
+            seeded_bugs::Outcome::Fabricated(results) => return Ok(results.into_iter().map(Ok).collect()),
         };
         #[cfg(not(feature = "seeded-bugs"))]
-        let proposed = self.raft.propose(call.term, items, call.deadline).await.map_err(BrokerError::from)?;
-        if proposed.results.len() != call.messages.len() {
-            let detail = format!("{} results for {} messages", proposed.results.len(), call.messages.len());
-            return Err(BrokerError::Internal { detail }.into());
+        let proposed =
+            self.raft.propose(request.term, items, request.deadline).await.map_err(BrokerError::from)?;
+        if proposed.results.len() != request.messages.len() {
+            let (results, messages) = (proposed.results.len(), request.messages.len());
+            return Err(internal(format!("apply returned {results} results for {messages} messages")).into());
         }
         let result = |bytes| {
             let result = decode_result(Some(bytes))?;
             match BrokerError::from_result(&result, &topic.name) {
                 Some(error) => Err(error),
-                None => {
-                    result.message.ok_or_else(|| BrokerError::Internal { detail: "no message result".into() })
-                }
+                None => result.message.ok_or_else(|| internal("apply returned no message result")),
             }
         };
         Ok(proposed.results.iter().map(result).collect())
     }
 
-    /// Takes room for the bodies until their commit, or says "busy".
-    fn take_bytes(&self, messages: &[Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
+    /// Reserves in-flight bytes for the messages, or fails with `Busy`.
+    fn reserve_in_flight(&self, messages: &[Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
         let bytes: usize = messages.iter().map(|message| message.body.len() + 1_024).sum();
         let busy = || BrokerError::Busy {
             what: "bytes of sends in flight",
@@ -114,7 +114,7 @@ impl BrokerGroup {
         self.in_flight.try_acquire_many(permits).map_err(|_| busy())
     }
 
-    /// A message group has one queue, a priority as well; else a native producer chose it, or the queues take turns.
+    /// Selects a queue by message group, priority, the producer's choice or round-robin, in that order.
     fn queue_for(&self, topic: &Topic, message: &Message) -> u32 {
         let queues = topic.queues.max(1);
         if let Some(message_group) = property(message, name::SHARDING_KEY) {
@@ -124,15 +124,14 @@ impl BrokerGroup {
             return priority.parse().unwrap_or(0).min(queues - 1);
         }
         let requested = message.queue.filter(|queue| *queue < queues);
-        requested.unwrap_or_else(|| self.turn.fetch_add(1, Ordering::Relaxed) % queues)
+        requested.unwrap_or_else(|| self.next_queue.fetch_add(1, Ordering::Relaxed) % queues)
     }
 }
 
-/// Refuses what apply would refuse for certain, before anything is proposed.
-fn check_window(numbers: ProducerSequence, messages: usize) -> Result<(), BrokerError> {
-    let next = numbers.first_sequence.checked_add(messages as u64);
-    match next {
-        Some(next) if next <= numbers.floor.saturating_add(PRODUCER_WINDOW) => Ok(()),
+/// Rejects sequence numbers beyond the producer window up front, since apply would certainly reject them.
+fn check_window(sequence: ProducerSequence, messages: usize) -> Result<(), BrokerError> {
+    match sequence.first_sequence.checked_add(messages as u64) {
+        Some(next) if next <= sequence.floor.saturating_add(PRODUCER_WINDOW) => Ok(()),
         _ => Err(BrokerError::SequenceTooFar),
     }
 }
@@ -142,11 +141,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sequence_too_far_above_the_floor_is_refused_before_it_is_proposed() {
-        let numbers = ProducerSequence { producer_id: 1, epoch: 0, floor: 10, first_sequence: 1_033 };
-        assert!(check_window(numbers, 1).is_ok());
-        assert!(matches!(check_window(numbers, 2), Err(BrokerError::SequenceTooFar)));
-        let last = ProducerSequence { first_sequence: u64::MAX, ..numbers };
+    fn sequence_beyond_the_window_is_rejected_before_proposing() {
+        let sequence = ProducerSequence { producer_id: 1, epoch: 0, floor: 10, first_sequence: 1_033 };
+        assert!(check_window(sequence, 1).is_ok());
+        assert!(matches!(check_window(sequence, 2), Err(BrokerError::SequenceTooFar)));
+        let last = ProducerSequence { first_sequence: u64::MAX, ..sequence };
         assert!(matches!(check_window(last, 2), Err(BrokerError::SequenceTooFar)));
     }
 }

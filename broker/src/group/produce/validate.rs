@@ -49,7 +49,7 @@ pub(super) fn check_type(topic: &str, topic_type: u32, message: &Message) -> Res
 
 /// The times, in milliseconds, that decide when a message becomes visible.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
+pub(super) struct TimeLimits {
     /// The group's due time.
     pub now: u64,
     /// The latest allowed delivery time.
@@ -59,16 +59,16 @@ pub(super) struct Bounds {
 }
 
 /// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
-pub(super) fn release(message: &Message, bounds: &Bounds) -> Result<Release, InvalidRequest> {
+pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release, InvalidRequest> {
     if property(message, name::TRAN_MSG).is_some() {
         let check_after_ms =
-            message.check_after_ms.map_or(bounds.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
+            message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
         return Ok(Release::Commit { check_after_ms });
     }
     let Some(time) = property(message, name::TIMER_DELIVER_MS) else { return Ok(Release::AtOnce) };
     match time.parse::<i64>().map(|ms| u64::try_from(ms).unwrap_or(0)) {
-        Ok(due) if due <= bounds.now => Ok(Release::AtOnce),
-        Ok(due) if due <= bounds.latest => Ok(Release::Due(due)),
+        Ok(due) if due <= limits.now => Ok(Release::AtOnce),
+        Ok(due) if due <= limits.latest => Ok(Release::Due(due)),
         _ => Err(Invalid::new(Field::DeliveryTime, time, Problem::OutOfRange).into()),
     }
 }
@@ -130,9 +130,9 @@ mod tests {
     #[test]
     fn delivery_time_is_bounded_and_a_past_one_means_now() {
         let (now, day) = (1_000_000_000_000_i64, 86_400_000);
-        let bounds = Bounds { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
+        let limits = TimeLimits { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
         let release =
-            |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &bounds);
+            |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &limits);
         for due in [now + 1, now + 39 * day] {
             assert_eq!(release(due.into()), Ok(Release::Due(due as u64)));
         }

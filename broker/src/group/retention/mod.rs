@@ -1,5 +1,5 @@
-//! Retention (D13): the leader looks now and then which segments of its group's log may go, and proposes the new lower
-//! bound. What is decided is in the log, so that all members keep the same; files go locally, behind it.
+//! Log retention. The leader periodically decides which segments to purge and proposes a new retention floor.
+//! The floor is replicated, so all members retain the same messages; each then deletes its own files.
 
 pub mod policy;
 mod relocate;
@@ -9,181 +9,140 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{RetentionCommand, RetentionResult, TimeCommand};
 use mq_protocol::command;
-use mq_raft::GroupStatusView;
-use mq_store::{LogIndex, LogOffset, StoreError, Term};
+use mq_store::{LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{DiskSection, RetentionSection};
 use crate::group::disk::members::MembersRoom;
-use crate::group::{BrokerGroup, decode_result, encode_command};
+use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
-use policy::{Facts, Manual, Why, decide};
+use policy::{Manual, RetentionInput, decide};
 
-/// Longest wait for the commit of one bound.
-const COMMIT_MAX: Duration = Duration::from_secs(5);
-
-/// What a pass came to.
+/// The result of a retention pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
-    /// Segments that were given up.
+pub struct PurgeResult {
+    /// Number of segments purged.
     pub segments: usize,
-    /// The bound now.
+    /// The retention floor after the pass.
     pub bound: RetentionResult,
 }
 
-/// Looks after the logs of the groups that this node leads.
+/// Applies the retention policy to the groups that this node leads.
 #[derive(Debug)]
-pub struct Retention {
-    settings: RetentionSection,
-    disk: DiskSection,
-    members: Arc<MembersRoom>,
+pub(crate) struct Retention {
+    pub settings: RetentionSection,
+    pub disk: DiskSection,
+    pub members: Arc<MembersRoom>,
 }
 
 impl Retention {
-    /// With these settings, and what is known of the members' disks.
-    pub fn new(settings: RetentionSection, disk: DiskSection, members: Arc<MembersRoom>) -> Self {
-        Self { settings, disk, members }
-    }
-
-    /// Looks after one group until stopped.
-    pub async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
-        let every = Duration::from_millis(self.settings.clean_interval_ms);
-        while tokio::time::timeout(every, stop.cancelled()).await.is_err() {
+    pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
+        let interval = Duration::from_millis(self.settings.clean_interval_ms);
+        while tokio::time::timeout(interval, stop.cancelled()).await.is_err() {
             let leadership = group.leadership().borrow().clone();
             if !leadership.me || !leadership.ready {
                 continue;
             }
-            let deadline = Instant::now() + COMMIT_MAX;
+            let deadline = Instant::now() + COMMIT_TIMEOUT;
             if let Err(error) = self.pass(&group, leadership.term, Manual::default(), deadline).await {
-                // The next pass looks again at what there is then.
-                tracing::warn!(group = group.name, %error, "retention: this pass did nothing");
+                tracing::warn!(group = group.name, %error, "retention pass failed");
             }
         }
     }
 
-    /// One look, as the leader of `term`. Done = the new bound is on a majority's disks and applied here.
-    pub async fn pass(
+    /// Runs one pass as the leader of `term`. Returns once the new floor is committed and applied locally.
+    pub(crate) async fn pass(
         &self,
         group: &BrokerGroup,
         term: Term,
         manual: Manual,
         deadline: Instant,
-    ) -> Result<Cleaned, BrokerError> {
+    ) -> Result<PurgeResult, BrokerError> {
         let view = group.open()?.view.clone();
         let segments = view.sealed_segments();
         if segments.is_empty() {
-            return Ok(bound(&view));
+            return Ok(unchanged(&view));
         }
-        let facts = self.facts(group, &view, segments);
-        let due_time = facts.due_time;
-        let (settings, disk, looking) = (self.settings.clone(), self.disk.clone(), view.clone());
-        let decided = tokio::task::spawn_blocking(move || {
-            let mut failed = None;
+        let input = self.input(group, &view, segments);
+        let (due_time, log_end) = (input.due_time, input.log_end);
+        let (settings, disk, state) = (self.settings.clone(), self.disk.clone(), view.clone());
+        let decision = blocking(move || {
+            let mut failure = None;
             let mut settled = |floor| {
-                looking.settled_below(floor).unwrap_or_else(|error| {
-                    failed = Some(error);
+                state.settled_below(floor).unwrap_or_else(|error| {
+                    failure = Some(error);
                     false
                 })
             };
-            let decided = decide(&settings, &disk, &facts, manual, &mut settled);
-            if let Some(error) = failed {
-                return Err(error);
-            }
-            let Some((count, why)) = decided else { return Ok(None) };
-            Ok(Some((facts.segments[..count].to_vec(), why, facts.log_end)))
+            let decision = decide(&settings, &disk, &input, manual, &mut settled);
+            let decision = decision.map(|(count, reason)| (input.segments[..count].to_vec(), reason));
+            failure.map_or(Ok(decision), Err)
         });
-        let decided = decided.await;
-        let decided = decided??;
-        let Some((segments, why, log_end)) = decided else { return Ok(bound(&view)) };
-        let count = free(group, term, (&view, &segments, log_end), deadline).await?;
-        let Some(last) = count.checked_sub(1).and_then(|last| segments.get(last)) else {
-            return Ok(bound(&view));
-        };
-        let result = propose(group, term, (due_time, *last), deadline).await?;
-        if result.changed {
-            announce(group, count, why, *last);
+        let Some((segments, reason)) = decision.await? else { return Ok(unchanged(&view)) };
+        let count = unpin(group, term, &segments, log_end, deadline).await?;
+        let Some(&last) = segments[..count].last() else { return Ok(unchanged(&view)) };
+        let bound = propose_floor(group, term, due_time, last, deadline).await?;
+        if bound.changed {
+            let (group, below, reason) = (&group.name, last.end, reason.description());
+            tracing::info!(group, segments = count, %below, reason, "purged log segments");
         }
-        Ok(Cleaned { segments: if result.changed { count } else { 0 }, bound: result })
+        Ok(PurgeResult { segments: if bound.changed { count } else { 0 }, bound })
     }
 
-    fn facts(&self, group: &BrokerGroup, view: &StateView, segments: Vec<SealedSegment>) -> Facts {
+    fn input(&self, group: &BrokerGroup, view: &StateView, segments: Vec<SealedSegment>) -> RetentionInput {
         let status = group.raft.status();
+        let window = Duration::from_secs(self.settings.wait_for_member_s);
         let start = group.raft.log().map(|log| log.physical_start());
-        Facts {
+        RetentionInput {
             due_time: group.raft.due_time().max(view.due_time()),
             segments,
             log_end: status.log_end,
-            held_by_all: self.held_by_all(&status),
-            used_percent: self.members.fullest(&status).max(group.disk.used_percent()),
-            disk_follows: start.is_some_and(|start| start >= view.floor().offset),
+            min_matched: self.members.min_matched(&status, window),
+            used_percent: self.members.max_used_percent(&status).max(group.disk.used_percent()),
+            last_purge_done: start.is_some_and(|start| start >= view.floor().offset),
         }
-    }
-
-    /// The last entry that every other member seen lately has.
-    fn held_by_all(&self, status: &GroupStatusView) -> LogIndex {
-        let wait = Duration::from_secs(self.settings.wait_for_member_s);
-        let others = status.members.iter().filter(|member| member.id != status.node_id);
-        let seen = others.filter(|member| self.members.seen_within(&status.group, &member.api_address, wait));
-        seen.map(|member| {
-            member.matched.unwrap_or_else(|| self.members.applied(&status.group, &member.api_address))
-        })
-        .min()
-        .unwrap_or(LogIndex(u64::MAX))
     }
 }
 
-/// How many of these segments may go, after records that hold too many of them were written again.
-async fn free(
+/// Relocates pinned records if that is worthwhile, and returns how many of `segments` can then be purged.
+async fn unpin(
     group: &BrokerGroup,
     term: Term,
-    (view, segments, log_end): (&StateView, &[SealedSegment], LogOffset),
+    segments: &[SealedSegment],
+    log_end: LogOffset,
     deadline: Instant,
 ) -> Result<usize, BrokerError> {
-    let look = || {
+    let view = &group.open()?.view;
+    let scan = || {
         let (view, segments) = (view.clone(), segments.to_vec());
-        let looking = tokio::task::spawn_blocking(move || {
-            let count = not_needed(&view, &segments)?;
-            Ok::<_, StoreError>((count, relocate::worth(&view, &segments[count..], log_end)?))
-        });
-        async {
-            let looked = looking.await;
-            looked.map_err(BrokerError::from)
-        }
+        blocking(move || {
+            let mut count = segments.len();
+            while count > 0 && view.is_pinned_below(segments[count - 1].end)? {
+                count -= 1;
+            }
+            Ok((count, relocate::plan(&view, &segments[count..], log_end)?))
+        })
     };
-    let (count, worth) = look().await??;
-    let Some(worth) = worth else { return Ok(count) };
-    let pinned = &segments[count..count + worth];
-    if let Some((first, last)) = pinned.first().zip(pinned.last()) {
-        let (range, times) = ((first.base, last.end), (relocate::until(deadline), deadline));
-        if let Err(error) = relocate::rescue(group, term, range, times).await {
-            tracing::warn!(group = group.name, %error, "records that hold files of the log stay where they are");
-        }
+    let (count, range) = scan().await?;
+    let Some(range) = range else { return Ok(count) };
+    if let Err(error) = relocate::run(group, term, range, deadline).await {
+        tracing::warn!(group = group.name, %error, "failed to relocate pinned records");
     }
-    Ok(look().await??.0)
+    Ok(scan().await?.0)
 }
 
-/// How many of these segments may go, for all that messages which wait and pointers still need.
-fn not_needed(view: &StateView, segments: &[SealedSegment]) -> Result<usize, StoreError> {
-    for count in (1..=segments.len()).rev() {
-        let Some(last) = segments.get(count - 1) else { break };
-        if !view.is_pinned_below(last.end)? {
-            return Ok(count);
-        }
-    }
-    Ok(0)
-}
-
-fn bound(view: &StateView) -> Cleaned {
+fn unchanged(view: &StateView) -> PurgeResult {
     let floor = view.floor();
     let bound = RetentionResult { changed: false, offset: floor.offset.0, index: floor.index.0 };
-    Cleaned { segments: 0, bound }
+    PurgeResult { segments: 0, bound }
 }
 
-async fn propose(
+async fn propose_floor(
     group: &BrokerGroup,
     term: Term,
-    (due_time, last): (u64, SealedSegment),
+    due_time: u64,
+    last: SealedSegment,
     deadline: Instant,
 ) -> Result<RetentionResult, BrokerError> {
     let command = RetentionCommand { offset: last.end.0, index: last.last.0 };
@@ -193,18 +152,5 @@ async fn propose(
     ];
     let proposed = group.raft.propose_ignoring_capacity(term, items, deadline).await?;
     let result = decode_result(proposed.results.get(1))?;
-    match BrokerError::from_result(&result, "retention") {
-        Some(error) => Err(error),
-        None => Ok(result.retention.unwrap_or_default()),
-    }
-}
-
-fn announce(group: &BrokerGroup, segments: usize, why: Why, last: SealedSegment) {
-    let reason = match why {
-        Why::Age => "their last messages are older than retention.file_reserved_s",
-        Why::Size => "the log is longer than retention.log_bytes_max",
-        Why::Disk => "a disk is used to disk.clean_forcibly_percent or more",
-    };
-    let (group, below) = (&group.name, last.end);
-    tracing::info!(group, segments, %below, reason, "files of the log are given up");
+    BrokerError::from_result(&result, "retention").map_or(Ok(result.retention.unwrap_or_default()), Err)
 }

@@ -1,103 +1,111 @@
-//! Which segments may go now. Pure: everything it depends on is in [`Facts`].
+//! The retention policy: a pure function that decides which segments to purge.
 
 use mq_store::{LogIndex, LogOffset};
 
 use crate::config::{DiskSection, RetentionSection, WhenFull};
 use crate::state::SealedSegment;
 
-/// Segments that one pass gives up because of the disk, at most (RocketMQ's `deleteFileBatchMax`).
+/// Maximum segments purged per pass under disk pressure (RocketMQ's `deleteFileBatchMax`).
 const DISK_BATCH: usize = 10;
-const MS_OF_HOUR: u64 = 3_600_000;
+const MS_PER_HOUR: u64 = 3_600_000;
 
-/// What a pass goes by.
 #[derive(Clone, Debug)]
-pub struct Facts {
-    /// The group's due time, ms; 0 = not known yet.
+pub(super) struct RetentionInput {
+    /// The group's due time in ms, or 0 if not yet known.
     pub due_time: u64,
-    /// Sealed segments above the bound, oldest first.
+    /// Sealed segments above the retention floor, oldest first.
     pub segments: Vec<SealedSegment>,
-    /// Behind the last frame.
     pub log_end: LogOffset,
-    /// What every member seen lately has.
-    pub held_by_all: LogIndex,
-    /// Use of the fullest file system among the members that answer, in percent.
+    /// The last log index that every recently active member has.
+    pub min_matched: LogIndex,
+    /// The highest disk usage among the reachable members.
     pub used_percent: u64,
-    /// What was given up before has left this node's disk.
-    pub disk_follows: bool,
+    /// Whether this node has deleted the files of earlier purges.
+    pub last_purge_done: bool,
 }
 
-/// What an administrator asked for.
+/// Overrides for a pass that an administrator requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Manual {
-    /// Expired segments go at any hour.
+    /// Purge expired segments regardless of `retention.delete_when`.
     pub any_hour: bool,
-    /// Also those that a member which is behind still needs; it gets a snapshot then.
+    /// Also purge segments that a lagging member needs. That member then gets a snapshot.
     pub past_members: bool,
 }
 
-/// Why a segment goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// Its last message is older than `file_reserved_s`.
+pub(super) enum PurgeReason {
     Age,
-    /// The log is longer than `log_bytes_max`.
     Size,
-    /// The disk is used to `clean_forcibly_percent` or more.
     Disk,
 }
 
-/// The oldest segments that go, how many, and the rule that asked for the most.
-#[must_use]
-pub fn decide(
-    retention: &RetentionSection,
-    disk: &DiskSection,
-    facts: &Facts,
-    manual: Manual,
-    settled: &mut dyn FnMut(LogOffset) -> bool,
-) -> Option<(usize, Why)> {
-    let wishes = [
-        (expired(retention, disk, facts, manual), Why::Age),
-        (too_long(retention, facts), Why::Size),
-        (for_room(retention, disk, facts, settled), Why::Disk),
-    ];
-    let (count, why) = wishes.into_iter().max_by_key(|(count, _)| *count)?;
-    let held = facts.segments.iter().take_while(|segment| segment.last <= facts.held_by_all).count();
-    let count = if manual.past_members { count } else { count.min(held) };
-    (count > 0).then_some((count, why))
+impl PurgeReason {
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Self::Age => "older than retention.file_reserved_s",
+            Self::Size => "log exceeds retention.log_bytes_max",
+            Self::Disk => "disk usage reached disk.clean_forcibly_percent",
+        }
+    }
 }
 
-fn expired(retention: &RetentionSection, disk: &DiskSection, facts: &Facts, manual: Manual) -> usize {
-    let hour = facts.due_time / MS_OF_HOUR % 24;
+/// Returns how many of the oldest segments to purge, and the rule that selected the most.
+pub(super) fn decide(
+    retention: &RetentionSection,
+    disk: &DiskSection,
+    input: &RetentionInput,
+    manual: Manual,
+    settled: &mut dyn FnMut(LogOffset) -> bool,
+) -> Option<(usize, PurgeReason)> {
+    let candidates = [
+        (expired(retention, disk, input, manual), PurgeReason::Age),
+        (over_size_limit(retention, input), PurgeReason::Size),
+        (under_disk_pressure(retention, disk, input, settled), PurgeReason::Disk),
+    ];
+    let (count, reason) = candidates.into_iter().max_by_key(|(count, _)| *count)?;
+    let replicated = input.segments.iter().take_while(|segment| segment.last <= input.min_matched).count();
+    let count = if manual.past_members { count } else { count.min(replicated) };
+    (count > 0).then_some((count, reason))
+}
+
+fn expired(
+    retention: &RetentionSection,
+    disk: &DiskSection,
+    input: &RetentionInput,
+    manual: Manual,
+) -> usize {
+    let hour = input.due_time / MS_PER_HOUR % 24;
     let in_window = retention.delete_when.is_empty()
         || retention.delete_when.iter().any(|allowed| u64::from(*allowed) == hour);
-    if !in_window && !manual.any_hour && facts.used_percent < disk.clean_percent {
+    if !in_window && !manual.any_hour && input.used_percent < disk.clean_percent {
         return 0;
     }
     let reserved = retention.file_reserved_s.saturating_mul(1_000);
-    let old = |segment: &&SealedSegment| segment.store_time.saturating_add(reserved) <= facts.due_time;
-    facts.segments.iter().take_while(old).count()
+    let old = |segment: &&SealedSegment| segment.store_time.saturating_add(reserved) <= input.due_time;
+    input.segments.iter().take_while(old).count()
 }
 
-fn too_long(retention: &RetentionSection, facts: &Facts) -> usize {
+fn over_size_limit(retention: &RetentionSection, input: &RetentionInput) -> usize {
     if retention.log_bytes_max == 0 {
         return 0;
     }
-    let kept_from =
-        |segment: &&SealedSegment| facts.log_end.0.saturating_sub(segment.base.0) > retention.log_bytes_max;
-    facts.segments.iter().take_while(kept_from).count()
+    let over_limit =
+        |segment: &&SealedSegment| input.log_end.0.saturating_sub(segment.base.0) > retention.log_bytes_max;
+    input.segments.iter().take_while(over_limit).count()
 }
 
-/// Without leave only what every consumer has settled; sends are refused before anything else would go.
-fn for_room(
+/// By default, purges only segments that all consumer groups have settled; the broker rejects sends instead.
+fn under_disk_pressure(
     retention: &RetentionSection,
     disk: &DiskSection,
-    facts: &Facts,
+    input: &RetentionInput,
     settled: &mut dyn FnMut(LogOffset) -> bool,
 ) -> usize {
-    if facts.used_percent < disk.clean_forcibly_percent || !facts.disk_follows {
+    if input.used_percent < disk.clean_forcibly_percent || !input.last_purge_done {
         return 0;
     }
-    let oldest = facts.segments.iter().take(DISK_BATCH);
+    let oldest = input.segments.iter().take(DISK_BATCH);
     match retention.when_full {
         WhenFull::Delete => oldest.count(),
         WhenFull::Refuse => oldest.take_while(|segment| settled(segment.end)).count(),
@@ -108,24 +116,24 @@ fn for_room(
 mod tests {
     use super::*;
 
-    const HOUR: u64 = MS_OF_HOUR;
+    const HOUR: u64 = MS_PER_HOUR;
     const SEGMENT: u64 = 1 << 20;
 
-    /// Segment n holds entries up to 10 n and ends at hour n.
-    fn facts(segments: u64) -> Facts {
+    /// Segment n holds the entries up to 10 * n and ends at hour n.
+    fn input(segments: u64) -> RetentionInput {
         let sealed = |n: u64| SealedSegment {
             base: LogOffset((n - 1) * SEGMENT),
             end: LogOffset(n * SEGMENT),
             last: LogIndex(n * 10),
             store_time: n * HOUR,
         };
-        Facts {
+        RetentionInput {
             due_time: 4 * HOUR,
             segments: (1..=segments).map(sealed).collect(),
             log_end: LogOffset(segments * SEGMENT + 100),
-            held_by_all: LogIndex(u64::MAX),
+            min_matched: LogIndex(u64::MAX),
             used_percent: 10,
-            disk_follows: true,
+            last_purge_done: true,
         }
     }
 
@@ -136,66 +144,75 @@ mod tests {
         )
     }
 
-    fn of(retention: &RetentionSection, facts: &Facts) -> Option<(usize, Why)> {
+    fn decision(retention: &RetentionSection, input: &RetentionInput) -> Option<(usize, PurgeReason)> {
         let disk = DiskSection::default();
-        decide(retention, &disk, facts, Manual::default(), &mut |_| false)
+        decide(retention, &disk, input, Manual::default(), &mut |_| false)
     }
 
     #[test]
-    fn a_segment_is_old_by_its_last_message_and_goes_at_its_hour() {
+    fn expired_segments_are_purged_at_the_configured_hour() {
         let (retention, _) = settings();
-        assert_eq!(of(&retention, &facts(6)), Some((2, Why::Age)), "04:00: what ended at hour 1 and 2");
-        let at = |due_time| of(&retention, &Facts { due_time, ..facts(6) });
+        assert_eq!(decision(&retention, &input(6)), Some((2, PurgeReason::Age)), "04:00: segments 1 and 2");
+        let at = |due_time| decision(&retention, &RetentionInput { due_time, ..input(6) });
         assert_eq!(at(4 * HOUR - 1), None, "03:59");
         assert_eq!(at(5 * HOUR), None, "05:00");
-        assert_eq!(at(28 * HOUR), Some((6, Why::Age)), "the next day all are");
-        assert_eq!(at(0), None, "no majority's clocks were heard");
+        assert_eq!(at(28 * HOUR), Some((6, PurgeReason::Age)), "all have expired by the next day");
+        assert_eq!(at(0), None, "due time is not known yet");
         let any = RetentionSection { delete_when: Vec::new(), ..retention.clone() };
-        assert_eq!(of(&any, &Facts { due_time: 5 * HOUR, ..facts(6) }), Some((3, Why::Age)));
-        let full = Facts { due_time: 5 * HOUR, used_percent: 75, ..facts(6) };
-        assert_eq!(of(&retention, &full), Some((3, Why::Age)), "a disk at 75 % does not wait for the hour");
+        assert_eq!(
+            decision(&any, &RetentionInput { due_time: 5 * HOUR, ..input(6) }),
+            Some((3, PurgeReason::Age))
+        );
+        let full = RetentionInput { due_time: 5 * HOUR, used_percent: 75, ..input(6) };
+        assert_eq!(decision(&retention, &full), Some((3, PurgeReason::Age)), "75% usage ignores the hour");
         let manual = Manual { any_hour: true, past_members: false };
-        let (disk, facts) = (DiskSection::default(), Facts { due_time: 5 * HOUR, ..facts(6) });
-        assert_eq!(decide(&retention, &disk, &facts, manual, &mut |_| false), Some((3, Why::Age)));
+        let (disk, input) = (DiskSection::default(), RetentionInput { due_time: 5 * HOUR, ..input(6) });
+        assert_eq!(decide(&retention, &disk, &input, manual, &mut |_| false), Some((3, PurgeReason::Age)));
     }
 
     #[test]
-    fn a_log_that_is_too_long_loses_its_oldest_segments() {
+    fn oversized_log_purges_its_oldest_segments() {
         let retention = RetentionSection { log_bytes_max: 3 * SEGMENT, ..RetentionSection::default() };
         let due_time = 5 * HOUR;
-        assert_eq!(of(&retention, &Facts { due_time, ..facts(2) }), None);
-        assert_eq!(of(&retention, &Facts { due_time, ..facts(3) }), Some((1, Why::Size)));
-        assert_eq!(of(&retention, &Facts { due_time, ..facts(8) }), Some((6, Why::Size)));
+        assert_eq!(decision(&retention, &RetentionInput { due_time, ..input(2) }), None);
+        assert_eq!(
+            decision(&retention, &RetentionInput { due_time, ..input(3) }),
+            Some((1, PurgeReason::Size))
+        );
+        assert_eq!(
+            decision(&retention, &RetentionInput { due_time, ..input(8) }),
+            Some((6, PurgeReason::Size))
+        );
     }
 
     #[test]
-    fn a_full_disk_costs_only_what_was_settled_unless_told_otherwise() {
+    fn disk_pressure_purges_only_settled_segments_by_default() {
         let (_, disk) = settings();
         let retention = RetentionSection::default();
-        let full = Facts { due_time: 5 * HOUR, used_percent: 85, ..facts(12) };
+        let full = RetentionInput { due_time: 5 * HOUR, used_percent: 85, ..input(12) };
         let below = |settled: u64| {
-            let mut asked = |offset: LogOffset| offset.0 <= settled * SEGMENT;
-            decide(&retention, &disk, &full, Manual::default(), &mut asked)
+            let mut is_settled = |offset: LogOffset| offset.0 <= settled * SEGMENT;
+            decide(&retention, &disk, &full, Manual::default(), &mut is_settled)
         };
-        assert_eq!([below(0), below(3)], [None, Some((3, Why::Disk))]);
-        assert_eq!(below(12), Some((10, Why::Disk)), "one pass at a time");
+        assert_eq!([below(0), below(3)], [None, Some((3, PurgeReason::Disk))]);
+        assert_eq!(below(12), Some((10, PurgeReason::Disk)), "limited to one batch per pass");
         let delete = RetentionSection { when_full: WhenFull::Delete, ..retention.clone() };
-        assert_eq!(of(&delete, &full), Some((10, Why::Disk)));
+        assert_eq!(decision(&delete, &full), Some((10, PurgeReason::Disk)));
         assert_eq!(
-            of(&delete, &Facts { disk_follows: false, ..full.clone() }),
+            decision(&delete, &RetentionInput { last_purge_done: false, ..full.clone() }),
             None,
-            "one pass has to land first"
+            "the previous purge must finish first"
         );
-        assert_eq!(of(&delete, &Facts { used_percent: 84, ..full }), None);
+        assert_eq!(decision(&delete, &RetentionInput { used_percent: 84, ..full }), None);
     }
 
     #[test]
-    fn nothing_goes_that_a_member_seen_lately_lacks_unless_forced() {
+    fn segments_needed_by_an_active_member_are_kept_unless_forced() {
         let (retention, disk) = settings();
-        let behind = Facts { held_by_all: LogIndex(19), ..facts(6) };
-        assert_eq!(of(&retention, &behind), Some((1, Why::Age)));
-        assert_eq!(of(&retention, &Facts { held_by_all: LogIndex(9), ..facts(6) }), None);
+        let behind = RetentionInput { min_matched: LogIndex(19), ..input(6) };
+        assert_eq!(decision(&retention, &behind), Some((1, PurgeReason::Age)));
+        assert_eq!(decision(&retention, &RetentionInput { min_matched: LogIndex(9), ..input(6) }), None);
         let forced = Manual { any_hour: true, past_members: true };
-        assert_eq!(decide(&retention, &disk, &behind, forced, &mut |_| false), Some((2, Why::Age)));
+        assert_eq!(decide(&retention, &disk, &behind, forced, &mut |_| false), Some((2, PurgeReason::Age)));
     }
 }

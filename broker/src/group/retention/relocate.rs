@@ -1,7 +1,8 @@
-//! Records that are still needed leave segments that are to go (D13): they are written again, and their names stand for the
-//! new place. What is decided here is only what to write; that nothing is lost or forgotten by it is decided in apply
-//! (`state/pins.rs`), whatever the leader did.
+//! Relocates pinned records so that their segments can be purged: appends a copy, to which the original
+//! physical offset then resolves. This module only chooses the records. The state machine (`state/pins.rs`)
+//! ensures that none is lost, whatever the leader proposes.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
@@ -9,122 +10,115 @@ use mq_protocol::command;
 use mq_protocol::message::Rescue;
 use mq_raft::ProposeError;
 use mq_store::item::EncodedItem;
-use mq_store::{CommitLog, ItemRead, LogOffset, StoreError, Term};
+use mq_store::{ItemRead, LogOffset, StoreError, Term};
 
-use crate::group::BrokerGroup;
+use crate::group::{BrokerGroup, internal};
 use crate::model::BrokerError;
 use crate::state::{RecordPin, SealedSegment, StateView};
 
-/// Share of the log, in percent, that may stay because of single records in it.
+/// Percentage of the log that pinned records may keep from being purged before they are relocated.
 const PINNED_PERCENT: u64 = 20;
-/// A segment goes by way of its records only if these are at most this share of it; else little is won, and it is written
-/// again and again.
+/// Maximum percentage of live bytes. Relocating denser segments frees little and copies records repeatedly.
 const LIVE_PERCENT_MAX: u64 = 50;
-/// Records that one look takes.
-const LOOK: usize = 1_024;
-/// Bytes that are on their way at once, unless one record alone is longer.
-const BYTES_AT_ONCE: usize = 512 << 10;
-/// Bytes of one call; calls share frames. Below the smallest frame limit that can be set.
-const BYTES_OF_CALL: usize = 8 << 10;
+const SCAN_BATCH: usize = 1_024;
+/// Maximum bytes being relocated at once, unless a single record is larger.
+const IN_FLIGHT_BYTES_MAX: usize = 512 << 10;
+/// Below the smallest configurable frame limit. Several proposals can share a frame.
+const PROPOSAL_BYTES_MAX: usize = 8 << 10;
 
-/// How many of the oldest of these segments, which are to go but for records in them, are worth writing those again. Waits
-/// for the disk.
-pub(super) fn worth(
+/// Returns the range of the oldest `pinned` segments that is worth relocating. Blocks on disk I/O.
+pub(super) fn plan(
     view: &StateView,
     pinned: &[SealedSegment],
     log_end: LogOffset,
-) -> Result<Option<usize>, StoreError> {
+) -> Result<Option<Range<LogOffset>>, StoreError> {
     let Some((first, last)) = pinned.first().zip(pinned.last()) else { return Ok(None) };
-    let held = last.end.0 - first.base.0;
-    if held * 100 <= log_end.0.saturating_sub(first.base.0) * PINNED_PERCENT {
+    let pinned_bytes = last.end.0 - first.base.0;
+    if pinned_bytes * 100 <= log_end.0.saturating_sub(first.base.0) * PINNED_PERCENT {
         return Ok(None);
     }
-    // If all of them together are too dense, the oldest alone may not be.
-    for count in [pinned.len(), 1] {
-        let Some(last) = pinned.get(count - 1) else { continue };
-        let most = (last.end.0 - first.base.0) * LIVE_PERCENT_MAX / 100;
-        if live_bytes(view, (first.base, last.end), most)? <= most {
-            return Ok(Some(count));
+    // If the segments together are too dense, the oldest alone may not be.
+    for end in [last.end, first.end] {
+        let limit = (end.0 - first.base.0) * LIVE_PERCENT_MAX / 100;
+        if live_bytes(view, first.base..end, limit)? <= limit {
+            return Ok(Some(first.base..end));
         }
     }
     Ok(None)
 }
 
-/// Bytes of the records that are needed there; counts no further than beyond `most`.
-fn live_bytes(view: &StateView, (from, to): (LogOffset, LogOffset), most: u64) -> Result<u64, StoreError> {
-    let (mut bytes, mut from) = (0, from);
+/// Sums the sizes of the pinned records in `range`, stopping once the sum exceeds `limit`.
+fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) -> Result<u64, StoreError> {
+    let (mut bytes, mut from) = (0, range.start);
     loop {
-        let needs = view.pins_between((from, to), LOOK)?;
-        bytes += needs.iter().map(|need| u64::from(need.size)).sum::<u64>();
-        match needs.last() {
-            Some(last) if bytes <= most && needs.len() == LOOK => from = LogOffset(last.offset.0 + 1),
+        let pins = view.pins_between((from, range.end), SCAN_BATCH)?;
+        bytes += pins.iter().map(|pin| u64::from(pin.size)).sum::<u64>();
+        match pins.last() {
+            Some(last) if bytes <= limit && pins.len() == SCAN_BATCH => from = LogOffset(last.offset.0 + 1),
             _ => return Ok(bytes),
         }
     }
 }
 
-/// Writes the records between `from` and `to` again that are needed above it, until `until`, which may leave some for the
-/// next pass.
-pub(super) async fn rescue(
+/// Relocates the records in `range` that are pinned from above it. Stops after half the time to the deadline,
+/// so that the purge has time to commit; the next pass relocates the rest.
+pub(super) async fn run(
     group: &BrokerGroup,
     term: Term,
-    (mut from, to): (LogOffset, LogOffset),
-    (until, deadline): (Instant, Instant),
+    range: Range<LogOffset>,
+    deadline: Instant,
 ) -> Result<(), BrokerError> {
-    let (mut records, mut bytes) = (0, 0);
+    let now = Instant::now();
+    let until = now + deadline.saturating_duration_since(now).min(Duration::from_secs(10)) / 2;
+    let (mut from, mut records, mut bytes) = (range.start, 0, 0);
     while Instant::now() < until {
-        let open = group.open()?;
-        let (view, log) = (open.view.clone(), open.view.shared().log.clone());
-        let reading = tokio::task::spawn_blocking(move || read(&view, &log, (from, to))).await;
-        let reading = reading?;
-        let Some((items, next)) = reading? else { break };
+        let view = group.open()?.view.clone();
+        let batch = tokio::task::spawn_blocking(move || read(&view, from..range.end)).await??;
+        let Some((items, next)) = batch else { break };
         records += items.len();
         bytes += items.iter().map(EncodedItem::len).sum::<usize>();
         write(group, term, items, deadline).await?;
         from = next;
     }
     if records > 0 {
-        let group = &group.name;
-        tracing::info!(group, records, bytes, below = %to, "records that are still needed are written again");
+        tracing::info!(group = group.name, records, bytes, below = %range.end, "relocated pinned records");
     }
     Ok(())
 }
 
-/// The next records to be written again, and where to look for more; `None` = there are none.
+/// Returns the next batch of relocation items and the offset to resume from, or `None` at the end.
 fn read(
     view: &StateView,
-    log: &CommitLog,
-    (from, to): (LogOffset, LogOffset),
+    range: Range<LogOffset>,
 ) -> Result<Option<(Vec<EncodedItem>, LogOffset)>, BrokerError> {
-    let (mut items, mut bytes, mut next) = (Vec::new(), 0, from);
-    for need in view.pins_between((from, to), LOOK)? {
-        if bytes >= BYTES_AT_ONCE {
+    let (mut items, mut bytes, mut next) = (Vec::new(), 0, range.start);
+    for pin in view.pins_between((range.start, range.end), SCAN_BATCH)? {
+        if bytes >= IN_FLIGHT_BYTES_MAX {
             break;
         }
-        let item = again(&need, &log.read_item(need.offset)?)?;
+        let item = relocation_item(&pin, &view.shared().log.read_item(pin.offset)?)?;
         bytes += item.len();
         items.push(item);
-        next = LogOffset(need.offset.0 + 1);
+        next = LogOffset(pin.offset.0 + 1);
     }
     Ok((!items.is_empty()).then_some((items, next)))
 }
 
-fn again(need: &RecordPin, item: &ItemRead) -> Result<EncodedItem, BrokerError> {
-    let rescue = match item.kind {
+fn relocation_item(pin: &RecordPin, item: &ItemRead) -> Result<EncodedItem, BrokerError> {
+    let relocation = match item.kind {
         command::MESSAGE => Rescue {
-            name: need.original_offset.0,
-            from: need.offset.0,
+            name: pin.original_offset.0,
+            from: pin.offset.0,
             store_time: item.store_time,
             flags: item.flags,
             body: item.body.clone(),
         },
         _ => {
-            let damaged =
-                |error| BrokerError::Internal { detail: format!("record at {}: {error}", need.offset) };
-            Rescue { from: need.offset.0, ..Rescue::parse(&item.body).map_err(damaged)? }
+            let corrupt = |error| internal(format!("corrupt record at {}: {error}", pin.offset));
+            Rescue { from: pin.offset.0, ..Rescue::parse(&item.body).map_err(corrupt)? }
         }
     };
-    Ok(EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&rescue.head(), &rescue.body]))
+    Ok(EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&relocation.head(), &relocation.body]))
 }
 
 async fn write(
@@ -133,32 +127,25 @@ async fn write(
     items: Vec<EncodedItem>,
     deadline: Instant,
 ) -> Result<(), BrokerError> {
-    let mut calls: Vec<(usize, Vec<EncodedItem>)> = Vec::new();
+    let mut batches: Vec<(usize, Vec<EncodedItem>)> = Vec::new();
     for item in items {
-        match calls.last_mut() {
-            Some((bytes, call)) if *bytes + item.len() <= BYTES_OF_CALL => {
+        match batches.last_mut() {
+            Some((bytes, batch)) if *bytes + item.len() <= PROPOSAL_BYTES_MAX => {
                 *bytes += item.len();
-                call.push(item);
+                batch.push(item);
             }
-            _ => calls.push((item.len(), vec![item])),
+            _ => batches.push((item.len(), vec![item])),
         }
     }
-    let proposals = calls.into_iter().map(|(_, call)| async move {
-        match group.raft.propose_ignoring_capacity(term, call, deadline).await {
-            // A record that fills a frame stays where it is.
+    let proposals = batches.into_iter().map(|(_, batch)| async move {
+        match group.raft.propose_ignoring_capacity(term, batch, deadline).await {
             Err(ProposeError::TooLarge { value, limit }) => {
-                tracing::warn!(group = group.name, value, limit, "a record is too long to be written again");
+                tracing::warn!(group = group.name, value, limit, "record is too large to relocate");
                 Ok(())
             }
-            // What apply refused is not needed any more, or was written again by another pass.
+            // Apply rejects only records that are no longer pinned or were already relocated.
             proposed => proposed.map(|_| ()).map_err(BrokerError::from),
         }
     });
     try_join_all(proposals).await.map(|_| ())
-}
-
-/// Half of the time to the deadline: the rest is for what the pass is about.
-pub(super) fn until(deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + deadline.saturating_duration_since(now).min(Duration::from_secs(10)) / 2
 }

@@ -1,70 +1,68 @@
-//! Half messages that nobody can be asked for now: what looks at the schedule pass over, and until when.
+//! Postpones transaction checks for topics with no connected producer.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::state::transactions::HalfMessage;
 
-/// Topics without a producer.
 #[derive(Debug)]
-pub(super) struct Silence {
-    /// By id, with the lowest time among their half messages that looks passed over.
+pub(super) struct CheckBackoff {
+    /// The postponed topic ids, each with the earliest check time among its skipped half messages.
     topics: BTreeMap<u32, Option<u64>>,
-    /// Until when that is believed of all of them: one look for all is over sooner than one for each.
+    /// When the backoff ends. All topics share it, because one rescan is cheaper than one per topic.
     until: Option<Instant>,
-    /// Lease time at which the first of what was passed over reaches its age.
-    aged_at: Option<u64>,
-    /// From where the next look has to begin.
-    again: Option<u64>,
+    /// The lease time at which the first skipped half message expires.
+    expires_at: Option<u64>,
+    /// The check time at which the next scan must start.
+    rewind_to: Option<u64>,
 }
 
-impl Default for Silence {
-    /// Nothing is known: the next look begins at the beginning.
+impl Default for CheckBackoff {
+    /// Starts the next scan at the beginning of the schedule.
     fn default() -> Self {
-        Self { topics: BTreeMap::new(), until: None, aged_at: None, again: Some(0) }
+        Self { topics: BTreeMap::new(), until: None, expires_at: None, rewind_to: Some(0) }
     }
 }
 
-impl Silence {
-    /// Until when the topics are passed over.
+impl CheckBackoff {
     pub(super) fn until(&self) -> Option<Instant> {
         self.until
     }
 
-    /// There is no producer of the topic to ask.
     pub(super) fn add(&mut self, topic_id: u32, until: Instant) {
         self.topics.entry(topic_id).or_default();
         self.until.get_or_insert(until);
     }
 
-    /// A look begins: the time to which the schedule is to go back for it.
-    pub(super) fn begin(&mut self, now: Instant, lease_now: u64) -> Option<u64> {
-        let over = self.until.is_some_and(|until| until <= now);
-        if over || self.aged_at.is_some_and(|aged_at| aged_at <= lease_now) {
-            self.again = self.topics.values().flatten().copied().chain(self.again).min();
-            self.aged_at = None;
+    /// Returns the check time to which the schedule must be rewound for this scan, if any.
+    pub(super) fn begin_scan(&mut self, now: Instant, lease_now: u64) -> Option<u64> {
+        let elapsed = self.until.is_some_and(|until| until <= now);
+        if elapsed || self.expires_at.is_some_and(|expires_at| expires_at <= lease_now) {
+            self.rewind_to = self.topics.values().flatten().copied().chain(self.rewind_to).min();
+            self.expires_at = None;
         }
-        if over {
+        if elapsed {
             self.topics.clear();
             self.until = None;
         }
-        self.again.take()
+        self.rewind_to.take()
     }
 
-    /// Whether there is something to do about a half message whose time has come: a producer may be there, or it is too old.
-    pub(super) fn wants(
+    /// Returns whether a due half message needs handling: its topic is not postponed, or it has expired.
+    pub(super) fn should_check(
         &mut self,
         half: &HalfMessage,
         time: u64,
-        (lease_now, age_ms_max): (u64, u64),
+        lease_now: u64,
+        age_ms_max: u64,
     ) -> bool {
-        let Some(passed) = self.topics.get_mut(&half.target.queue.topic_id) else { return true };
-        let aged_at = half.stored_at.saturating_add(age_ms_max);
-        if aged_at <= lease_now {
+        let Some(skipped) = self.topics.get_mut(&half.target.queue.topic_id) else { return true };
+        let expires_at = half.stored_at.saturating_add(age_ms_max);
+        if expires_at <= lease_now {
             return true;
         }
-        *passed = Some(passed.map_or(time, |lowest| lowest.min(time)));
-        self.aged_at = Some(self.aged_at.map_or(aged_at, |first| first.min(aged_at)));
+        *skipped = Some(skipped.map_or(time, |lowest| lowest.min(time)));
+        self.expires_at = Some(self.expires_at.map_or(expires_at, |first| first.min(expires_at)));
         false
     }
 }
@@ -80,37 +78,33 @@ mod tests {
 
     const AGE: u64 = 1_000;
 
-    fn half(topic: u32, since: u64) -> HalfMessage {
+    fn half(topic: u32, stored_at: u64) -> HalfMessage {
         let unit = Unit { offset: LogOffset(0), size: 1, tag_hash: 0 };
-        HalfMessage {
-            target: PointerTarget { queue: QueueId::new(topic, 1, 0), unit },
-            checks: 0,
-            stored_at: since,
-        }
+        HalfMessage { target: PointerTarget { queue: QueueId::new(topic, 1, 0), unit }, checks: 0, stored_at }
     }
 
     #[test]
-    fn silent_topics_are_passed_over_until_the_silence_ends_or_they_are_too_old() {
-        let (start, mut silence) = (Instant::now(), Silence::default());
-        assert_eq!(silence.begin(start, 100), Some(0), "whoever begins to lead sees all");
-        assert_eq!(silence.begin(start, 100), None);
-        assert!(silence.wants(&half(1, 10), 60, (100, AGE)));
-        silence.add(1, start + Duration::from_secs(1));
-        silence.add(2, start + Duration::from_secs(9));
-        for (topic, since, time) in [(1, 20, 70), (1, 10, 60), (2, 30, 50)] {
-            assert!(!silence.wants(&half(topic, since), time, (100, AGE)));
+    fn postponed_topics_are_skipped_until_the_backoff_ends_or_a_message_expires() {
+        let (start, mut backoff) = (Instant::now(), CheckBackoff::default());
+        assert_eq!(backoff.begin_scan(start, 100), Some(0), "a new leader scans everything");
+        assert_eq!(backoff.begin_scan(start, 100), None);
+        assert!(backoff.should_check(&half(1, 10), 60, 100, AGE));
+        backoff.add(1, start + Duration::from_secs(1));
+        backoff.add(2, start + Duration::from_secs(9));
+        for (topic, stored_at, time) in [(1, 20, 70), (1, 10, 60), (2, 30, 50)] {
+            assert!(!backoff.should_check(&half(topic, stored_at), time, 100, AGE));
         }
-        assert!(silence.wants(&half(3, 10), 60, (100, AGE)));
-        assert_eq!(silence.begin(start, 1_009), None);
-        assert_eq!(silence.begin(start, 1_010), Some(50), "one is as old as it may be");
-        assert!(silence.wants(&half(1, 10), 60, (1_010, AGE)));
-        assert!(!silence.wants(&half(2, 30), 50, (1_010, AGE)));
+        assert!(backoff.should_check(&half(3, 10), 60, 100, AGE));
+        assert_eq!(backoff.begin_scan(start, 1_009), None);
+        assert_eq!(backoff.begin_scan(start, 1_010), Some(50), "one message has expired");
+        assert!(backoff.should_check(&half(1, 10), 60, 1_010, AGE));
+        assert!(!backoff.should_check(&half(2, 30), 50, 1_010, AGE));
         assert_eq!(
-            silence.begin(start + Duration::from_secs(1), 1_011),
+            backoff.begin_scan(start + Duration::from_secs(1), 1_011),
             Some(50),
-            "the first end is everybody's"
+            "the first deadline applies to all topics"
         );
-        assert!(silence.until().is_none() && silence.wants(&half(2, 30), 50, (1_011, AGE)));
-        assert_eq!(silence.begin(start + Duration::from_secs(10), 5_000), None);
+        assert!(backoff.until().is_none() && backoff.should_check(&half(2, 30), 50, 1_011, AGE));
+        assert_eq!(backoff.begin_scan(start + Duration::from_secs(10), 5_000), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Ends of transactions, and the checks that ask producers for them. All of it on the leader; what it decides is in the log.
+//! Commits and rolls back transactions, and sends transaction checks to producers. Runs on the leader, which
+//! records every decision in the log.
 
 mod backoff;
 
@@ -12,13 +13,16 @@ use mq_protocol::cluster::{CheckTransactionCommand, EndTransactionCommand, ItemR
 use mq_protocol::command;
 use mq_protocol::message::place::Source;
 use mq_protocol::token::TransactionId;
+use mq_store::Term;
 use mq_store::item::EncodedItem;
-use mq_store::{StoreError, Term};
 use tokio_util::sync::CancellationToken;
 
-use self::backoff::Silence;
+use self::backoff::CheckBackoff;
 use crate::group::consume::read;
-use crate::group::{BrokerGroup, decode_result, encode_command};
+use crate::group::delay::{sleep, time_until};
+use crate::group::{
+    BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command, internal, wait_until_leader,
+};
 use crate::model::{BrokerError, CheckTransactionRequest, resource};
 use crate::state::Topic;
 use crate::state::pointers::Outcome;
@@ -26,30 +30,25 @@ use crate::state::schedule::{Due, Entry};
 use crate::state::transactions::HalfMessage;
 use crate::state::types::ItemId;
 
-/// Half messages that one look takes.
-const CHECKS: usize = 64;
-/// Longest wait for the commit of one frame.
-const COMMIT_MAX: Duration = Duration::from_secs(5);
-/// After a look that failed; doubles up to 64 times that while they fail, because producers may have been asked in vain.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Pause for producers that have as many commands as they take.
-const BUSY: Duration = Duration::from_millis(20);
-/// Longest wait for the next look while half messages wait for a producer to ask.
-const SILENCE: Duration = Duration::from_secs(1);
-/// The time is looked at so often at least while something waits for it.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const SCAN_BATCH: usize = 64;
+/// Base delay after a failed scan. Doubles up to 64-fold, because each retry may send its checks again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Delay when the producers' command queues are full.
+const BUSY_DELAY: Duration = Duration::from_millis(20);
+/// Longest sleep while checks are postponed for lack of a producer.
+const POSTPONED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How a producer ends a transaction.
+/// A producer's decision on a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The message is shown.
+    /// Make the message visible.
     Commit,
-    /// It is never shown.
+    /// Discard the message.
     Rollback,
 }
 
 impl BrokerGroup {
-    /// Ends a transaction of the topic: the first end counts, the same one repeated is OK, another one is refused.
+    /// Ends a transaction. The first decision wins: repeating it succeeds, and the opposite one is rejected.
     pub async fn end_transaction(
         &self,
         topic: &Topic,
@@ -58,15 +57,15 @@ impl BrokerGroup {
         term: Term,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        let at = ItemId { index: message.index, item: message.item };
+        let id = ItemId { index: message.index, item: message.item };
         let resolution = match end {
             End::Commit => {
-                if let Some(half) = self.half(at).await?.filter(|half| half.target.queue.topic_id == topic.id)
+                if let Some(half) = self.half(id).await?.filter(|half| half.target.queue.topic_id == topic.id)
                 {
-                    let item = pointer(&half, at)?;
+                    let item = pointer(&half, id)?;
                     let proposed = self.raft.propose(term, vec![item], deadline).await?;
                     let result = decode_result(proposed.results.first())?;
-                    // Another end may have come first: the log says which.
+                    // If another decision won the race, the query below returns it.
                     if result.code() != Code::SourceGone {
                         return BrokerError::from_result(&result, &topic.name).map_or(Ok(()), Err);
                     }
@@ -82,65 +81,54 @@ impl BrokerGroup {
             resolution: resolution as i32,
         };
         let item = encode_command(command::END_TRANSACTION, &command);
-        let result = self.propose_one(item, &topic.name, term, deadline).await;
-        let outcome = match result {
-            Err(BrokerError::SourceGone) => return Err(over("it is not known, or was ended too long ago")),
+        let outcome = match self.propose_one(item, &topic.name, term, deadline).await {
+            Err(BrokerError::SourceGone) => return already_ended("it is unknown or ended too long ago"),
             result => result?.outcome,
         };
-        let wanted = match end {
+        let requested = match end {
             End::Commit => Outcome::Committed,
             End::Rollback => Outcome::RolledBack,
         };
         match u8::try_from(outcome).ok().and_then(|outcome| Outcome::try_from(outcome).ok()) {
-            Some(outcome) if outcome == wanted => Ok(()),
-            Some(Outcome::Committed) => Err(over("it was committed before")),
-            Some(Outcome::RolledBack) => Err(over("it was rolled back before")),
-            Some(Outcome::Expired) => Err(over("it was given up, after all checks")),
-            _ => Err(over("it is not known")),
+            Some(outcome) if outcome == requested => Ok(()),
+            Some(Outcome::Committed) => already_ended("it is already committed"),
+            Some(Outcome::RolledBack) => already_ended("it is already rolled back"),
+            Some(Outcome::Expired) => already_ended("it expired without a decision"),
+            _ => already_ended("it is unknown"),
         }
     }
 
-    async fn half(&self, at: ItemId) -> Result<Option<HalfMessage>, BrokerError> {
+    async fn half(&self, id: ItemId) -> Result<Option<HalfMessage>, BrokerError> {
         let halves = Arc::clone(&self.open()?.view.shared().halves);
-        let entry = blocking(move || halves.get(at)).await?;
-        entry.map(|entry| half_of(&entry)).transpose()
+        let entry = blocking(move || halves.get(id)).await?;
+        entry.map(|entry| decode_half(&entry)).transpose()
     }
 }
 
-fn over(how: &'static str) -> BrokerError {
-    BrokerError::TransactionOver { how }
+fn already_ended(how: &'static str) -> Result<(), BrokerError> {
+    Err(BrokerError::TransactionOver { how })
 }
 
-fn half_of(entry: &Entry) -> Result<HalfMessage, BrokerError> {
-    let damaged = || BrokerError::Internal { detail: "a half message of another shape".to_owned() };
-    HalfMessage::decode(&entry.value).ok_or_else(damaged)
+fn decode_half(entry: &Entry) -> Result<HalfMessage, BrokerError> {
+    HalfMessage::decode(&entry.value).ok_or_else(|| internal("corrupt half message in the state"))
 }
 
-async fn blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, BrokerError> {
-    let reading = tokio::task::spawn_blocking(read).await;
-    Ok(reading??)
-}
-
-/// The pointer that commits.
-fn pointer(half: &HalfMessage, at: ItemId) -> Result<EncodedItem, BrokerError> {
-    let key = at.encode();
-    let body = half.target.pointer(Source::Transaction, &key).encode();
-    let body = body.map_err(|error| BrokerError::Internal { detail: format!("a half message: {error}") })?;
+/// Encodes the pointer that commits a half message.
+fn pointer(half: &HalfMessage, id: ItemId) -> Result<EncodedItem, BrokerError> {
+    let body = half.target.pointer(Source::Transaction, &id.encode()).encode();
+    let body = body.map_err(|error| internal(format!("failed to encode commit pointer: {error}")))?;
     Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
 }
 
-/// What is to be done with a half message whose time has come.
-enum Check {
-    /// It is given up, or rolled back.
+enum CheckOutcome {
+    /// The item expires or rolls back the transaction.
     End(EncodedItem),
-    /// Its producer was asked; the item counts it.
-    Asked { item: EncodedItem, topic_id: u32 },
-    /// It has ended meanwhile.
-    Over,
-    /// Its next check waits for a producer of the topic.
-    NobodyToAsk { topic_id: u32 },
+    /// A check was sent, and the item records it.
+    Sent { item: EncodedItem, topic_id: u32 },
+    /// The transaction ended after the scan found it.
+    AlreadyEnded,
+    /// The check is postponed until the topic has a producer.
+    NoProducer { topic_id: u32 },
 }
 
 /// Delivers transaction checks to producers.
@@ -153,176 +141,149 @@ pub trait CheckSender: Send + Sync {
     ) -> BoxFuture<'a, bool>;
 }
 
-/// Asks the producers of one group's half messages.
-pub struct Checks {
-    /// The broker group.
+/// Sends the transaction checks of one broker group.
+pub(crate) struct TransactionChecker {
     pub group: Arc<BrokerGroup>,
-    /// Delivers the checks.
     pub sender: Arc<dyn CheckSender>,
-    /// Pause between two checks of a transaction.
+    /// Time between two checks of a transaction.
     pub interval_ms: u64,
-    /// Checks, after which it is given up.
+    /// A transaction expires after this many checks.
     pub checks_max: u32,
-    /// Age at which it is given up, however few producers there were to ask.
+    /// A transaction expires at this age, however few checks were sent.
     pub age_ms_max: u64,
 }
 
-impl Checks {
-    /// Checks until stopped.
-    pub async fn run(self, stop: CancellationToken) {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.lead() => {}
-        }
+impl TransactionChecker {
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.lead()).await;
     }
 
     async fn lead(&self) {
         let mut leadership = self.group.leadership();
-        let (mut silence, mut failures, mut term) = (Silence::default(), 0, None);
-        loop {
-            let Ok(now) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.clone()) else {
-                return;
-            };
-            if term.replace(now.term) != Some(now.term) {
-                silence = Silence::default();
+        let (mut backoff, mut failures, mut last_term) = (CheckBackoff::default(), 0, None);
+        while let Some(term) = wait_until_leader(&mut leadership).await {
+            if last_term.replace(term) != Some(term) {
+                backoff = CheckBackoff::default();
             }
-            let Ok(bell) = self.group.open().map(|open| Arc::clone(&open.view.shared().halves.notifier))
-            else {
-                tokio::time::sleep(PAUSE).await;
+            let Ok(open) = self.group.open() else {
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
-            let pause = match self.look(now.term, &mut silence).await {
-                Ok(pause) => {
-                    failures = 0;
-                    pause
-                }
-                Err(error) => {
-                    tracing::debug!(group = self.group.name, %error, "half messages were not checked; tried again");
-                    failures = 6.min(failures + 1);
-                    Some(PAUSE * (1 << failures))
-                }
-            };
-            // A look that failed may have asked in vain: not with every message.
-            let new = async {
-                match failures == 0 {
-                    true => bell.notified().await,
-                    false => std::future::pending().await,
-                }
-            };
+            let result = self.check_due(term, &mut backoff).await;
+            failures = if result.is_ok() { 0 } else { 6.min(failures + 1) };
+            let wait = result.unwrap_or_else(|error| {
+                tracing::debug!(group = self.group.name, %error, "failed to check transactions; retrying");
+                Some(RETRY_DELAY * (1 << failures))
+            });
             tokio::select! {
-                () = super::delay::sleep(pause) => {}
-                () = new => {}
+                () = sleep(wait) => {}
+                // A new half message must not cut the retry delay short.
+                () = open.view.shared().halves.notifier.notified(), if failures == 0 => {}
                 _ = leadership.changed() => {}
             }
         }
     }
 
-    /// Checks what is due; gives the time until the next look, `None` = when something comes. What nobody is there to ask
-    /// for stays due and costs nothing in the log: it is looked at again when the silence of its topic is over.
-    async fn look(&self, term: Term, silence: &mut Silence) -> Result<Option<Duration>, BrokerError> {
+    /// Checks all due half messages. Returns the time until the next scan, or `None` if nothing is scheduled.
+    /// Messages without a producer stay due, write nothing to the log and are rescanned after the backoff.
+    async fn check_due(
+        &self,
+        term: Term,
+        backoff: &mut CheckBackoff,
+    ) -> Result<Option<Duration>, BrokerError> {
         loop {
             let now = self.group.raft.lease_now();
-            let Due { entries, next } = self.due(now, silence).await?;
+            let Due { entries, next } = self.due(now, backoff).await?;
             if entries.is_empty() {
-                let left = |next: u64| Duration::from_millis(next.saturating_sub(now));
-                let next = next.map(|next| left(next).clamp(Duration::from_millis(1), LOOK_AGAIN));
-                let again = silence.until().map(|until| until.saturating_duration_since(Instant::now()));
-                return Ok([next, again.map(|again| again.min(SILENCE))].into_iter().flatten().min());
+                let retry = backoff.until().map(|until| until.saturating_duration_since(Instant::now()));
+                let retry = retry.map(|retry| retry.min(POSTPONED_POLL_INTERVAL));
+                return Ok(next.map(|next| time_until(next, now)).into_iter().chain(retry).min());
             }
             let checks = join_all(entries.iter().map(|entry| self.check(entry, now))).await;
-            let (mut items, mut asked, mut waiting) =
-                (Vec::with_capacity(checks.len()), BTreeSet::new(), BTreeSet::new());
+            let (mut items, mut sent, mut unsent) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
             for check in checks {
                 match check? {
-                    Check::End(item) => items.push(item),
-                    Check::Asked { item, topic_id } => {
+                    CheckOutcome::End(item) => items.push(item),
+                    CheckOutcome::Sent { item, topic_id } => {
                         items.push(item);
-                        asked.insert(topic_id);
+                        sent.insert(topic_id);
                     }
-                    Check::NobodyToAsk { topic_id } => drop(waiting.insert(topic_id)),
-                    Check::Over => {}
+                    CheckOutcome::NoProducer { topic_id } => drop(unsent.insert(topic_id)),
+                    CheckOutcome::AlreadyEnded => {}
                 }
             }
             if !items.is_empty() {
-                self.group.raft.propose(term, items, Instant::now() + COMMIT_MAX).await?;
+                self.group.raft.propose(term, items, Instant::now() + COMMIT_TIMEOUT).await?;
             }
             let until = Instant::now() + Duration::from_millis(self.interval_ms);
-            waiting.difference(&asked).for_each(|topic_id| silence.add(*topic_id, until));
-            if !waiting.is_disjoint(&asked) {
-                // Their producers have as many commands as they take at the moment.
-                tokio::time::sleep(BUSY).await;
+            unsent.difference(&sent).for_each(|topic_id| backoff.add(*topic_id, until));
+            if !unsent.is_disjoint(&sent) {
+                // These topics have producers, but their command queues are full.
+                tokio::time::sleep(BUSY_DELAY).await;
             }
         }
     }
 
-    /// Half messages whose time has come. An error leaves nothing known: then the next look sees all of them.
-    async fn due(&self, now: u64, silence: &mut Silence) -> Result<Due, BrokerError> {
+    /// Returns the next batch of due half messages. An error resets `backoff`, forcing a full scan.
+    async fn due(&self, now: u64, backoff: &mut CheckBackoff) -> Result<Due, BrokerError> {
         let halves = Arc::clone(&self.group.open()?.view.shared().halves);
-        let (mut known, times) = (std::mem::take(silence), (now, self.age_ms_max));
-        let looking = blocking(move || {
-            if let Some(time) = known.begin(Instant::now(), now) {
+        let (mut state, age_ms_max) = (std::mem::take(backoff), self.age_ms_max);
+        let scan = blocking(move || {
+            if let Some(time) = state.begin_scan(Instant::now(), now) {
                 halves.rewind(time);
             }
-            let due = halves.due_matching(now, CHECKS, |entry| {
-                HalfMessage::decode(&entry.value).is_none_or(|half| known.wants(&half, entry.time, times))
+            let due = halves.due_matching(now, SCAN_BATCH, |entry| {
+                let half = HalfMessage::decode(&entry.value);
+                half.is_none_or(|half| state.should_check(&half, entry.time, now, age_ms_max))
             })?;
-            Ok((due, known))
+            Ok((due, state))
         });
-        let (due, known) = looking.await?;
-        *silence = known;
+        let (due, state) = scan.await?;
+        *backoff = state;
         Ok(due)
     }
 
-    /// What is to be done with one half message whose time has come; asks its producer.
-    async fn check(&self, entry: &Entry, now: u64) -> Result<Check, BrokerError> {
-        let half = half_of(entry)?;
+    /// Sends a check for a due half message, or ends it if it has expired or its topic was deleted.
+    async fn check(&self, entry: &Entry, now: u64) -> Result<CheckOutcome, BrokerError> {
+        let half = decode_half(entry)?;
         let message = Some(ItemRef { index: entry.id.index, item: entry.id.item });
         let queue = half.target.queue;
+        let (topic_id, incarnation) = (queue.topic_id, queue.incarnation);
         let end = |resolution| {
-            let command = EndTransactionCommand {
-                message,
-                topic_id: queue.topic_id,
-                incarnation: queue.incarnation,
-                resolution,
-            };
-            Ok(Check::End(encode_command(command::END_TRANSACTION, &command)))
+            let command = EndTransactionCommand { message, topic_id, incarnation, resolution };
+            Ok(CheckOutcome::End(encode_command(command::END_TRANSACTION, &command)))
         };
         let view = &self.group.open()?.view;
-        let topic = view.topic_by_id(queue.topic_id).filter(|topic| topic.incarnation == queue.incarnation);
+        let topic = view.topic_by_id(topic_id).filter(|topic| topic.incarnation == incarnation);
         let Some(topic) = topic else { return end(Resolution::Rollback as i32) };
         let age_ms = now.saturating_sub(half.stored_at);
         if half.checks >= self.checks_max || age_ms >= self.age_ms_max {
             let (topic, checks) = (&topic.name, half.checks);
-            tracing::warn!(topic, checks, age_ms, "a transaction is given up: nobody knows its outcome");
+            tracing::warn!(topic, checks, age_ms, "transaction expired without a decision");
             return end(Resolution::GiveUp as i32);
         }
-        // It may have ended since the look: then nobody is asked.
+        // The transaction may have ended since the scan.
         if self.group.half(entry.id).await? != Some(half) {
-            return Ok(Check::Over);
+            return Ok(CheckOutcome::AlreadyEnded);
         }
-        if !self.ask(&topic, &half, entry.id).await? {
-            return Ok(Check::NobodyToAsk { topic_id: topic.id });
+        if !self.send_check(&topic, &half, entry.id).await? {
+            return Ok(CheckOutcome::NoProducer { topic_id: topic.id });
         }
         let (checks, pause_ms) = (half.checks, self.interval_ms);
         let command = CheckTransactionCommand { message, checks, pause_ms, asked: true };
         let item = encode_command(command::CHECK_TRANSACTION, &command);
-        Ok(Check::Asked { item, topic_id: topic.id })
+        Ok(CheckOutcome::Sent { item, topic_id: topic.id })
     }
 
-    /// Sends a check to a producer of the topic, at this node, another member or any broker of the cluster; false when there
-    /// is none.
-    async fn ask(&self, topic: &Topic, half: &HalfMessage, at: ItemId) -> Result<bool, BrokerError> {
+    /// Sends a check to a producer of the topic on any broker. Returns false if there is none.
+    async fn send_check(&self, topic: &Topic, half: &HalfMessage, id: ItemId) -> Result<bool, BrokerError> {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();
         let Some(stored) = stored else { return Ok(false) };
+        let broker_group = self.group.name.clone();
         let check = CheckTransactionRequest {
             topic: resource(&topic.namespace, &topic.name),
-            transaction_id: TransactionId {
-                broker_group: self.group.name.clone(),
-                index: at.index,
-                item: at.item,
-            }
-            .encode(),
+            transaction_id: TransactionId { broker_group, index: id.index, item: id.item }.encode(),
             half_message: stored.delivery(half.target.queue.queue, 0, half.checks + 1),
         };
         Ok(self.sender.send_check(&self.group, check).await)
