@@ -21,7 +21,7 @@ use prometheus_client::registry::Registry;
 use crate::cluster::{admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::frontend;
-use crate::group::disk::DiskRoom;
+use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
 use crate::group::ready::{Readiness, readiness};
 use crate::group::retention::Retention;
@@ -99,7 +99,7 @@ impl Broker {
         let tasks = Tasks::new(shutdown);
         let headroom = Arc::new(Headroom::new(&config.data, config.disk.headroom_bytes));
         deps.fs = Arc::new(HeadroomFs { inner: deps.fs, headroom: Arc::clone(&headroom) });
-        let disk = Arc::new(DiskRoom::new(config.disk.refuse_percent, headroom));
+        let disk = Arc::new(DiskMonitor::new(config.disk.refuse_percent, headroom));
         disk.measure(&config.data);
         let run = Arc::clone(&disk).run(config.data.clone(), tasks.token());
         tasks.spawn("disk usage", OnError::StopProcess, run);
@@ -230,7 +230,7 @@ struct Services {
 }
 
 impl Services {
-    fn new(config: &Config, deps: &Deps, disk: Arc<DiskRoom>, tasks: Tasks) -> Self {
+    fn new(config: &Config, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks) -> Self {
         let address = own_client_address(config);
         let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
         let service = Arc::new(BrokerService::new(config, address, store_host, clock, tasks));

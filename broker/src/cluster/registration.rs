@@ -101,7 +101,7 @@ impl Reporter {
                 Round::Failed => RETRY_AFTER,
                 Round::Rejected(reason) => {
                     // A deposed leader is rightly rejected.
-                    let leads = self.group.barrier(Instant::now() + KEEP_ALIVE_EVERY).await.is_ok()
+                    let leads = self.group.read_barrier(Instant::now() + KEEP_ALIVE_EVERY).await.is_ok()
                         && self.group.leads();
                     if leads && self.group.registration.fail(&reason) {
                         tracing::warn!(group = self.group.name, reason, "registration rejected");

@@ -31,7 +31,7 @@ use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
 use crate::group::consume::Consumer;
-use crate::group::disk::{DiskRoom, QuorumCapacity};
+use crate::group::disk::{DiskMonitor, QuorumCapacity};
 use crate::group::outage::Outage;
 use crate::model::BrokerError;
 use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
@@ -41,12 +41,16 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of a group that exist once it has formed and opened its state.
 #[derive(Clone)]
-pub struct Open {
+pub struct OpenState {
     /// Read-only view of the state machine.
     pub view: StateView,
     /// Serves receives, pulls and acks.
     pub consumer: Arc<Consumer>,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `OpenState`")]
+pub type Open = OpenState;
 
 /// This process's member of a broker group.
 pub struct BrokerGroup {
@@ -58,7 +62,7 @@ pub struct BrokerGroup {
     in_flight: Semaphore,
     in_flight_max: u64,
     /// Shared by all groups of the process.
-    pub(crate) disk: Arc<DiskRoom>,
+    pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) quorum_capacity: Arc<QuorumCapacity>,
     /// Whether this member has applied everything that its leader had applied a second earlier.
     caught_up: AtomicBool,
@@ -68,7 +72,7 @@ pub struct BrokerGroup {
     last_leader: Mutex<Option<String>>,
     /// Round-robin counter for queue selection. Not replicated.
     next_queue: AtomicU32,
-    open: OnceLock<Open>,
+    open: OnceLock<OpenState>,
 }
 
 impl std::fmt::Debug for BrokerGroup {
@@ -82,7 +86,7 @@ impl BrokerGroup {
         name: String,
         raft: RaftGroup,
         in_flight_bytes_max: u64,
-        disk: Arc<DiskRoom>,
+        disk: Arc<DiskMonitor>,
         stopped: Arc<AtomicBool>,
     ) -> Self {
         let permits = usize::try_from(in_flight_bytes_max).unwrap_or(Semaphore::MAX_PERMITS);
@@ -102,13 +106,13 @@ impl BrokerGroup {
         }
     }
 
-    pub(crate) fn opened(&self, open: Open) {
+    pub(crate) fn set_open(&self, open: OpenState) {
         let first = self.open.set(open).is_ok();
         debug_assert!(first, "group state was opened twice");
     }
 
     /// Returns the open state, or `NotLeader` until the group has formed.
-    pub fn open(&self) -> Result<&Open, BrokerError> {
+    pub fn open(&self) -> Result<&OpenState, BrokerError> {
         self.open.get().ok_or(BrokerError::NotLeader { leader: None })
     }
 
@@ -166,7 +170,7 @@ impl BrokerGroup {
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
-        self.barrier(lookup.deadline).await?;
+        self.read_barrier(lookup.deadline).await?;
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
@@ -193,7 +197,7 @@ impl BrokerGroup {
         if let Some(group) = view.group(lookup.namespace, lookup.name) {
             return Ok(group);
         }
-        self.barrier(lookup.deadline).await?;
+        self.read_barrier(lookup.deadline).await?;
         if let Some(group) = view.group(lookup.namespace, lookup.name) {
             return Ok(group);
         }
@@ -249,7 +253,7 @@ impl BrokerGroup {
     }
 
     /// Waits until every write acknowledged before this call is visible locally.
-    pub async fn barrier(&self, deadline: Instant) -> Result<(), BrokerError> {
+    pub async fn read_barrier(&self, deadline: Instant) -> Result<(), BrokerError> {
         Ok(self.raft.read_barrier(deadline).await.map(drop)?)
     }
 }
@@ -309,7 +313,7 @@ struct GroupSlot {
 
 impl Groups {
     /// Creates an empty slot for each name, in configuration order.
-    pub fn expecting(names: impl IntoIterator<Item = String>) -> Self {
+    pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         let slot = |name| GroupSlot { name, ..GroupSlot::default() };
         Self { slots: names.into_iter().map(slot).collect() }
     }
@@ -355,11 +359,11 @@ impl Groups {
     }
 
     /// Returns whether the named group is serving and caught up, so that a topic missing here does not exist.
-    pub fn is_current(&self, name: &str) -> bool {
+    pub fn is_caught_up(&self, name: &str) -> bool {
         self.serving_named(name).is_some_and(|group| group.leads() || group.caught_up.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn expects(&self, name: &str) -> bool {
+    pub(crate) fn is_configured(&self, name: &str) -> bool {
         self.slot(name).is_some()
     }
 
@@ -380,7 +384,7 @@ impl Groups {
 
     /// Returns the group to use for a topic that no local group has. Prefers one led by another node, whose
     /// state may be newer; otherwise the first group rejects the request or creates the topic.
-    pub fn to_ask(&self) -> Option<&Arc<BrokerGroup>> {
+    pub fn fallback(&self) -> Option<&Arc<BrokerGroup>> {
         self.serving().find(|group| !group.leads()).or_else(|| self.serving().next())
     }
 }

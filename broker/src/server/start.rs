@@ -19,7 +19,7 @@ use super::{Deps, Services, StartError};
 use crate::config::{Config, GroupSection};
 use crate::group::consume::Consumer;
 use crate::group::disk::GroupCapacity;
-use crate::group::{BrokerGroup, Open};
+use crate::group::{BrokerGroup, OpenState};
 use crate::state::{self, StateView};
 
 /// Once a group has started, how long to wait for the next one before serving without the rest.
@@ -145,12 +145,12 @@ async fn start_group(context: &StartContext, section: &GroupSection) -> StartRes
     let group = Arc::new(BrokerGroup::new(name, raft, in_flight_max, Arc::clone(disk), stopped));
     let (disk, quorum) = (Arc::clone(disk), Arc::clone(&group.quorum_capacity));
     group.raft.set_capacity_check(Arc::new(GroupCapacity { disk, quorum }));
-    let (opened, settings) = (Arc::clone(&group), config.consume.clone());
+    let (member, settings) = (Arc::clone(&group), config.consume.clone());
     let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {
         if let Some(Ok(view)) = stopping.run_until_cancelled(view_rx).await {
-            let consumer = Consumer::new(&opened.name, opened.raft.clone(), view.clone(), settings);
-            opened.opened(Open { view, consumer });
+            let consumer = Consumer::new(&member.name, member.raft.clone(), view.clone(), settings);
+            member.set_open(OpenState { view, consumer });
         }
     });
     Ok(group)

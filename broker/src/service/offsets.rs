@@ -38,7 +38,7 @@ impl BrokerService {
             let result = self.cluster.on_leader(cx, &target, &request, |broker, term| async move {
                 self.require_subscription(cx, broker, group, &queue.topic, term).await?;
                 // A deposed leader would return a stale offset.
-                broker.barrier(self.commit_by(cx)).await?;
+                broker.read_barrier(self.commit_by(cx)).await?;
                 let offset =
                     broker.open()?.consumer.committed(subscription(group, &queue.topic), queue.id)?;
                 offset.ok_or_else(|| {
@@ -62,7 +62,7 @@ impl BrokerService {
             };
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, _| async move {
-                broker.barrier(self.commit_by(cx)).await?;
+                broker.read_barrier(self.commit_by(cx)).await?;
                 let name = QueueName {
                     namespace: &queue.topic.namespace,
                     topic: &queue.topic.name,

@@ -56,7 +56,7 @@ impl ClusterView {
         }
         match remote.iter().find_map(|route| self.routes.leadership(&route.broker_group)) {
             Some(leadership) => Ok(Target::Remote(leadership)),
-            None => Ok(Target::Local(Arc::clone(self.groups.to_ask().ok_or(NO_LEADER)?))),
+            None => Ok(Target::Local(Arc::clone(self.groups.fallback().ok_or(NO_LEADER)?))),
         }
     }
 
@@ -67,7 +67,7 @@ impl ClusterView {
         if let Some(leadership) = self.routes.leadership(name) {
             return Ok(Target::Remote(leadership));
         }
-        if !self.groups.expects(name) && !self.routes.may_learn() {
+        if !self.groups.is_configured(name) && !self.routes.may_learn() {
             return Err(InvalidRequest::UnknownBrokerGroup(name.to_owned()).into());
         }
         // The group is starting or has stopped here, or the route cache does not have it yet.

@@ -43,7 +43,7 @@ struct MemberProgress {
 
 /// The latest status of the other members. Entries are removed when a node is no longer a member.
 #[derive(Debug)]
-pub struct MembersRoom {
+pub struct MemberMonitor {
     started_at: Instant,
     /// Keyed by API address.
     disks: Mutex<FxHashMap<String, DiskReport>>,
@@ -51,7 +51,11 @@ pub struct MembersRoom {
     progress: Mutex<FxHashMap<(String, String), MemberProgress>>,
 }
 
-impl Default for MembersRoom {
+#[doc(hidden)]
+#[deprecated(note = "use `MemberMonitor`")]
+pub type MembersRoom = MemberMonitor;
+
+impl Default for MemberMonitor {
     fn default() -> Self {
         Self { started_at: Instant::now(), disks: Mutex::default(), progress: Mutex::default() }
     }
@@ -61,7 +65,7 @@ fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
     status.members.iter().filter(|member| member.id != status.node_id)
 }
 
-impl MembersRoom {
+impl MemberMonitor {
     /// Returns the last log index that every other member active within `window` has.
     ///
     /// A member is inactive while its group is stopped or its disk is exhausted, even if its node responds.
@@ -142,7 +146,8 @@ impl MembersRoom {
             for (group, status) in statuses {
                 let full = group.disk.is_above_watermark();
                 let shortfall = self.quorum_shortfall(&status, full, DiskReport::is_above_watermark);
-                let exhausted = self.quorum_shortfall(&status, group.disk.is_closed(), |disk| disk.exhausted);
+                let exhausted =
+                    self.quorum_shortfall(&status, group.disk.is_exhausted(), |disk| disk.exhausted);
                 group.quorum_capacity.update(shortfall, exhausted, &group.name);
                 let backing_off =
                     last_transfer.get(&group.name).is_some_and(|at| at.elapsed() < TRANSFER_BACKOFF);
@@ -166,7 +171,7 @@ impl MembersRoom {
         };
         for remote in status.groups {
             let Some(group) = groups.named(&remote.group) else { continue };
-            if group.disk.is_closed() && remote.group_uuid == group.raft.uuid() {
+            if group.disk.is_exhausted() && remote.group_uuid == group.raft.uuid() {
                 follow_retention_floor(group, LogOffset(remote.log_start));
             }
             let applied = LogIndex(remote.applied_index);
@@ -230,8 +235,8 @@ mod tests {
         }
     }
 
-    fn monitor(usage: &[(&str, u64)]) -> MembersRoom {
-        let monitor = MembersRoom::default();
+    fn monitor(usage: &[(&str, u64)]) -> MemberMonitor {
+        let monitor = MemberMonitor::default();
         for &(address, used_percent) in usage {
             let report = DiskReport {
                 received_at: Instant::now(),
@@ -255,7 +260,7 @@ mod tests {
         assert!(full(&[("n2", 90), ("n3", 99)], false));
         assert!(!full(&[("n2", 89), ("n3", 99)], false));
         assert!(
-            MembersRoom::default().quorum_shortfall(&GroupStatusView::default(), true, is_full) == 0,
+            MemberMonitor::default().quorum_shortfall(&GroupStatusView::default(), true, is_full) == 0,
             "no members yet"
         );
     }

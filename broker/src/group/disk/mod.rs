@@ -25,7 +25,7 @@ const EXHAUSTED_BYTES_MIN: u64 = 4 << 20;
 
 /// Tracks this node's disk usage against the watermark for sends.
 #[derive(Debug)]
-pub struct DiskRoom {
+pub struct DiskMonitor {
     refuse_percent: u64,
     used_percent: AtomicU64,
     /// Free bytes, including the headroom.
@@ -33,7 +33,11 @@ pub struct DiskRoom {
     headroom: Arc<Headroom>,
 }
 
-impl DiskRoom {
+#[doc(hidden)]
+#[deprecated(note = "use `DiskMonitor`")]
+pub type DiskRoom = DiskMonitor;
+
+impl DiskMonitor {
     /// Creates a monitor that rejects sends at `refuse_percent`. The disk counts as empty until measured.
     pub fn new(refuse_percent: u64, headroom: Arc<Headroom>) -> Self {
         let (used_percent, available) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
@@ -46,7 +50,7 @@ impl DiskRoom {
     }
 
     /// Returns whether free space is so low that even acks are rejected.
-    pub fn is_closed(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.available.load(Ordering::Relaxed) < self.exhausted_bytes()
     }
 
@@ -76,9 +80,9 @@ impl DiskRoom {
     }
 
     fn record(&self, used_percent: u64, available: u64) {
-        let exhausted = self.is_closed();
+        let exhausted = self.is_exhausted();
         self.available.store(available, Ordering::Relaxed);
-        match (exhausted, self.is_closed()) {
+        match (exhausted, self.is_exhausted()) {
             (false, true) => tracing::error!(available, "disk full: rejecting all writes"),
             (true, false) => tracing::info!(available, "disk no longer full: accepting acks"),
             _ => {}
@@ -145,7 +149,7 @@ pub(crate) struct QuorumCapacity {
 /// The free-space check that Raft runs before it accepts a proposal or an append.
 #[derive(Debug)]
 pub(crate) struct GroupCapacity {
-    pub disk: Arc<DiskRoom>,
+    pub disk: Arc<DiskMonitor>,
     pub quorum: Arc<QuorumCapacity>,
 }
 
@@ -201,8 +205,8 @@ fn percent(used: u64, usable: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn monitor(refuse_percent: u64) -> DiskRoom {
-        DiskRoom::new(refuse_percent, Arc::new(Headroom::new(Path::new("/nowhere"), 64 << 20)))
+    fn monitor(refuse_percent: u64) -> DiskMonitor {
+        DiskMonitor::new(refuse_percent, Arc::new(Headroom::new(Path::new("/nowhere"), 64 << 20)))
     }
 
     #[test]
@@ -248,7 +252,7 @@ mod tests {
         let (used, available) = disk_usage(dir.path()).expect("statvfs");
         assert!((1..=100).contains(&used) && available > 0, "{used} {available}");
         let headroom = Arc::new(Headroom::new(dir.path(), 1 << 20));
-        let monitor = DiskRoom::new(99, Arc::clone(&headroom));
+        let monitor = DiskMonitor::new(99, Arc::clone(&headroom));
         monitor.measure(Path::new("/nowhere/at/all"));
         assert_eq!((monitor.used_percent(), headroom.is_reserved()), (0, false), "an error changes nothing");
         monitor.measure(dir.path());

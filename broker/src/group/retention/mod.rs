@@ -13,11 +13,11 @@ use mq_store::{LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{DiskSection, RetentionSection};
-use crate::group::disk::members::MembersRoom;
+use crate::group::disk::members::MemberMonitor;
 use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
-use policy::{Manual, RetentionInput, decide};
+use policy::{PurgeOptions, RetentionInput, decide};
 
 /// The result of a retention pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct PurgeResult {
 pub(crate) struct Retention {
     pub settings: RetentionSection,
     pub disk: DiskSection,
-    pub members: Arc<MembersRoom>,
+    pub members: Arc<MemberMonitor>,
 }
 
 impl Retention {
@@ -45,18 +45,20 @@ impl Retention {
                 continue;
             }
             let deadline = Instant::now() + COMMIT_TIMEOUT;
-            if let Err(error) = self.pass(&group, leadership.term, Manual::default(), deadline).await {
+            if let Err(error) =
+                self.run_pass(&group, leadership.term, PurgeOptions::default(), deadline).await
+            {
                 tracing::warn!(group = group.name, %error, "retention pass failed");
             }
         }
     }
 
     /// Runs one pass as the leader of `term`. Returns once the new floor is committed and applied locally.
-    pub(crate) async fn pass(
+    pub(crate) async fn run_pass(
         &self,
         group: &BrokerGroup,
         term: Term,
-        manual: Manual,
+        options: PurgeOptions,
         deadline: Instant,
     ) -> Result<PurgeResult, BrokerError> {
         let view = group.open()?.view.clone();
@@ -75,7 +77,7 @@ impl Retention {
                     false
                 })
             };
-            let decision = decide(&settings, &disk, &input, manual, &mut settled);
+            let decision = decide(&settings, &disk, &input, options, &mut settled);
             let decision = decision.map(|(count, reason)| (input.segments[..count].to_vec(), reason));
             failure.map_or(Ok(decision), Err)
         });

@@ -26,12 +26,16 @@ pub(super) struct RetentionInput {
 
 /// Overrides for a pass that an administrator requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Manual {
+pub struct PurgeOptions {
     /// Purge expired segments regardless of `retention.delete_when`.
     pub any_hour: bool,
     /// Also purge segments that a lagging member needs. That member then gets a snapshot.
     pub past_members: bool,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `PurgeOptions`")]
+pub type Manual = PurgeOptions;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PurgeReason {
@@ -55,17 +59,17 @@ pub(super) fn decide(
     retention: &RetentionSection,
     disk: &DiskSection,
     input: &RetentionInput,
-    manual: Manual,
+    options: PurgeOptions,
     settled: &mut dyn FnMut(LogOffset) -> bool,
 ) -> Option<(usize, PurgeReason)> {
     let candidates = [
-        (expired(retention, disk, input, manual), PurgeReason::Age),
+        (expired(retention, disk, input, options), PurgeReason::Age),
         (over_size_limit(retention, input), PurgeReason::Size),
         (under_disk_pressure(retention, disk, input, settled), PurgeReason::Disk),
     ];
     let (count, reason) = candidates.into_iter().max_by_key(|(count, _)| *count)?;
     let replicated = input.segments.iter().take_while(|segment| segment.last <= input.min_matched).count();
-    let count = if manual.past_members { count } else { count.min(replicated) };
+    let count = if options.past_members { count } else { count.min(replicated) };
     (count > 0).then_some((count, reason))
 }
 
@@ -73,12 +77,12 @@ fn expired(
     retention: &RetentionSection,
     disk: &DiskSection,
     input: &RetentionInput,
-    manual: Manual,
+    options: PurgeOptions,
 ) -> usize {
     let hour = input.due_time / MS_PER_HOUR % 24;
     let in_window = retention.delete_when.is_empty()
         || retention.delete_when.iter().any(|allowed| u64::from(*allowed) == hour);
-    if !in_window && !manual.any_hour && input.used_percent < disk.clean_percent {
+    if !in_window && !options.any_hour && input.used_percent < disk.clean_percent {
         return 0;
     }
     let reserved = retention.file_reserved_s.saturating_mul(1_000);
@@ -146,7 +150,7 @@ mod tests {
 
     fn decision(retention: &RetentionSection, input: &RetentionInput) -> Option<(usize, PurgeReason)> {
         let disk = DiskSection::default();
-        decide(retention, &disk, input, Manual::default(), &mut |_| false)
+        decide(retention, &disk, input, PurgeOptions::default(), &mut |_| false)
     }
 
     #[test]
@@ -165,9 +169,9 @@ mod tests {
         );
         let full = RetentionInput { due_time: 5 * HOUR, used_percent: 75, ..input(6) };
         assert_eq!(decision(&retention, &full), Some((3, PurgeReason::Age)), "75% usage ignores the hour");
-        let manual = Manual { any_hour: true, past_members: false };
+        let options = PurgeOptions { any_hour: true, past_members: false };
         let (disk, input) = (DiskSection::default(), RetentionInput { due_time: 5 * HOUR, ..input(6) });
-        assert_eq!(decide(&retention, &disk, &input, manual, &mut |_| false), Some((3, PurgeReason::Age)));
+        assert_eq!(decide(&retention, &disk, &input, options, &mut |_| false), Some((3, PurgeReason::Age)));
     }
 
     #[test]
@@ -192,7 +196,7 @@ mod tests {
         let full = RetentionInput { due_time: 5 * HOUR, used_percent: 85, ..input(12) };
         let below = |settled: u64| {
             let mut is_settled = |offset: LogOffset| offset.0 <= settled * SEGMENT;
-            decide(&retention, &disk, &full, Manual::default(), &mut is_settled)
+            decide(&retention, &disk, &full, PurgeOptions::default(), &mut is_settled)
         };
         assert_eq!([below(0), below(3)], [None, Some((3, PurgeReason::Disk))]);
         assert_eq!(below(12), Some((10, PurgeReason::Disk)), "limited to one batch per pass");
@@ -212,7 +216,7 @@ mod tests {
         let behind = RetentionInput { min_matched: LogIndex(19), ..input(6) };
         assert_eq!(decision(&retention, &behind), Some((1, PurgeReason::Age)));
         assert_eq!(decision(&retention, &RetentionInput { min_matched: LogIndex(9), ..input(6) }), None);
-        let forced = Manual { any_hour: true, past_members: true };
+        let forced = PurgeOptions { any_hour: true, past_members: true };
         assert_eq!(decide(&retention, &disk, &behind, forced, &mut |_| false), Some((2, PurgeReason::Age)));
     }
 }

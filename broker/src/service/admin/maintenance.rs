@@ -16,7 +16,7 @@ use mq_store::DigestError;
 use super::{AdminService, ok};
 use crate::group::encode_command;
 use crate::group::ready::{self, GroupReadiness};
-use crate::group::retention::policy::Manual;
+use crate::group::retention::policy::PurgeOptions;
 use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, RequestContext, Result};
 use crate::service::delivery_tracker::{CONFIRM_TIMEOUT, HANDLES_MAX};
 use crate::service::{ClusterView, traced};
@@ -51,7 +51,7 @@ impl AdminService {
                 groups: started.chain(absent).collect(),
                 disk_used_percent: self.disk.used_percent(),
                 disk_refuse_percent: self.disk.refuse_percent(),
-                disk_closed: self.disk.is_closed(),
+                disk_closed: self.disk.is_exhausted(),
             })
         })
         .await
@@ -129,8 +129,8 @@ impl AdminService {
         request: &DeleteExpiredCommitLogRequest,
     ) -> Result<DeleteExpiredCommitLogResponse> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            let manual = Manual { any_hour: true, past_members: request.past_members };
-            let purged = self.retention.pass(&group, term, manual, deadline).await?;
+            let options = PurgeOptions { any_hour: true, past_members: request.past_members };
+            let purged = self.retention.run_pass(&group, term, options, deadline).await?;
             Ok(DeleteExpiredCommitLogResponse {
                 result: Some(ok(purged.bound.changed)),
                 segments: purged.segments as u64,

@@ -22,7 +22,7 @@ use super::routing::Target;
 use super::{BrokerService, traced};
 use crate::cluster::forward::Operation;
 use crate::group::BrokerGroup;
-use crate::group::disk::DiskRoom;
+use crate::group::disk::DiskMonitor;
 use crate::group::retention::Retention;
 use crate::model::{ErrorCode, InvalidRequest, RequestContext, Result};
 
@@ -31,7 +31,7 @@ pub struct AdminService {
     pub(crate) broker: Arc<BrokerService>,
     /// The source of digest marks.
     pub(crate) random: Random,
-    pub(crate) disk: Arc<DiskRoom>,
+    pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) retention: Arc<Retention>,
 }
 
@@ -67,7 +67,7 @@ impl AdminService {
             return traced(cx, R::NAME, async { read(self.group(group)?, cx.respond_by()).await }).await;
         }
         let result = self.on_leader(cx, group, request, |group, _, deadline| async move {
-            group.barrier(deadline).await?;
+            group.read_barrier(deadline).await?;
             read(group, deadline).await
         });
         result.await

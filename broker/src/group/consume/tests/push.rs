@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::group::consume::upkeep;
-use crate::group::disk::DiskRoom;
+use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::Headroom;
-use crate::group::{BrokerGroup, Open};
+use crate::group::{BrokerGroup, OpenState};
 use crate::service::clients::tests::context;
 use crate::service::clients::{Client, Clients};
 
@@ -29,10 +29,10 @@ pub(super) struct Kept {
 pub(super) fn keep(node: &mut Node, settings: ConsumeSection) -> Kept {
     node.consumer = Consumer::new("broker-a", node.raft.clone(), node.view.clone(), settings);
     let headroom = Headroom::new(Path::new("/nowhere"), 64 << 20);
-    let disk = Arc::new(DiskRoom::new(99, Arc::new(headroom)));
+    let disk = Arc::new(DiskMonitor::new(99, Arc::new(headroom)));
     let group =
         Arc::new(BrokerGroup::new("broker-a".into(), node.raft.clone(), 64 << 20, disk, Arc::default()));
-    group.opened(Open { view: node.view.clone(), consumer: Arc::clone(&node.consumer) });
+    group.set_open(OpenState { view: node.view.clone(), consumer: Arc::clone(&node.consumer) });
     let (clients, stopping) = (Arc::new(Clients::new(10)), tokio_util::sync::CancellationToken::new());
     let known = Arc::clone(&clients);
     mq_runtime::tasks::spawn(
