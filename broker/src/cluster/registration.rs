@@ -99,7 +99,7 @@ impl Reporter {
                 Round::Failed => RETRY_BACKOFF,
                 Round::Rejected(reason) => {
                     // Rejection is expected for a deposed leader, so confirm leadership first.
-                    let leads = self.group.barrier(Instant::now() + HEARTBEAT_INTERVAL).await.is_ok()
+                    let leads = self.group.read_barrier(Instant::now() + HEARTBEAT_INTERVAL).await.is_ok()
                         && self.group.leads();
                     if leads && self.group.registration.fail(&reason) {
                         tracing::warn!(group = self.group.name, reason, "registration rejected");
