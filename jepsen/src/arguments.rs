@@ -9,10 +9,10 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mq_jepsen::cluster::Options;
 use mq_jepsen::run;
 
-use crate::printed::{Asked, Listed};
+use crate::printed::{LedgerArgs, ListKind};
 
 #[derive(Parser)]
-#[command(name = "mqjepsen", version, about = "Fault testing of RaftMQ: load, faults, history, verdict")]
+#[command(name = "mqjepsen", version, about = "Jepsen-style fault tests for RaftMQ")]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -20,29 +20,29 @@ pub(crate) struct Cli {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Starts a cluster, sends every line of a file while leaders are killed, receives and compares.
+    /// Send each line of a file while leaders are killed, then consume and compare
     Demo(Demo),
-    /// Runs a workload under faults and judges its history.
+    /// Run a workload under faults and check its history
     Test(Test),
-    /// Measures the longest gap between two confirmed sends when the leader dies, freezes or is stopped.
+    /// Measure the longest gap between acknowledged sends when the leader is killed, paused or stopped
     Gaps(Gaps),
-    /// Probes what the sandbox is made of, and prints a table.
+    /// Check that this machine supports the sandbox and each kind of fault
     Doctor,
-    /// Plays a directed scenario on machines of their own (needs root) and judges it.
+    /// Run a scripted fault scenario in a sandbox and check its history (needs root)
     Script(Script),
-    /// Cuts the power of random machines under load, again and again; each cut is followed by three restarts.
+    /// Repeatedly cut the power of random machines under load, with three restarts after each cut
     PowerCuts(PowerCuts),
-    /// Builds known bugs into the servers, one by one, and proves that each is found and that nothing is without it.
+    /// Verify that the suite detects each seeded bug and passes without it
     Mutants(Mutants),
-    /// What this commit has behind it: prints all, asks for one thing, or takes a run down.
-    Ledger(Asked),
-    /// Names of the bugs that can be built in, or of the scripts, one per line.
+    /// Show, query or record the test runs of the current commit
+    Ledger(LedgerArgs),
+    /// List the seeded bugs or the scripts, one per line
     List {
-        /// Which
+        /// Kind of names to list
         #[arg(value_enum)]
-        what: Listed,
+        what: ListKind,
     },
-    /// Judges a stored history again.
+    /// Check a recorded history
     Check {
         /// history.jsonl of a run
         file: PathBuf,
@@ -53,17 +53,17 @@ pub(crate) enum Command {
 }
 
 #[derive(Args)]
-pub(crate) struct Where {
-    /// The script that starts and stops local clusters
+pub(crate) struct ClusterArgs {
+    /// Script that starts and stops local clusters
     #[arg(long, default_value = "deploy/cluster.sh")]
     pub(crate) script: PathBuf,
-    /// Folder of the binaries
+    /// Directory of the server binaries
     #[arg(long)]
     pub(crate) bin: Option<PathBuf>,
     /// First of 120 ports, or `auto`; a sandbox always chooses its own
     #[arg(long, value_parser = port_base)]
     pub(crate) port_base: Option<String>,
-    /// Timers of the Raft groups
+    /// Raft timer profile
     #[arg(long, value_parser = ["lan", "wan", "test"])]
     pub(crate) timers: Option<String>,
 }
@@ -71,11 +71,11 @@ pub(crate) struct Where {
 #[derive(Args)]
 pub(crate) struct Demo {
     #[command(flatten)]
-    pub(crate) at: Where,
+    pub(crate) at: ClusterArgs,
     /// Text file; each line becomes a message
     #[arg(long, default_value = "Cargo.lock")]
     pub(crate) file: PathBuf,
-    /// Folder of the cluster; must not exist or be that of an older demo
+    /// Cluster directory; must not exist, unless an earlier demo created it
     #[arg(long, default_value = "./demo-data")]
     pub(crate) dir: PathBuf,
     /// Messages per second
@@ -84,7 +84,7 @@ pub(crate) struct Demo {
     /// Leave the cluster running at the end
     #[arg(long)]
     pub(crate) hold: bool,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -95,58 +95,58 @@ pub(crate) enum Fault {
     Kill,
     /// SIGSTOP, SIGCONT at the end of the round
     Stop,
-    /// SIGTERM: a planned stop
+    /// SIGTERM (graceful shutdown)
     Term,
 }
 
 #[derive(Args)]
 pub(crate) struct Gaps {
     #[command(flatten)]
-    pub(crate) at: Where,
-    /// What happens to the leader of the broker group
+    pub(crate) at: ClusterArgs,
+    /// Fault to inject into the broker group's leader
     #[arg(long, value_enum, default_value = "kill")]
     pub(crate) fault: Fault,
-    /// Rounds
+    /// Number of rounds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) count: u32,
     /// Sends per second
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(10..=10_000))]
     pub(crate) rate: u32,
-    /// Exit code 1 when the median is longer
+    /// Exit with 1 if the median gap exceeds this
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) median_max: Option<Duration>,
-    /// Exit code 1 when one round is longer
+    /// Exit with 1 if any gap exceeds this
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) longest_max: Option<Duration>,
-    /// Sends as fast as they are confirmed for this long before each fault; measures the first receive after it, too
+    /// Send at full speed for this long before each fault, and also time the first receive after it
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) full_load: Option<Duration>,
-    /// Exit code 1 when the first receive takes longer
+    /// Exit with 1 if the first receive takes longer than this
     #[arg(long, value_name = "TIME", requires = "full_load", value_parser = humantime::parse_duration)]
     pub(crate) receive_max: Option<Duration>,
-    /// Folder of the cluster; must not exist
+    /// Cluster directory; must not exist
     #[arg(long, default_value = "./gaps-data")]
     pub(crate) dir: PathBuf,
 }
 
 #[derive(Args)]
 pub(crate) struct Mutants {
-    /// Folder of servers built with `--features seeded-bugs`
+    /// Directory of server binaries built with `--features seeded-bugs`
     #[arg(long)]
     pub(crate) bin: PathBuf,
-    /// The script that starts and stops local clusters
+    /// Script that starts and stops local clusters
     #[arg(long, default_value = "deploy/cluster.sh")]
     pub(crate) script: PathBuf,
-    /// Bugs to build in; all when absent
+    /// Seeded bugs to enable, one at a time [default: all]
     #[arg(long, value_delimiter = ',')]
     pub(crate) only: Vec<String>,
-    /// First seed; random when absent
+    /// First seed [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Seeds that may be tried until a bug is found
+    /// Maximum number of seeds to try per bug
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub(crate) seeds: u64,
-    /// Folder of the runs; those that are as they must be are not kept
+    /// Output directory; valid runs are deleted
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
 }
@@ -154,17 +154,17 @@ pub(crate) struct Mutants {
 #[derive(Args)]
 pub(crate) struct PowerCuts {
     #[command(flatten)]
-    pub(crate) at: Where,
-    /// Power cuts
+    pub(crate) at: ClusterArgs,
+    /// Number of power cuts
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) count: u32,
-    /// Only those that are lacking: what this commit has behind it is in the ledger
+    /// Count the power cuts that the ledger already records for this commit
     #[arg(long)]
     pub(crate) resume: bool,
-    /// Seed of the first run; random when absent
+    /// Seed of the first run [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Folder for the runs
+    /// Output directory
     #[arg(long, default_value = "jepsen-store")]
     pub(crate) out: PathBuf,
 }
@@ -172,16 +172,16 @@ pub(crate) struct PowerCuts {
 #[derive(Args)]
 pub(crate) struct Script {
     #[command(flatten)]
-    pub(crate) at: Where,
-    /// Its name
+    pub(crate) at: ClusterArgs,
+    /// Script name (see `mqjepsen list scripts`)
     pub(crate) name: String,
-    /// Seed of all choices; random when absent
+    /// Random seed [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Folder for history and results; must not hold a run
+    /// Directory for the history and results; must not contain an earlier run
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
-    /// Keep the cluster's folder also when the run is valid
+    /// Keep the cluster directory even if the run is valid
     #[arg(long)]
     pub(crate) keep_data: bool,
 }
@@ -189,35 +189,35 @@ pub(crate) struct Script {
 #[derive(Args)]
 pub(crate) struct Test {
     #[command(flatten)]
-    pub(crate) at: Where,
-    /// What to do with the cluster
+    pub(crate) at: ClusterArgs,
+    /// Workload to run
     #[arg(long, value_enum)]
     pub(crate) workload: run::Workload,
     /// Faults: kill, pause, kill-all; with --sandbox also cut, power, torn, full, stall, sync-error, file; empty for none
     #[arg(long, value_delimiter = ',', default_value = "kill,pause")]
     pub(crate) nemesis: Vec<String>,
-    /// On machines of their own, with networks and disks that can fail (needs root)
+    /// Give each machine its own network and disk, so that these can fail (needs root)
     #[arg(long)]
     pub(crate) sandbox: bool,
-    /// Length of the main phase
+    /// Duration of the main phase
     #[arg(long, default_value = "60s", value_parser = positive_duration)]
     pub(crate) time_limit: Duration,
     /// Sends per second
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) rate: u32,
-    /// Seed of content and schedule; random when absent
+    /// Seed for messages and the fault schedule [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Mean pause between two faults
+    /// Mean interval between faults
     #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
     pub(crate) interval: Duration,
-    /// Workload queue: invisible time of every receive [default: 4s]; below 10 s the brokers' lower limit is moved
+    /// Invisible duration for the queue workload [default: 4s]; below 10s, also lowers the brokers' minimum
     #[arg(long, value_parser = positive_duration)]
     pub(crate) invisible: Option<Duration>,
-    /// Folder for history, results and the cluster; must not hold a run
+    /// Directory for the history, results and cluster; must not contain an earlier run
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
-    /// Keep the cluster's folder also when the run is valid
+    /// Keep the cluster directory even if the run is valid
     #[arg(long)]
     pub(crate) keep_data: bool,
 }
@@ -251,8 +251,8 @@ impl Cli {
     }
 }
 
-impl Where {
-    /// The `--timers` option as it appears in the command that reproduces a run; empty if it was not given.
+impl ClusterArgs {
+    /// Formats `--timers` for the command that reproduces a run; empty if it was not given.
     pub(crate) fn timers_option(&self) -> String {
         self.timers.as_ref().map_or_else(String::new, |timers| format!(" --timers {timers}"))
     }

@@ -1,5 +1,6 @@
-//! Probes every primitive of the sandbox, in a sandbox, and prints a table. What is missing disables the faults that
-//! need it; a run that asks for one of these does not start.
+//! The `doctor` subcommand: probes each sandbox primitive from inside a sandbox and prints a table.
+//!
+//! A missing primitive disables the faults that need it, and a run that requests one of them does not start.
 
 use std::fs::File;
 use std::io::Write;
@@ -20,19 +21,19 @@ use crate::verdict;
 
 const PORT: u16 = 4_000;
 const DISK_MIB: u64 = 64;
-/// A listener answers, a sync is disturbed, within this time.
+/// Timeout for a connection to succeed or a sync fault to trigger.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Probes all; `unknown` when something is missing.
+/// Runs all probes. Exits with the `unknown` code if a primitive is missing.
 pub async fn run() -> anyhow::Result<ExitCode> {
     let disk = Disk::make(Path::new("/run/doctor-image"), Path::new("/run/doctor"), DISK_MIB);
     let probes = [
-        ("namespaces, mounts", "all", Ok(format!("pid {} of its own", std::process::id()))),
-        ("bridge, nftables", "cut", cuts().await),
-        ("loop ext4", "power, torn, full, stall", on(&disk, |_| Ok(format!("{DISK_MIB} MiB mounted")))),
-        ("shutdown ioctl", "power, torn", on(&disk, power)),
-        ("freeze", "stall", on(&disk, freeze)),
-        ("ballast", "full", on(&disk, fill)),
+        ("namespaces, mounts", "all", Ok(format!("pid {} in a new namespace", std::process::id()))),
+        ("bridge, nftables", "cut", partition().await),
+        ("loop ext4", "power, torn, full, stall", with_disk(&disk, |_| Ok(format!("{DISK_MIB} MiB mounted")))),
+        ("shutdown ioctl", "power, torn", with_disk(&disk, power)),
+        ("freeze", "stall", with_disk(&disk, freeze)),
+        ("ballast", "full", with_disk(&disk, fill)),
         ("strace, failing syncs", "sync-error", syncs(Syncs::Fail).await),
         ("strace, late syncs", "power, torn", syncs(Syncs::Late).await),
     ];
@@ -41,9 +42,9 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     for (primitive, faults, probe) in &probes {
         match probe {
             Ok(text) => println!("{primitive:24} {faults:26} ok: {text}"),
-            Err(problem) => {
+            Err(error) => {
                 missing += 1;
-                println!("{primitive:24} {faults:26} MISSING: {problem:#}");
+                println!("{primitive:24} {faults:26} MISSING: {error:#}");
             }
         }
     }
@@ -51,36 +52,36 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(if missing == 0 { verdict::VALID } else { verdict::UNKNOWN }))
 }
 
-fn on(disk: &anyhow::Result<Disk>, probe: fn(&Disk) -> anyhow::Result<String>) -> anyhow::Result<String> {
+fn with_disk(disk: &anyhow::Result<Disk>, probe: fn(&Disk) -> anyhow::Result<String>) -> anyhow::Result<String> {
     match disk {
         Ok(disk) => probe(disk),
-        Err(problem) => anyhow::bail!("{problem:#}"),
+        Err(error) => anyhow::bail!("{error:#}"),
     }
 }
 
-/// A port of a site: a thread goes there to open it.
+/// Opens a listener in the network namespace of `site`, from a thread that enters it.
 fn listen(site: u8) -> anyhow::Result<TcpListener> {
     let opened = std::thread::spawn(move || {
         let namespace = File::open(format!("/run/netns/{}", name(site)))?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
         anyhow::Ok(TcpListener::bind(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?)
     });
-    opened.join().map_err(|_| anyhow::anyhow!("the thread that enters a site failed"))?
+    opened.join().map_err(|_| anyhow::anyhow!("listener thread panicked"))?
 }
 
-async fn cuts() -> anyhow::Result<String> {
+async fn partition() -> anyhow::Result<String> {
     let switch = Switch::make(2)?;
     let _port = listen(2)?;
     let end = Instant::now() + LIMIT;
     while !switch.connects(1, 2, PORT).await? {
-        ensure!(Instant::now() < end, "{NETWORK}.1 does not reach {NETWORK}.2");
+        ensure!(Instant::now() < end, "{NETWORK}.1 cannot reach {NETWORK}.2");
     }
     switch.isolate(1)?;
-    ensure!(!switch.connects(1, 2, PORT).await?, "a cut does not bite");
-    ensure!(switch.dropped()? > 0, "a cut drops nothing");
+    ensure!(!switch.connects(1, 2, PORT).await?, "connected across a partition");
+    ensure!(switch.dropped()? > 0, "the partition dropped no packets");
     switch.heal(1)?;
-    ensure!(switch.connects(1, 2, PORT).await?, "a cut does not heal");
-    Ok("cut and healed".into())
+    ensure!(switch.connects(1, 2, PORT).await?, "cannot connect after healing the partition");
+    Ok("partitioned and healed".into())
 }
 
 fn power(disk: &Disk) -> anyhow::Result<String> {
@@ -94,9 +95,9 @@ fn power(disk: &Disk) -> anyhow::Result<String> {
     drop(file);
     disk.revive()?;
     let lost = lost_bytes(&before, &disk.view()?);
-    ensure!(lost == 4_096, "{lost} bytes were lost, 4096 were not synced");
+    ensure!(lost == 4_096, "lost {lost} bytes, expected the 4096 unsynced bytes");
     let torn = disk.tear(&before, &mut stream(1, "doctor"))?;
-    ensure!((1..8).contains(&torn), "{torn} of 8 sectors came back");
+    ensure!((1..8).contains(&torn), "restored {torn} of 8 sectors, expected 1 to 7");
     Ok(format!("{lost} bytes lost, {torn} sectors torn"))
 }
 
@@ -107,19 +108,19 @@ fn freeze(disk: &Disk) -> anyhow::Result<String> {
     let blocked = !write.done();
     disk.thaw()?;
     write.finish();
-    ensure!(blocked, "a frozen disk takes writes");
-    Ok("a write waited".into())
+    ensure!(blocked, "a write completed on a frozen disk");
+    Ok("a write blocked".into())
 }
 
 fn fill(disk: &Disk) -> anyhow::Result<String> {
     disk.fill(0)?;
     let used = disk.used_percent()?;
     disk.empty()?;
-    ensure!(used >= 95, "only {used} % are used");
+    ensure!(used >= 95, "disk is only {used}% full");
     Ok(format!("{used} % used"))
 }
 
-/// Disturbs the syncs of `dd`, which syncs after every block.
+/// Injects sync faults into a `dd` loop that syncs after each block.
 async fn syncs(syncs: Syncs) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::new("sh");
     let path = format!("/run/doctor/{syncs:?}");
@@ -127,7 +128,7 @@ async fn syncs(syncs: Syncs) -> anyhow::Result<String> {
         .args(["-c", &format!("while dd if=/dev/zero of={path} bs=512 count=1 conv=fdatasync; do :; done")]);
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     let mut writer = command.spawn().context("cannot run sh")?;
-    let pid = writer.id().and_then(|pid| i32::try_from(pid).ok()).context("sh is gone")?;
+    let pid = writer.id().and_then(|pid| i32::try_from(pid).ok()).context("sh has exited")?;
     let trace = Trace::attach(pid, syncs).await?;
     let end = Instant::now() + LIMIT;
     while !trace.bit() && Instant::now() < end {
@@ -136,6 +137,6 @@ async fn syncs(syncs: Syncs) -> anyhow::Result<String> {
     let bit = trace.bit();
     trace.detach().await?;
     writer.kill().await?;
-    ensure!(bit, "no sync was disturbed within {LIMIT:?}");
+    ensure!(bit, "no sync fault was injected within {LIMIT:?}");
     Ok(format!("{syncs:?}"))
 }

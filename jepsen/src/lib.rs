@@ -1,8 +1,8 @@
-//! The fault suite: drives a real cluster (real binaries, real sockets, real files), injects faults, takes down
-//! what clients saw, and decides afterwards whether the promises were kept.
+//! Jepsen-style fault tests: runs a workload against a real cluster while a nemesis injects faults, records
+//! the history of client operations, and checks it for anomalies.
 //!
-//! Knows: the protocols, the deploy script, signals. Does not know: any server crate; it never links them. The
-//! checkers know neither time nor I/O and can judge a history from anywhere.
+//! The suite reaches the servers only through their protocols, the deploy script and signals; it links no
+//! server crate. Checkers are pure functions, so they can check a history recorded anywhere.
 
 pub mod body;
 pub mod checker;

@@ -1,7 +1,7 @@
-//! `mqjepsen`: proves the promises from outside.
+//! `mqjepsen`: black-box fault tests for RaftMQ.
 //!
-//! Exit codes of `test` and `check`: 0 valid, 1 invalid, 2 unknown, 3 failure of the suite, 64 wrong use.
-//! `demo`: 0 when nothing was lost, invented, reordered or different, else 1 (3 and 64 as above).
+//! Exit codes of `test` and `check`: 0 valid, 1 invalid, 2 unknown, 3 harness failure, 64 usage error. `demo`
+//! exits with 1 if a message is lost, unexpected or reordered, or if replicas differ.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -19,22 +19,22 @@ use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, verd
 mod arguments;
 mod printed;
 
-use arguments::{Cli, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test, Where};
+use arguments::{Cli, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test, ClusterArgs};
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse().and_then(Cli::validate) {
         Ok(cli) => cli,
         Err(error) => {
-            let shown = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+            let is_help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             let _ = error.print();
-            return ExitCode::from(if shown { verdict::VALID } else { verdict::WRONG_USE });
+            return ExitCode::from(if is_help { verdict::VALID } else { verdict::WRONG_USE });
         }
     };
-    if let Err(error) = sandboxed(&cli.command) {
+    if let Err(error) = enter_sandbox(&cli.command) {
         eprintln!("error: {error:#}");
         return ExitCode::from(verdict::HARNESS_FAILURE);
     }
-    match work(cli.command) {
+    match dispatch(cli.command) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -43,24 +43,24 @@ fn main() -> ExitCode {
     }
 }
 
-/// Some commands work as the first process of a sandbox: this program again, which does not return here.
-fn sandboxed(command: &Command) -> anyhow::Result<()> {
-    let sandboxed = match command {
+/// Re-executes this program as PID 1 of a new sandbox if `command` needs one. Does not return in that case.
+fn enter_sandbox(command: &Command) -> anyhow::Result<()> {
+    let needs_sandbox = match command {
         Command::Script(_) | Command::Doctor => true,
         Command::Test(test) => test.sandbox,
         _ => false,
     };
-    if !sandboxed {
+    if !needs_sandbox {
         return Ok(());
     }
     if sandbox::inside() {
-        return sandbox::furnish();
+        return sandbox::set_up();
     }
-    let mut again = sandbox::command(&std::env::current_exe()?)?;
-    Err(again.args(std::env::args_os().skip(1)).exec()).context("cannot run unshare")
+    let mut reexec = sandbox::command(&std::env::current_exe()?)?;
+    Err(reexec.args(std::env::args_os().skip(1)).exec()).context("cannot run unshare")
 }
 
-fn work(command: Command) -> anyhow::Result<ExitCode> {
+fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Check { file, json } => {
             let history = history::History::read(&file)?;
@@ -72,33 +72,15 @@ fn work(command: Command) -> anyhow::Result<ExitCode> {
             }
             Ok(verdict::exit_code(report.verdict))
         }
-        Command::Test(test) => match test_settings(test) {
-            Ok(settings) => block_on(run::test(settings)),
-            Err(problem) => {
-                eprintln!("error: {problem}");
-                Ok(ExitCode::from(verdict::WRONG_USE))
-            }
-        },
+        Command::Test(test) => run_with(test_settings(test), run::test),
         Command::Doctor => block_on(doctor::run()),
-        Command::Script(script) => match script_settings(script) {
-            Ok(settings) => block_on(script::run(settings)),
-            Err(problem) => {
-                eprintln!("error: {problem}");
-                Ok(ExitCode::from(verdict::WRONG_USE))
-            }
-        },
-        Command::Mutants(mutants) => match mutants_settings(mutants) {
-            Ok(settings) => block_on(mutants::run(settings)),
-            Err(problem) => {
-                eprintln!("error: {problem}");
-                Ok(ExitCode::from(verdict::WRONG_USE))
-            }
-        },
+        Command::Script(script) => run_with(script_settings(script), script::run),
+        Command::Mutants(mutants) => run_with(mutants_settings(mutants), mutants::run),
         Command::Ledger(arguments) => arguments.run(),
         Command::List { what } => what.print(),
         Command::PowerCuts(PowerCuts { at, count, resume, seed, out }) => {
             let seed = seed.unwrap_or_else(mq_runtime::random::u64);
-            let Where { script, bin, timers, port_base: _ } = at;
+            let ClusterArgs { script, bin, timers, port_base: _ } = at;
             power_cuts::run(&power_cuts::Settings { script, bin, timers, count, resume, seed, out })
         }
         Command::Gaps(arguments) => {
@@ -122,7 +104,7 @@ fn work(command: Command) -> anyhow::Result<ExitCode> {
             }))
         }
         Command::Demo(demo) => {
-            // The shipped ports and timers: what a user gets.
+            // Keep the default ports and timers, so that the demo shows default behavior.
             let options = demo.at.options(demo.dir, Vec::new());
             let Demo { file, rate, hold, json, .. } = demo;
             block_on(demo::run(demo::Settings { cluster: options, file, rate, hold, json }))
@@ -130,23 +112,36 @@ fn work(command: Command) -> anyhow::Result<ExitCode> {
     }
 }
 
+/// Runs a subcommand, or reports invalid settings as a usage error.
+fn run_with<S>(
+settings: Result<S, String>,
+run: impl AsyncFnOnce(S) -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
+match settings {
+Ok(settings) => block_on(run(settings)),
+Err(error) => {
+eprintln!("error: {error}");
+Ok(ExitCode::from(verdict::WRONG_USE))
+}
+}
+}
 fn test_settings(test: Test) -> Result<run::Settings, String> {
     let classes = test.nemesis.iter().filter(|name| !name.is_empty());
     let faults: Vec<Class> = classes.map(|name| name.parse()).collect::<Result<_, _>>()?;
     if let Some(class) = faults.iter().find(|class| class.needs_sandbox() && !test.sandbox) {
-        return Err(format!("the fault {} needs --sandbox", class.name()));
+        return Err(format!("fault {} requires --sandbox", class.name()));
     }
     let workload = test.workload.name();
     let seed = test.seed.unwrap_or_else(mq_runtime::random::u64);
     let out =
         test.out.unwrap_or_else(|| format!("jepsen-store/{workload}-{seed}-{}", std::process::id()).into());
     if out.join("history.jsonl").exists() {
-        return Err(format!("{} already holds a run", out.display()));
+        return Err(format!("{} already contains a run", out.display()));
     }
     let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
     let receives = test.workload == run::Workload::Queue;
     if test.invisible.is_some() && !receives {
-        return Err(format!("--invisible says nothing to the workload {workload}: nothing is received"));
+        return Err(format!("--invisible does not apply to the {workload} workload"));
     }
     let invisible = test.invisible.unwrap_or(Duration::from_secs(4));
     let lowest = invisible.as_millis().min(10_000);
@@ -159,7 +154,7 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     }
     let mut cluster = test.at.options(dir, settings);
     cluster.sandbox = test.sandbox;
-    // Beside whatever else runs on this machine.
+    // Avoid port conflicts with other clusters on this machine.
     cluster.port_base.get_or_insert_with(|| "auto".into());
     cluster.timers.get_or_insert_with(|| "test".into());
     let short = |time| humantime::format_duration(time).to_string().replace(' ', "");
@@ -192,7 +187,7 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     })
 }
 
-/// Settings of brokers in a sandbox: log files so small that a run has several.
+/// Returns broker settings for a sandbox: segments small enough that a run fills several.
 fn sandbox_settings() -> Vec<String> {
     ["log.segment_size=4194304", "log.frame_limit=2097152"].map(str::to_owned).to_vec()
 }
@@ -213,7 +208,7 @@ fn script_settings(script: Script) -> Result<script::Settings, String> {
     let text = script::text(&script.name, seed)?;
     let out = script.out.unwrap_or_else(|| format!("jepsen-store/{}-{seed}", script.name).into());
     if out.join("history.jsonl").exists() {
-        return Err(format!("{} already holds a run", out.display()));
+        return Err(format!("{} already contains a run", out.display()));
     }
     let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
     let mut cluster = script.at.options(PathBuf::from(sandbox::RUN).join("cluster"), sandbox_settings());
@@ -223,7 +218,8 @@ fn script_settings(script: Script) -> Result<script::Settings, String> {
     Ok(script::Settings { name: script.name, text, cluster, out, seed, command, keep_data: script.keep_data })
 }
 
-/// Runs to the end, or until the user interrupts; then the cluster is dropped, which ends its processes.
+/// Runs `work` until it completes or a signal arrives. Dropping it drops the cluster, which kills the
+/// servers.
 fn block_on(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {

@@ -1,5 +1,5 @@
-//! Proof of the tests: servers with a known bug built in must be found out, by the finding that belongs to the bug, and
-//! the same servers without it must pass the same run.
+//! Mutation testing of the suite: each seeded bug must cause one of its expected anomalies, and the same run
+//! must be valid with the bug disabled.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,23 +15,24 @@ use crate::setup;
 use crate::verdict;
 
 const LIST: &str = include_str!("../mutants.toml");
-/// The variable by which the servers know their bug.
-const VARIABLE: &str = "MQ_BUG";
-/// A run that takes longer is ended, and counts as failed.
+/// Environment variable that enables a seeded bug in the servers.
+const BUG_ENV: &str = "MQ_BUG";
+/// A run that takes longer is terminated and counts as failed.
 const RUN_LIMIT: Duration = Duration::from_secs(300);
-const END_LIMIT: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One bug and the run that must find it.
+/// A seeded bug and the run that must detect it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mutant {
-    /// As `MQ_BUG` names it.
+    /// Value of `MQ_BUG`.
     pub bug: String,
-    /// For people.
-    pub what: String,
-    /// Arguments of this program.
+    /// Description of the bug.
+    #[serde(rename = "what")]
+    pub description: String,
+    /// Arguments for `mqjepsen`.
     pub run: String,
-    /// Names of findings, of which one must be among those of the run.
+    /// Anomaly names; the run must report at least one of them.
     pub findings: Vec<String>,
 }
 
@@ -41,37 +42,36 @@ struct List {
     mutant: Vec<Mutant>,
 }
 
-/// All of them, or those named.
+/// Returns the mutants named in `only`, or all if it is empty.
 pub fn list(only: &[String]) -> Result<Vec<Mutant>, String> {
     let List { mut mutant } = toml::from_str(LIST).map_err(|problem| format!("mutants.toml: {problem}"))?;
     if let Some(unknown) = only.iter().find(|name| !mutant.iter().any(|known| known.bug == **name)) {
         let names: Vec<_> = mutant.iter().map(|mutant| mutant.bug.as_str()).collect();
-        return Err(format!("no mutant `{unknown}`; there are: {}", names.join(", ")));
+        return Err(format!("unknown mutant `{unknown}`; available: {}", names.join(", ")));
     }
     mutant.retain(|mutant| only.is_empty() || only.contains(&mutant.bug));
     Ok(mutant)
 }
 
-/// What to do.
+/// Settings of the `mutants` subcommand.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Which mutants.
+    /// Mutants to test.
     pub mutants: Vec<Mutant>,
-    /// Folder of servers that have the bugs built in.
+    /// Directory of server binaries built with seeded bugs.
     pub bin: PathBuf,
     /// The script that starts local clusters.
     pub script: PathBuf,
     /// First seed.
     pub seed: u64,
-    /// So many seeds may be tried until a bug is found.
+    /// Maximum number of seeds to try per bug.
     pub seeds: u64,
-    /// Folder of the runs.
+    /// Output directory.
     pub out: PathBuf,
 }
 
-/// How a run ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Ended {
+struct RunResult {
     verdict: String,
     findings: BTreeSet<String>,
     seconds: u64,
@@ -80,15 +80,15 @@ struct Ended {
 #[derive(Deserialize)]
 struct Results {
     verdict: String,
-    findings: Vec<Named>,
+    findings: Vec<NamedFinding>,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct NamedFinding {
     name: String,
 }
 
-/// Runs all and prints a line for each run. Exit code 1 when a bug is not found, or a run without a bug is not valid.
+/// Tests each mutant. Exits with 1 if a bug goes undetected or a control run is not valid.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let broker = settings.bin.join("mqbroker");
     ensure!(broker.is_file(), "{} does not exist; build it with --features seeded-bugs", broker.display());
@@ -96,13 +96,13 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let mut checked = BTreeSet::new();
     let mut problems = Vec::new();
     for mutant in &settings.mutants {
-        match find(&settings, mutant).await? {
-            None => problems.push(format!("{} ({}) is not found by {}", mutant.bug, mutant.what, mutant.run)),
-            // The same run without a bug: once for all bugs that it finds.
+        match detect(&settings, mutant).await? {
+            None => problems.push(format!("{} ({}) was not detected by {}", mutant.bug, mutant.description, mutant.run)),
+            // Control run without the bug, once per command and seed.
             Some(seed) if checked.insert((&mutant.run, seed)) => {
-                let ended = one(&settings, mutant, None, seed).await?;
-                if ended.verdict != "valid" {
-                    let (run, verdict, found) = (&mutant.run, &ended.verdict, shown(&ended.findings));
+                let result = run_once(&settings, mutant, None, seed).await?;
+                if result.verdict != "valid" {
+                    let (run, verdict, found) = (&mutant.run, &result.verdict, format_findings(&result.findings));
                     problems.push(format!("{run} --seed {seed} is {verdict} without a bug: {found}"));
                 }
             }
@@ -116,18 +116,18 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(if problems.is_empty() { verdict::VALID } else { verdict::INVALID }))
 }
 
-/// The seed with which the bug was found.
-async fn find(settings: &Settings, mutant: &Mutant) -> anyhow::Result<Option<u64>> {
+/// Returns the first seed whose run detects the bug.
+async fn detect(settings: &Settings, mutant: &Mutant) -> anyhow::Result<Option<u64>> {
     for seed in settings.seed..settings.seed.saturating_add(settings.seeds) {
-        let ended = one(settings, mutant, Some(&mutant.bug), seed).await?;
-        if mutant.findings.iter().any(|name| ended.findings.contains(name)) {
+        let result = run_once(settings, mutant, Some(&mutant.bug), seed).await?;
+        if mutant.findings.iter().any(|name| result.findings.contains(name)) {
             return Ok(Some(seed));
         }
     }
     Ok(None)
 }
 
-async fn one(settings: &Settings, mutant: &Mutant, bug: Option<&str>, seed: u64) -> anyhow::Result<Ended> {
+async fn run_once(settings: &Settings, mutant: &Mutant, bug: Option<&str>, seed: u64) -> anyhow::Result<RunResult> {
     let name = format!("{}-{}-{seed}", bug.unwrap_or("sound"), mutant.run.replace([' ', ','], "-"));
     let out = settings.out.join(name);
     std::fs::create_dir_all(&out)?;
@@ -138,50 +138,50 @@ async fn one(settings: &Settings, mutant: &Mutant, bug: Option<&str>, seed: u64)
     let mut command = Command::new(std::env::current_exe()?);
     command.args(mutant.run.split_whitespace()).arg("--seed").arg(seed.to_string());
     command.arg("--out").arg(&out).arg("--bin").arg(&settings.bin).arg("--script").arg(&settings.script);
-    command.env_remove(VARIABLE).envs(bug.map(|bug| (VARIABLE, bug)));
+    command.env_remove(BUG_ENV).envs(bug.map(|bug| (BUG_ENV, bug)));
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).kill_on_drop(true);
-    let mut child = command.spawn().context("cannot run this program again")?;
+    let mut child = command.spawn().context("cannot spawn mqjepsen")?;
     if tokio::time::timeout(RUN_LIMIT, child.wait()).await.is_err() {
-        end(&mut child).await?;
+        terminate(&mut child).await?;
     }
-    let mut ended = results(&out.join("results.json"))?;
-    ended.seconds = began.elapsed().as_secs();
-    let Ended { verdict, findings, seconds } = &ended;
+    let mut result = results(&out.join("results.json"))?;
+    result.seconds = began.elapsed().as_secs();
+    let RunResult { verdict, findings, seconds } = &result;
     println!(
         "run      {:<6} {} --seed {seed}: {verdict} in {seconds} s: {}",
         bug.unwrap_or("-"),
         mutant.run,
-        shown(findings)
+        format_findings(findings)
     );
     if *verdict == "valid" {
         std::fs::remove_dir_all(&out)?;
     }
-    Ok(ended)
+    Ok(result)
 }
 
-/// Asks it to end, so that it ends its servers; then ends it.
-async fn end(child: &mut Child) -> anyhow::Result<()> {
+/// Sends SIGTERM so that the child stops its servers, then SIGKILL after a timeout.
+async fn terminate(child: &mut Child) -> anyhow::Result<()> {
     let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
     if let Some(pid) = pid {
         kill_process(pid, Signal::TERM)?;
     }
-    if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, child.wait()).await.is_err() {
         child.kill().await?;
     }
     Ok(())
 }
 
-/// A run without results failed: neither found nor valid.
-fn results(file: &Path) -> anyhow::Result<Ended> {
+/// Reads the results of a run. A missing file means that the run failed.
+fn results(file: &Path) -> anyhow::Result<RunResult> {
     let Ok(bytes) = std::fs::read(file) else {
-        return Ok(Ended { verdict: "failed".into(), findings: BTreeSet::new(), seconds: 0 });
+        return Ok(RunResult { verdict: "failed".into(), findings: BTreeSet::new(), seconds: 0 });
     };
     let Results { verdict, findings } = serde_json::from_slice(&bytes).context(file.display().to_string())?;
     let findings = findings.into_iter().map(|finding| finding.name).collect();
-    Ok(Ended { verdict, findings, seconds: 0 })
+    Ok(RunResult { verdict, findings, seconds: 0 })
 }
 
-fn shown(findings: &BTreeSet<String>) -> String {
+fn format_findings(findings: &BTreeSet<String>) -> String {
     if findings.is_empty() {
         return "no finding".into();
     }
@@ -193,8 +193,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mutant_names_a_run_and_what_it_must_find() {
-        let all = list(&[]).expect("the list is right");
+    fn every_mutant_has_a_valid_run_and_expected_anomalies() {
+    let all = list(&[]).expect("mutants.toml parses");
         let bugs: BTreeSet<_> = all.iter().map(|mutant| &mutant.bug).collect();
         assert_eq!(bugs.len(), all.len(), "one entry for each bug");
         for mutant in &all {
@@ -203,7 +203,7 @@ mod tests {
             match words[..] {
                 ["script", name] => assert!(crate::script::text(name, 1).is_ok(), "{}", mutant.run),
                 ["test", ..] => {}
-                _ => panic!("{}: no run of this program", mutant.run),
+                _ => panic!("{}: not a script or test command", mutant.run),
             }
         }
         assert!(list(&["B99".into()]).expect_err("unknown").contains("B99"));

@@ -1,4 +1,4 @@
-//! Commands that only look something up and print it: the ledger, names of bugs and scripts.
+//! The `list` and `ledger` subcommands.
 
 use std::process::ExitCode;
 
@@ -6,17 +6,16 @@ use clap::{Args, ValueEnum};
 use mq_jepsen::ledger::{Ledger, Ran};
 use mq_jepsen::{mutants, script, verdict};
 
-/// What there are names of.
 #[derive(Clone, Copy, ValueEnum)]
-pub(crate) enum Listed {
-    /// Bugs
+pub(crate) enum ListKind {
+    /// Seeded bugs
     Mutants,
-    /// Scripts
+    /// Fault scripts
     Scripts,
 }
 
-impl Listed {
-    /// One name per line.
+impl ListKind {
+    /// Prints one name per line.
     pub(crate) fn print(self) -> anyhow::Result<ExitCode> {
         let names: Vec<String> = match self {
             Self::Mutants => {
@@ -31,33 +30,33 @@ impl Listed {
 }
 
 #[derive(Args)]
-pub(crate) struct Asked {
-    /// What was or will be run
-    cell: Option<String>,
-    /// Exit code 0 when it ended well at least so often, 1 otherwise
-    #[arg(long, requires = "cell", conflicts_with = "exit")]
+pub(crate) struct LedgerArgs {
+    /// Name of the test case
+    case: Option<String>,
+    /// Exit with 0 if the test case passed at least this many times, otherwise 1
+    #[arg(long, requires = "case", conflicts_with = "exit")]
     has: Option<u32>,
-    /// It ran once and ended with this code
-    #[arg(long, requires_all = ["cell", "seconds"])]
+    /// Record one run that ended with this exit code
+    #[arg(long, requires_all = ["case", "seconds"])]
     exit: Option<i32>,
-    /// and took so long
+    /// Duration of the recorded run
     #[arg(long, requires = "exit")]
     seconds: Option<u64>,
 }
 
-impl Asked {
-    /// Prints all that the commit has behind it, answers for one thing, or takes a run down.
+impl LedgerArgs {
+    /// Records a run, queries one test case, or prints all counts of the current commit.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let ledger = Ledger::open()?;
-        let Self { cell, has, exit, seconds } = self;
+        let Self { case: cell, has, exit, seconds } = self;
         match (cell, has, exit, seconds) {
             (Some(cell), _, Some(exit), Some(seconds)) => {
                 ledger.add(&Ran { cell, seed: None, count: 1, seconds: *seconds, exit: *exit })?;
             }
-            (Some(cell), least, ..) => {
+            (Some(cell), min_count, ..) => {
                 let count = ledger.count(cell)?;
                 println!("{count} {cell}");
-                return Ok(ExitCode::from(u8::from(count < least.unwrap_or(0))));
+                return Ok(ExitCode::from(u8::from(count < min_count.unwrap_or(0))));
             }
             (None, ..) => {
                 println!("commit   {}, ledger {}", ledger.commit(), ledger.path().display());

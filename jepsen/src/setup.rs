@@ -1,4 +1,4 @@
-//! What a run needs in the cluster and on the disk before it starts.
+//! Creates the topics, consumer groups and files that a run needs.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -13,13 +13,13 @@ use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
 
-/// The broker group that `deploy/cluster.sh` makes.
+/// The broker group that `deploy/cluster.sh` creates.
 pub const BROKER_GROUP: &str = "broker-a";
 /// Its members.
 pub const BROKERS: [&str; 3] = ["b1", "b2", "b3"];
 const OK: i32 = 20_000;
 
-/// Creates a topic and subscription groups, or leaves them as they are; tries again while there is no leader.
+/// Creates a normal topic and consumer groups if they do not exist, retrying while there is no leader.
 pub async fn topic_and_groups(
     cluster: &Cluster,
     topic: &str,
@@ -29,23 +29,23 @@ pub async fn topic_and_groups(
     typed_topic_and_groups(cluster, topic, (queues, v2::MessageType::Normal), groups).await
 }
 
-/// The same with a topic for messages of that kind.
+/// Like [`topic_and_groups`], with a given message type.
 pub async fn typed_topic_and_groups(
     cluster: &Cluster,
     topic: &str,
     queues: (u32, v2::MessageType),
     groups: &[&str],
 ) -> anyhow::Result<()> {
-    let mut problem = String::new();
+    let mut last_error = String::new();
     for attempt in 0..60u32 {
         let (_, address) = &cluster.brokers[attempt as usize % cluster.brokers.len()];
         match put(address, topic, queues, groups).await {
             Ok(()) => return Ok(()),
-            Err(error) => problem = format!("{error:#}"),
+            Err(error) => last_error = format!("{error:#}"),
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    bail!("topic {topic} cannot be created: {problem}");
+    bail!("cannot create topic {topic}: {last_error}");
 }
 
 async fn put(
@@ -65,19 +65,19 @@ async fn put(
         message_type: Some(u32::try_from(queues.1 as i32)?),
         ..Default::default()
     };
-    done(client.put_topic(request).await?.into_inner())?;
+    check_result(client.put_topic(request).await?.into_inner())?;
     for group in groups {
         let request = PutSubscriptionGroupRequest {
             group: BROKER_GROUP.into(),
             name: (*group).into(),
             ..Default::default()
         };
-        done(client.put_subscription_group(request).await?.into_inner())?;
+        check_result(client.put_subscription_group(request).await?.into_inner())?;
     }
     Ok(())
 }
 
-fn done(result: AdminResult) -> anyhow::Result<()> {
+fn check_result(result: AdminResult) -> anyhow::Result<()> {
     if result.code == OK {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! How a run ends: a report on paper and an exit code.
+//! Exit codes and the human-readable report of a run.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -6,18 +6,18 @@ use std::process::ExitCode;
 use crate::checker::{Report, Verdict};
 use crate::history::History;
 
-/// Every promise held and enough happened.
+/// No anomaly was found, and coverage was sufficient.
 pub const VALID: u8 = 0;
-/// A promise is broken.
+/// An anomaly was found.
 pub const INVALID: u8 = 1;
-/// Not enough happened to say so.
+/// No anomaly was found, but coverage was insufficient.
 pub const UNKNOWN: u8 = 2;
 /// An error in the suite itself.
 pub const HARNESS_FAILURE: u8 = 3;
-/// Wrong use of the command line.
+/// Invalid command line.
 pub const WRONG_USE: u8 = 64;
 
-/// Exit code of a verdict.
+/// Returns the exit code for `verdict`.
 pub fn exit_code(verdict: Verdict) -> ExitCode {
     ExitCode::from(match verdict {
         Verdict::Valid => VALID,
@@ -26,7 +26,7 @@ pub fn exit_code(verdict: Verdict) -> ExitCode {
     })
 }
 
-/// The report for people; the verdict comes last, the command that repeats the run before it.
+/// Formats the report. It ends with the command that reproduces the run, then the verdict.
 pub fn summary(history: &History, report: &Report) -> String {
     let mut text = String::new();
     let counts: Vec<_> = report.counts.iter().map(|(name, count)| format!("{name} {count}")).collect();

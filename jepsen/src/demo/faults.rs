@@ -1,4 +1,4 @@
-//! Kills the two leaders while lines are in flight, and proves that it hit what it aimed at.
+//! Kills the broker and name server leaders while sends are in flight.
 
 use std::time::{Duration, Instant};
 
@@ -10,29 +10,29 @@ use crate::cluster::{Cluster, NodeView, Observer};
 const NEW_LEADER_LIMIT: Duration = Duration::from_secs(20);
 const PROGRESS_LIMIT: Duration = Duration::from_secs(120);
 
-/// One killed leader.
+/// A killed leader and its successor.
 #[derive(Debug, Clone)]
 pub struct Killed {
     /// `broker-a` or `name servers`.
     pub group: &'static str,
-    /// The node.
+    /// Node name.
     pub node: String,
-    /// Its process.
+    /// Process id.
     pub pid: i32,
-    /// The term that it led.
+    /// Term in which it was leader.
     pub term: u64,
-    /// Sends without an outcome at that moment.
+    /// Sends in flight when it was killed.
     pub in_flight: usize,
     /// The next leader.
     pub successor: String,
     /// Its term.
     pub successor_term: u64,
-    /// From the signal until the new leader was seen to be ready.
+    /// Time from the signal until the new leader was observed ready.
     pub after: Duration,
 }
 
 impl Killed {
-    /// Why this kill proves nothing, if so.
+    /// Returns the reason why this kill did not exercise a failover, if any.
     pub fn objection(&self) -> Option<String> {
         if self.in_flight == 0 {
             return Some(format!("no send was in flight when {} was killed", self.node));
@@ -40,14 +40,14 @@ impl Killed {
         if self.successor_term <= self.term {
             let (node, term, next) = (&self.node, self.term, self.successor_term);
             return Some(format!(
-                "{node} did not lead: it was killed in term {term}, the next leader has {next}"
+                "{node} was not the leader: killed in term {term}, but its successor has term {next}"
             ));
         }
         None
     }
 }
 
-/// After a third the leader of the broker group, after two thirds the leader of the name servers.
+/// Kills the broker leader after one third of the sends, and the name server leader after two thirds.
 pub async fn kill_both(
     cluster: &Cluster,
     observer: &Observer,
@@ -74,7 +74,7 @@ impl Group {
         }
     }
 
-    /// Asks the node alone: the shortest way from "it leads" to the signal.
+    /// Queries only `leader`, to minimize the time between confirming leadership and the kill.
     async fn still_leads(self, observer: &Observer, leader: &NodeView) -> bool {
         let view = match self {
             Self::Brokers => observer.broker(&leader.node).await.and_then(|views| views.into_iter().next()),
@@ -89,7 +89,7 @@ async fn await_percent(sender: &Sender, percent: u64) -> anyhow::Result<()> {
     while sender.percent() < percent {
         ensure!(
             Instant::now() < end,
-            "only {} % are sent after {} s",
+            "only {}% sent after {} s",
             sender.percent(),
             PROGRESS_LIMIT.as_secs()
         );
@@ -112,7 +112,7 @@ async fn kill(
             break leader;
         }
     };
-    // Some milliseconds at most: the sender always has something in flight while lines are left.
+    // Waits a few milliseconds at most, as long as lines remain to be sent.
     while sender.in_flight() == 0 && Instant::now() < end {
         tokio::time::sleep(Duration::from_micros(200)).await;
     }
@@ -166,9 +166,9 @@ mod tests {
     }
 
     #[test]
-    fn a_kill_that_hit_nothing_is_no_proof() {
+    fn kill_is_invalid_without_sends_in_flight_or_a_new_term() {
         assert_eq!(killed(3, 5).objection(), None);
         assert!(killed(0, 5).objection().expect("nothing in flight").contains("in flight"));
-        assert!(killed(3, 4).objection().expect("not the leader").contains("did not lead"));
+        assert!(killed(3, 4).objection().expect("not the leader").contains("was not the leader"));
     }
 }

@@ -1,40 +1,40 @@
-//! Compares what was sent with what came. Pure.
+//! Compares sent and received messages.
 
 use std::collections::BTreeMap;
 
-/// One line of the file, sent.
+/// The send of one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sent {
     /// Line number, from 1.
     pub line: u64,
-    /// When the send began, ns since the start.
+    /// Start time, in nanoseconds since sending began.
     pub begin: u64,
-    /// When its outcome was known.
+    /// Completion time.
     pub end: u64,
-    /// What came back.
+    /// Result of the send.
     pub outcome: Outcome,
 }
 
 /// Outcome of a send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Confirmed at this place.
+    /// Acknowledged by the broker.
     Confirmed {
-        /// Queue, when the answer named it.
+        /// Queue id, if the response included it.
         queue: Option<u32>,
         /// Queue offset.
         offset: u64,
     },
-    /// Certainly not stored, in words.
+    /// Definitely not stored; holds the error message.
     NotStored(String),
-    /// Unknown, in words.
+    /// May or may not be stored; holds the error message.
     Unknown(String),
 }
 
-/// One delivery, in the order of arrival.
+/// A received message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Came {
-    /// Line number and text are those of the file; `None` for a message that is not.
+    /// Line number, or `None` if the body matches no line of the file.
     pub line: Option<u64>,
     /// Queue.
     pub queue: u32,
@@ -44,29 +44,29 @@ pub struct Came {
     pub attempt: u32,
 }
 
-/// What the comparison found.
+/// Result of the comparison. Field names are keys of the JSON output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Judgement {
-    /// Lines whose send was confirmed.
+    /// Lines whose send was acknowledged.
     pub confirmed: u64,
-    /// Lines whose send was not confirmed in spite of all repeats.
+    /// Lines whose send was not acknowledged despite retries.
     pub unconfirmed: u64,
-    /// Confirmed lines that never came.
+    /// Acknowledged lines that were never delivered.
     pub lost: u64,
-    /// Messages that are no line of the file, or a line that was certainly not stored.
+    /// Delivered messages that match no line, or whose send definitely failed.
     pub invented: u64,
     /// Pairs in the wrong order.
     pub reordered: u64,
     /// Deliveries of a line after its first.
     pub duplicates: u64,
-    /// Longest pause between two neighbouring confirmations in ns, and when it began.
+    /// Length and start of the longest gap between consecutive acknowledgements, in nanoseconds.
     pub longest_gap: Option<(u64, u64)>,
-    /// The first few problems in words.
+    /// Descriptions of the first few anomalies.
     pub problems: Vec<String>,
 }
 
 impl Judgement {
-    /// True when nothing is lost, invented, reordered or left unconfirmed.
+    /// Returns whether every line was acknowledged and none is lost, unexpected or reordered.
     pub fn good(&self) -> bool {
         [self.lost, self.invented, self.reordered, self.unconfirmed].iter().all(|count| *count == 0)
     }
@@ -78,7 +78,7 @@ impl Judgement {
     }
 }
 
-/// Compares. `sent` holds every line once.
+/// Compares sends with deliveries. `sent` must contain each line once.
 pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
     let mut result = Judgement::default();
     let mut first: BTreeMap<u64, &Came> = BTreeMap::new();
@@ -87,12 +87,12 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
         let known = delivery.line.and_then(|line| by_line.get(&line).map(|sent| (line, *sent)));
         let Some((line, sent)) = known else {
             result.invented += 1;
-            result.problem(format!("queue {} offset {} holds no line", delivery.queue, delivery.offset));
+            result.problem(format!("queue {} offset {} matches no line", delivery.queue, delivery.offset));
             continue;
         };
-        if let Outcome::NotStored(why) = &sent.outcome {
+        if let Outcome::NotStored(reason) = &sent.outcome {
             result.invented += 1;
-            result.problem(format!("line {line} came, but its send had failed: {why}"));
+            result.problem(format!("line {line} was delivered although its send failed: {reason}"));
         }
         let mut repeated = true;
         first.entry(line).or_insert_with(|| {
@@ -109,7 +109,7 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
                     None => {
                         result.lost += 1;
                         result.problem(format!(
-                            "line {} was confirmed at offset {offset} and never came",
+                            "line {} was acknowledged at offset {offset} but never delivered",
                             sent.line
                         ));
                     }
@@ -117,18 +117,18 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
                         if came.offset != *offset || queue.is_some_and(|queue| queue != came.queue) =>
                     {
                         result.reordered += 1;
-                        let (was, told) = (came.offset, offset);
+                        let actual = came.offset;
                         result.problem(format!(
-                            "line {} was confirmed at offset {told} and came from {was}",
+                            "line {} was acknowledged at offset {offset} but delivered from {actual}",
                             sent.line
                         ));
                     }
                     Some(_) => {}
                 }
             }
-            Outcome::NotStored(why) | Outcome::Unknown(why) => {
+            Outcome::NotStored(reason) | Outcome::Unknown(reason) => {
                 result.unconfirmed += 1;
-                result.problem(format!("line {} was not confirmed: {why}", sent.line));
+                result.problem(format!("line {} was not acknowledged: {reason}", sent.line));
             }
         }
     }
@@ -138,7 +138,7 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
     result
 }
 
-/// If A was confirmed before B of the same queue began, A has the smaller offset.
+/// Checks real-time order per queue: if A was acknowledged before B started, A has the lower offset.
 fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Came>, result: &mut Judgement) {
     let mut queues: BTreeMap<u32, Vec<(&Sent, u64)>> = BTreeMap::new();
     for sent in sent {
@@ -156,24 +156,24 @@ fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Came>, result: &mut Judg
         let mut largest: Option<(&Sent, u64)> = None;
         for (sent, offset) in sends {
             while let Some(before) = ended.next_if(|(before, _)| before.end < sent.begin) {
-                if largest.is_none_or(|(_, most)| before.1 > most) {
+                if largest.is_none_or(|(_, max_offset)| before.1 > max_offset) {
                     largest = Some(before);
                 }
             }
-            if let Some((before, most)) = largest
-                && offset <= most
+            if let Some((before, max_offset)) = largest
+                && offset <= max_offset
             {
                 result.reordered += 1;
                 let (line, other) = (sent.line, before.line);
                 result.problem(format!(
-                    "queue {queue}: line {line} has offset {offset}, line {other}, confirmed before, has {most}"
+                    "queue {queue}: line {line} has offset {offset}, but line {other}, acknowledged earlier, has {max_offset}"
                 ));
             }
         }
     }
 }
 
-/// First deliveries of a queue rise: one consumer asks, one answer after the other.
+/// Checks that first deliveries have increasing offsets per queue, as they must for one sequential consumer.
 fn order_of_deliveries(came: &[Came], result: &mut Judgement) {
     let mut last: BTreeMap<u32, u64> = BTreeMap::new();
     for delivery in came.iter().filter(|delivery| delivery.attempt == 1) {
@@ -186,7 +186,7 @@ fn order_of_deliveries(came: &[Came], result: &mut Judgement) {
     }
 }
 
-/// (length, begin) of the longest pause between two neighbouring confirmations.
+/// Returns the length and start of the longest gap between consecutive acknowledgements.
 pub fn longest_gap(sent: &[Sent]) -> Option<(u64, u64)> {
     let confirmed = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Confirmed { .. }));
     let mut ends: Vec<u64> = confirmed.map(|sent| sent.end).collect();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_once_in_order_is_good() {
+    fn exactly_once_in_order_is_valid() {
         let (sent, came) = three();
         let result = judge(&sent, &came);
         assert!(result.good(), "{result:?}");
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_messages_and_failed_sends_are_invented() {
+    fn unknown_messages_and_failed_sends_are_unexpected() {
         let (mut sent, mut came) = three();
         came.push(Came { line: None, queue: 0, offset: 3, attempt: 1 });
         sent[0].outcome = Outcome::NotStored("42900".into());
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_send_may_come_or_not_but_is_not_confirmed() {
+    fn indeterminate_send_is_unacknowledged_but_not_lost() {
         let (mut sent, came) = three();
         sent[2].outcome = Outcome::Unknown("deadline".into());
         let result = judge(&sent, &came[..2]);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn falling_first_deliveries_and_wrong_places_are_reordered() {
+    fn decreasing_or_mismatched_offsets_are_reordered() {
         let (sent, mut deliveries) = three();
         deliveries.swap(0, 1);
         assert_eq!(judge(&sent, &deliveries).reordered, 1);

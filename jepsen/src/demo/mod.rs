@@ -1,8 +1,8 @@
-//! The main job on real input: a cluster, a text file, two killed leaders, and a comparison at the end.
+//! The demo: sends a text file through a cluster, kills two leaders, and verifies the result.
 //!
-//! Every line of the file is sent as `<line number><tab><line>` at a steady rate with at most 64 in flight. After a
-//! third the leader of the broker group is killed, after two thirds the leader of the name servers. Then a consumer
-//! group receives and settles everything, and the replicas are compared.
+//! Each line is sent as `<line number><tab><line>` at a steady rate, with at most 64 in flight. The broker
+//! group's leader is killed after one third, and the name server leader after two thirds. A consumer group
+//! then receives and acknowledges every message, and the replicas are compared.
 
 pub mod faults;
 mod input;
@@ -36,10 +36,10 @@ const DEFAULT_DIR: &str = "demo-data";
 const MARKER: &str = "demo";
 const WHOLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// What to do.
+/// Demo settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// How to start the cluster; its folder is removed first when it is that of an older demonstration.
+    /// Cluster options. A cluster left in the directory by an earlier demo is deleted first.
     pub cluster: Options,
     /// Text file.
     pub file: PathBuf,
@@ -47,11 +47,11 @@ pub struct Settings {
     pub rate: u32,
     /// Leave the cluster running.
     pub hold: bool,
-    /// One JSON object per line.
+    /// Print one JSON object per line.
     pub json: bool,
 }
 
-/// Runs to the verdict. `Err` is an error of the suite or of the machine, not a verdict.
+/// Runs the demo. `Err` means that the harness or the machine failed, not the check.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let printer = Printer::new(settings.json);
     let input = Input::read(&settings.file)?;
@@ -68,12 +68,12 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let observer = Arc::new(Observer::new(&cluster));
     observer.await_whole(WHOLE_LIMIT).await?;
     let leaders = (observer.name_leader().await, observer.broker_leader().await);
-    let (Some(name_leader), Some(leader)) = &leaders else { bail!("a leader is gone right after the start") };
+    let (Some(name_leader), Some(leader)) = &leaders else { bail!("lost a leader right after startup") };
     printer.started(&cluster, &name_leader.node, &leader.node, began.elapsed());
     setup::topic_and_groups(&cluster, TOPIC, QUEUES, &[CONSUMER_GROUP]).await?;
     printer.topic(TOPIC, QUEUES, setup::BROKER_GROUP);
 
-    let passed = work(&settings, &printer, lines, &cluster, &observer).await;
+    let passed = send_and_verify(&settings, &printer, lines, &cluster, &observer).await;
     let dir = cluster.dir().to_path_buf();
     if settings.hold && passed.is_ok() {
         if let Ok(cluster) = Arc::try_unwrap(cluster) {
@@ -87,7 +87,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!passed)))
 }
 
-async fn work(
+async fn send_and_verify(
     settings: &Settings,
     printer: &Printer,
     lines: Arc<Vec<Vec<u8>>>,
@@ -118,12 +118,12 @@ async fn work(
 
     let began = Instant::now();
     let received = receive::everything(&client, TOPIC, CONSUMER_GROUP, &lines, &sent).await?;
-    let judgement = judge(&sent, &received.came);
-    printer.received(&judgement, &received, lines.len(), began.elapsed());
+    let comparison = judge(&sent, &received.came);
+    printer.received(&comparison, &received, lines.len(), began.elapsed());
 
     let digest = observer.digest(setup::BROKER_GROUP, WHOLE_LIMIT).await?;
     printer.digest(&digest, cluster.brokers.len());
-    for problem in &judgement.problems {
+    for problem in &comparison.problems {
         printer.problem(problem);
     }
     for kill in &killed {
@@ -135,8 +135,8 @@ async fn work(
         printer.problem(&format!("{} deliveries could not be acknowledged", received.unsettled));
     }
     let equal = digest.difference.is_empty() && digest.members as usize == cluster.brokers.len();
-    let aimed = killed.iter().all(|kill| kill.objection().is_none());
-    Ok(judgement.good() && equal && aimed && received.unsettled == 0)
+    let kills_valid = killed.iter().all(|kill| kill.objection().is_none());
+    Ok(comparison.good() && equal && kills_valid && received.unsettled == 0)
 }
 
 /// Erases the cluster of an earlier demo. `cluster.sh` rejects a non-empty directory that holds no cluster.

@@ -1,4 +1,4 @@
-//! Receives and settles everything with one consumer, one answer after the other.
+//! Receives and acknowledges all messages with one consumer, one request at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,23 +10,23 @@ use super::judge::{Came, Outcome, Sent};
 
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
-/// The last poll, which must bring nothing more.
+/// Long-polling timeout. The final poll must return no messages.
 const LAST_POLL: Duration = Duration::from_millis(1_500);
-/// Settling answers that are still open.
-const SETTLING_MAX: usize = 8;
+/// Maximum number of ack batches in flight.
+const PENDING_ACKS_MAX: usize = 8;
 
 /// All deliveries.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// In the order of arrival.
+    /// Deliveries in arrival order.
     pub came: Vec<Came>,
-    /// Deliveries whose ack was not answered OK.
+    /// Number of deliveries whose ack failed.
     pub unsettled: u64,
-    /// Receives that gave no answer and were repeated.
+    /// Number of receive requests that failed and were retried.
     pub repeated_calls: u64,
 }
 
-/// Receives until every confirmed line came and one more poll brings nothing, or until the time is up.
+/// Receives until every acknowledged line has arrived and a further poll is empty, or until the timeout.
 pub async fn everything(
     client: &Client,
     topic: &str,
@@ -45,12 +45,12 @@ pub async fn everything(
     let end =
         Instant::now() + Duration::from_secs(60) + Duration::from_millis(5) * u32::try_from(lines.len())?;
     let mut received = Received::default();
-    let mut settling: JoinSet<u64> = JoinSet::new();
+    let mut acks: JoinSet<u64> = JoinSet::new();
     while Instant::now() < end {
         let messages = match consumer.receive(BATCH, INVISIBLE, LAST_POLL).await {
             Ok(messages) => messages,
             Err(error) if received.repeated_calls < 20 => {
-                tracing::debug!(%error, "receive is repeated");
+                tracing::debug!(%error, "retrying receive");
                 received.repeated_calls += 1;
                 continue;
             }
@@ -64,26 +64,26 @@ pub async fn everything(
             if let Some(line) = line {
                 missing.remove(&line);
             }
-            received.came.push(came(message, line));
+            received.came.push(to_delivery(message, line));
         }
-        while settling.len() >= SETTLING_MAX {
-            received.unsettled += settling.join_next().await.transpose()?.unwrap_or(0);
+        while acks.len() >= PENDING_ACKS_MAX {
+            received.unsettled += acks.join_next().await.transpose()?.unwrap_or(0);
         }
         if !messages.is_empty() {
             let consumer = consumer.clone();
-            settling.spawn(async move {
+            acks.spawn(async move {
                 let outcomes = consumer.ack_all(&messages).await;
                 outcomes.iter().filter(|outcome| outcome.is_err()).count() as u64
             });
         }
     }
-    while let Some(unsettled) = settling.join_next().await {
+    while let Some(unsettled) = acks.join_next().await {
         received.unsettled += unsettled?;
     }
     consumer.close().await;
     Ok(received)
 }
 
-fn came(message: &MessageView, line: Option<u64>) -> Came {
+fn to_delivery(message: &MessageView, line: Option<u64>) -> Came {
     Came { line, queue: message.queue(), offset: message.queue_offset(), attempt: message.delivery_attempt() }
 }

@@ -1,4 +1,4 @@
-//! What the demonstration prints: a line per step, or one JSON object per step.
+//! Demo output: one text line or JSON object per step.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub struct Printer {
 }
 
 impl Printer {
-    /// For people, or for programs.
+    /// Creates a printer for text or JSON.
     pub fn new(json: bool) -> Self {
         Self { json }
     }
@@ -31,7 +31,7 @@ impl Printer {
         }
     }
 
-    /// All processes run, leaders are there and registered.
+    /// Reports that the cluster is up, with leaders elected and brokers registered.
     pub fn started(self, cluster: &Cluster, name_leader: &str, leader: &str, took: Duration) {
         let list = |nodes: &[(String, String)], leader: &str| -> String {
             let star = |node: &str| if node == leader { format!("{node}*") } else { node.to_owned() };
@@ -49,13 +49,13 @@ impl Printer {
         self.line("start", &text, value);
     }
 
-    /// The topic is there.
+    /// Reports the created topic.
     pub fn topic(self, topic: &str, queues: u32, group: &str) {
         let value = json!({ "topic": topic, "queues": queues, "broker_group": group });
         self.line("topic", &format!("{topic}, {queues} queues in {group}"), value);
     }
 
-    /// All outcomes are known.
+    /// Reports send counts and latencies.
     pub fn sent(self, sent: &[Sent], took: Duration, file: &Path) {
         let confirmed = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Confirmed { .. }));
         let mut times: Vec<u64> = confirmed.map(|sent| sent.end - sent.begin).collect();
@@ -66,7 +66,7 @@ impl Printer {
         };
         let (p50, p99) = (quantile(50), quantile(99));
         let text = format!(
-            "{} lines of {}, {} confirmed (on disk on a majority)   p50 {p50:.1} ms  p99 {p99:.1} ms   {:.1} s",
+            "{} lines of {}, {} acknowledged (on disk on a quorum)   p50 {p50:.1} ms  p99 {p99:.1} ms   {:.1} s",
             sent.len(),
             file.display(),
             times.len(),
@@ -77,13 +77,13 @@ impl Printer {
         self.line("send", &text, value);
     }
 
-    /// A short file is sent several times.
+    /// Reports that a short file is sent several times.
     pub fn repeated(self, file: &Path, copies: usize) {
         let text = format!("{} is short, so it is sent {copies} times", file.display());
         self.line("input", &text, json!({ "copies": copies }));
     }
 
-    /// A leader was killed.
+    /// Reports a killed leader.
     pub fn killed(self, kill: &Killed) {
         let text = format!(
             "{} (leader of {} in term {}, pid {}, SIGKILL, {} sends in flight)   new leader {} (term {}) after {:.2} s",
@@ -101,42 +101,42 @@ impl Printer {
         self.line("kill", &text, value);
     }
 
-    /// The killed nodes are back.
+    /// Reports that the killed nodes have restarted and caught up.
     pub fn restarted(self, killed: &[Killed], took: Duration) {
         let nodes: Vec<&str> = killed.iter().map(|kill| kill.node.as_str()).collect();
         let text = format!(
-            "{} again, everything applied on all nodes   {:.1} s",
+            "{} restarted, all nodes caught up   {:.1} s",
             nodes.join(" "),
             took.as_secs_f64()
         );
         self.line("restart", &text, json!({ "nodes": nodes, "seconds": took.as_secs_f64() }));
     }
 
-    /// Everything came, or did not.
-    pub fn received(self, judgement: &Judgement, received: &Received, lines: usize, took: Duration) {
+    /// Reports the comparison of sent and received messages.
+    pub fn received(self, comparison: &Judgement, received: &Received, lines: usize, took: Duration) {
         let text = format!(
-            "{} of {lines} confirmed   lost {}   invented {}   reordered {}   duplicates {} (allowed)   {:.1} s",
-            judgement.confirmed,
-            judgement.lost,
-            judgement.invented,
-            judgement.reordered,
-            judgement.duplicates,
+            "{} of {lines} acknowledged   lost {}   unexpected {}   reordered {}   duplicates {} (allowed)   {:.1} s",
+            comparison.confirmed,
+            comparison.lost,
+            comparison.invented,
+            comparison.reordered,
+            comparison.duplicates,
             took.as_secs_f64()
         );
-        let mut value = json!(judgement);
+        let mut value = json!(comparison);
         if let Some(map) = value.as_object_mut() {
             map.insert("unsettled".into(), json!(received.unsettled));
             map.insert("repeated_calls".into(), json!(received.repeated_calls));
         }
         self.line("receive", &text, value);
-        if let Some((length, _)) = judgement.longest_gap {
+        if let Some((length, _)) = comparison.longest_gap {
             let seconds = Duration::from_nanos(length).as_secs_f64();
-            let text = format!("longest time between two confirmed sends: {seconds:.3} s");
+            let text = format!("longest time between two acknowledged sends: {seconds:.3} s");
             self.line("gap", &text, json!({ "seconds": seconds }));
         }
     }
 
-    /// The replicas were compared.
+    /// Reports the replica comparison.
     pub fn digest(self, digest: &Digest, members: usize) {
         let text = if digest.difference.is_empty() {
             format!("{} of {members} replicas identical up to index {}", digest.members, digest.index)
@@ -146,18 +146,18 @@ impl Printer {
         self.line("check", &text, json!(digest));
     }
 
-    /// Something that makes the verdict bad, or explains it.
+    /// Reports a reason for failure.
     pub fn problem(self, text: &str) {
         self.line("problem", text, json!(text));
     }
 
-    /// The last line.
+    /// Reports the verdict.
     pub fn end(self, passed: bool, dir: &Path, hold: bool) {
         let word = if passed { "PASS" } else { "FAIL" };
         let text = if hold {
             format!("running in {}   stop: deploy/cluster.sh down --dir {}", dir.display(), dir.display())
         } else {
-            format!("kept in {}   again: make demo   look around: make demo DEMO_ARGS=--hold", dir.display())
+            format!("data in {}   rerun: make demo   keep running: make demo DEMO_ARGS=--hold", dir.display())
         };
         self.line(word, &text, json!({ "passed": passed, "folder": dir.display().to_string() }));
     }

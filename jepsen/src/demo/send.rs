@@ -1,4 +1,4 @@
-//! Sends all lines at a steady rate, with a bound on what is in flight.
+//! Sends all lines at a steady rate, with a bounded number in flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use super::judge::{Outcome, Sent};
 
 const IN_FLIGHT_MAX: usize = 64;
-/// A send may last that long, repeats included.
+/// Timeout of a send, including retries.
 const SEND_LIMIT: Duration = Duration::from_secs(15);
 
-/// The sending side, watched by whoever kills leaders.
+/// Sends the lines and exposes its progress to the nemesis.
 #[derive(Debug, Clone)]
 pub struct Sender {
     producer: Producer,
@@ -31,14 +31,14 @@ struct Progress {
     in_flight: AtomicUsize,
 }
 
-/// A running send of all lines.
+/// Handle to the background send task.
 #[derive(Debug)]
 pub struct Sending {
     task: JoinSet<anyhow::Result<(Vec<Sent>, Duration)>>,
 }
 
 impl Sender {
-    /// With a producer of its own.
+    /// Creates a sender with its own producer.
     pub fn new(client: &Client, topic: &str, lines: Arc<Vec<Vec<u8>>>, rate: u32) -> anyhow::Result<Self> {
         let producer = client.producer().timeout(SEND_LIMIT).build()?;
         let progress =
@@ -46,17 +46,17 @@ impl Sender {
         Ok(Self { producer, topic: topic.into(), lines, rate, progress: Arc::new(progress) })
     }
 
-    /// Share of the lines whose send has begun, in percent.
+    /// Returns the percentage of lines whose send has started.
     pub fn percent(&self) -> u64 {
         self.progress.begun.load(Ordering::Relaxed) * 100 / self.lines.len().max(1) as u64
     }
 
-    /// Sends that have no outcome yet.
+    /// Returns the number of sends in flight.
     pub fn in_flight(&self) -> usize {
         self.progress.in_flight.load(Ordering::Relaxed)
     }
 
-    /// Begins to send.
+    /// Starts sending in the background.
     pub fn start(&self) -> Sending {
         let mut task = JoinSet::new();
         task.spawn(self.clone().send_all());
@@ -68,8 +68,8 @@ impl Sender {
         let step = Duration::from_secs(1) / self.rate;
         let began = Instant::now();
         let (mut due, mut running, mut sent) = (began, JoinSet::new(), Vec::with_capacity(self.lines.len()));
-        for at in 0..self.lines.len() {
-            // After a pause the rate goes on from now: no burst to catch up. (Timers have a grain of 1 ms.)
+        for index in 0..self.lines.len() {
+            // Do not burst to catch up after a stall. The slack allows for the timer resolution of 1 ms.
             due = due.max(Instant::now().checked_sub(Duration::from_millis(5)).unwrap_or(due));
             if due > Instant::now() {
                 tokio::time::sleep_until(due.into()).await;
@@ -78,7 +78,7 @@ impl Sender {
             let permit = Arc::clone(&permits).acquire_owned().await?;
             let sender = self.clone();
             running.spawn(async move {
-                let sent = sender.send(at).await;
+                let sent = sender.send(index).await;
                 drop(permit);
                 sent
             });
@@ -93,8 +93,8 @@ impl Sender {
         Ok((sent, began.elapsed()))
     }
 
-    async fn send(&self, at: usize) -> Sent {
-        let message = Message::new(&self.topic, self.lines[at].clone());
+    async fn send(&self, index: usize) -> Sent {
+        let message = Message::new(&self.topic, self.lines[index].clone());
         let begin = self.now();
         self.progress.begun.fetch_add(1, Ordering::Relaxed);
         self.progress.in_flight.fetch_add(1, Ordering::Relaxed);
@@ -105,7 +105,7 @@ impl Sender {
             Err(error @ SendError::Unknown { .. }) => Outcome::Unknown(error.to_string()),
             Err(error) => Outcome::NotStored(error.to_string()),
         };
-        Sent { line: at as u64 + 1, begin, end: self.now(), outcome }
+        Sent { line: index as u64 + 1, begin, end: self.now(), outcome }
     }
 
     fn now(&self) -> u64 {
@@ -114,7 +114,7 @@ impl Sender {
 }
 
 impl Sending {
-    /// Waits until all outcomes are known; they come in the order of the lines.
+    /// Waits for all sends. Returns their outcomes in line order, and the elapsed time.
     pub async fn outcome(mut self) -> anyhow::Result<(Vec<Sent>, Duration)> {
         match self.task.join_next().await {
             Some(done) => done?,

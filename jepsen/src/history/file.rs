@@ -96,7 +96,7 @@ impl History {
             let problem = format!("schema {} where {SCHEMA} was expected", header.schema);
             return Err(HistoryError::Line { line: 1, problem });
         }
-        check_footer(footer.as_ref(), records.len(), &hex(&digest.finalize()))?;
+        check_footer(footer.as_ref(), records.len(), &hex::encode(digest.finalize()))?;
         Ok(Self { header, records, footer })
     }
 
@@ -118,10 +118,6 @@ fn check_footer(footer: Option<&Footer>, records: usize, sha256: &str) -> Result
         return Err(HistoryError::Line { line, problem });
     }
     Ok(())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Takes down records from all tasks; cheap to clone. Index and time are given under one lock, so that their
@@ -212,7 +208,7 @@ impl Recorder {
             records: inner.records.len() as u64,
             duration_ns: u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX),
             end: end.into(),
-            sha256: hex(&inner.digest.clone().finalize()),
+            sha256: hex::encode(inner.digest.clone().finalize()),
         };
         let failed = inner.failed.take();
         let written = failed.map_or(Ok(()), Err).and_then(|()| {

@@ -18,7 +18,7 @@ pub fn inside() -> bool {
     std::env::var_os(INSIDE).is_some() && std::process::id() == 1
 }
 
-/// A command that runs a program as the first process of new namespaces; the program calls [`furnish`] first.
+/// A command that runs a program as the first process of new namespaces; the program calls [`set_up`] first.
 pub fn command(program: &Path) -> anyhow::Result<Command> {
     ensure!(rustix::process::geteuid().is_root(), "the sandbox needs root: namespaces, mounts, loop devices");
     let mut command = Command::new("unshare");
@@ -31,7 +31,7 @@ pub fn command(program: &Path) -> anyhow::Result<Command> {
 }
 
 /// Makes mounts private, [`RUN`] empty and loopback usable.
-pub fn furnish() -> anyhow::Result<()> {
+pub fn set_up() -> anyhow::Result<()> {
     ensure!(inside(), "this is not the first process of a sandbox");
     tool("mount", &["--make-rprivate", "/"])?;
     tool("mount", &["-t", "tmpfs", "-o", "size=6g,mode=755", "mqjepsen", RUN])?;

@@ -72,7 +72,7 @@ fn inside_listener() {
 #[tokio::test]
 #[ignore = "runs inside the sandbox"]
 async fn inside_cuts() {
-    sandbox::furnish().expect("sandbox");
+    sandbox::set_up().expect("sandbox");
     let switch = Switch::make(3).expect("switch");
     assert!(NETWORK.starts_with("198.18."));
     let _listening: Vec<Listening> = (1..=3).map(listener).collect();
@@ -100,7 +100,7 @@ async fn inside_cuts() {
 }
 
 fn disk() -> Disk {
-    sandbox::furnish().expect("sandbox");
+    sandbox::set_up().expect("sandbox");
     Disk::make(Path::new("/run/image"), Path::new("/run/disk"), 64).expect("disk")
 }
 
