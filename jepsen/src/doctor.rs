@@ -30,7 +30,11 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     let probes = [
         ("namespaces, mounts", "all", Ok(format!("pid {} in a new namespace", std::process::id()))),
         ("bridge, nftables", "cut", partition().await),
-        ("loop ext4", "power, torn, full, stall", with_disk(&disk, |_| Ok(format!("{DISK_MIB} MiB mounted")))),
+        (
+            "loop ext4",
+            "power, torn, full, stall",
+            with_disk(&disk, |_| Ok(format!("{DISK_MIB} MiB mounted"))),
+        ),
         ("shutdown ioctl", "power, torn", with_disk(&disk, power)),
         ("freeze", "stall", with_disk(&disk, freeze)),
         ("ballast", "full", with_disk(&disk, fill)),
@@ -52,7 +56,10 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(if missing == 0 { verdict::VALID } else { verdict::UNKNOWN }))
 }
 
-fn with_disk(disk: &anyhow::Result<Disk>, probe: fn(&Disk) -> anyhow::Result<String>) -> anyhow::Result<String> {
+fn with_disk(
+    disk: &anyhow::Result<Disk>,
+    probe: fn(&Disk) -> anyhow::Result<String>,
+) -> anyhow::Result<String> {
     match disk {
         Ok(disk) => probe(disk),
         Err(error) => anyhow::bail!("{error:#}"),

@@ -11,7 +11,7 @@ use anyhow::{Context, bail, ensure};
 use mq_client::Client;
 
 use crate::cluster::{Cluster, Observer, Options, Signal};
-use crate::demo::judge::{Outcome, longest_gap};
+use crate::demo::checker::{Outcome, longest_gap};
 use crate::demo::send::Sender;
 use crate::setup;
 use full_load::{FullLoad, first_receive};
@@ -19,7 +19,7 @@ use full_load::{FullLoad, first_receive};
 const TOPIC: &str = "gaps";
 const QUEUES: u32 = 8;
 const CONSUMER_GROUP: &str = "gaps-readers";
-const WHOLE_LIMIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Sends before the signal, and of a whole round.
 const BEFORE_S: u32 = 1;
 const ROUND_S: u32 = 5;
@@ -93,7 +93,7 @@ fn median(sorted: &[Duration]) -> Option<Duration> {
 
 async fn measure(settings: &Settings, cluster: &Cluster) -> anyhow::Result<Vec<Round>> {
     let observer = Observer::new(cluster);
-    observer.await_whole(WHOLE_LIMIT).await?;
+    observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     setup::topic_and_groups(cluster, TOPIC, QUEUES, &[CONSUMER_GROUP]).await?;
     let client = Client::builder()
         .name_servers(cluster.names.iter().map(|(_, address)| address.clone()))
@@ -125,9 +125,9 @@ async fn round(
     let sender = Sender::new(client, TOPIC, Arc::new(lines), settings.rate)?;
     let sending = sender.start();
     let part = u64::from(BEFORE_S * 100 / ROUND_S);
-    let end = Instant::now() + WHOLE_LIMIT;
+    let end = Instant::now() + HEALTHY_TIMEOUT;
     while sender.percent() < part {
-        ensure!(Instant::now() < end, "only {} % are sent after {WHOLE_LIMIT:?}", sender.percent());
+        ensure!(Instant::now() < end, "only {} % are sent after {HEALTHY_TIMEOUT:?}", sender.percent());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let leader = observer.broker_leader().await.context("no leader to hit")?;
@@ -143,7 +143,7 @@ async fn round(
     let outcome = sending.outcome().await;
     let next = observer.broker_leader().await;
     undo(settings.fault, cluster, &leader.node).await?;
-    observer.await_whole(WHOLE_LIMIT).await?;
+    observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     let (sent, _) = outcome?;
     let next = next.context("no new leader at the end of the round")?;
     // A round that did not move the leadership has measured nothing.
@@ -175,7 +175,7 @@ async fn undo(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()>
     match fault {
         Fault::Stop => ensure!(cluster.signal(node, Signal::CONT), "{node} is gone"),
         Fault::Kill | Fault::Terminate => {
-            cluster.await_gone(node).await?;
+            cluster.wait_for_exit(node).await?;
             cluster.start(node).await?;
         }
     }

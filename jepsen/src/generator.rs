@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use sha2::{Digest, Sha256};
 
-use crate::wire::CALL_LIMIT;
+use crate::wire::REQUEST_TIMEOUT;
 
 /// A stream of random numbers of one part of a run.
 pub fn stream(seed: u64, name: &str) -> ChaCha8Rng {
@@ -28,7 +28,7 @@ pub struct Pace {
 
 impl Pace {
     /// What an outage of some hanging calls keeps back is sent after it; a longer one is not made up for.
-    const CATCH_UP: Duration = CALL_LIMIT.saturating_mul(5);
+    const CATCH_UP: Duration = REQUEST_TIMEOUT.saturating_mul(5);
 
     /// One sender of `senders` that together send `rate` messages a second; 0: as fast as answers come.
     pub fn new(rate: u32, senders: u64) -> Self {
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(pace.mean, Duration::from_millis(40));
         let (pause, born) = (Duration::from_millis(40), pace.due);
         assert_eq!(pace.next(pause, born), born + pause);
-        assert_eq!(pace.next(pause, born + CALL_LIMIT), born + pause);
+        assert_eq!(pace.next(pause, born + REQUEST_TIMEOUT), born + pause);
         let late = born + Duration::from_secs(60);
         assert_eq!(pace.next(pause, late), late - Pace::CATCH_UP);
     }

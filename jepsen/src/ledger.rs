@@ -40,7 +40,7 @@ struct Entry {
 
 /// A run that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran<'a> {
+pub struct RunRecord<'a> {
     /// What was run.
     pub cell: &'a str,
     /// With which seed, if it has one.
@@ -106,8 +106,8 @@ impl Ledger {
     }
 
     /// Takes a run down.
-    pub fn add(&self, ran: &Ran<'_>) -> anyhow::Result<()> {
-        let Ran { cell, seed, count, seconds, exit } = *ran;
+    pub fn add(&self, ran: &RunRecord<'_>) -> anyhow::Result<()> {
+        let RunRecord { cell, seed, count, seconds, exit } = *ran;
         let entry = Entry { commit: self.commit.clone(), cell: cell.to_owned(), seed, count, seconds, exit };
         let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let line = format!("{}\n", serde_json::to_string(&entry)?);
@@ -140,11 +140,11 @@ mod tests {
             ("a", "cuts", 3, 0),
             ("a", "x", 1, 0),
         ] {
-            let ran = Ran { cell, seed: None, count, seconds: 1, exit };
+            let ran = RunRecord { cell, seed: None, count, seconds: 1, exit };
             ledger(folder.path(), commit).add(&ran).expect("written");
         }
         ledger(folder.path(), "a+")
-            .add(&Ran { cell: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
+            .add(&RunRecord { cell: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
             .expect("written");
         let counted = ["a", "b", "c", "a+"]
             .map(|commit| ledger(folder.path(), commit).count("cuts").expect("readable"));

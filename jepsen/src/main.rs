@@ -16,10 +16,10 @@ use mq_jepsen::script::power_cuts;
 use mq_jepsen::sys::sandbox;
 use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, verdict};
 
-mod arguments;
-mod printed;
+mod cli;
+mod commands;
 
-use arguments::{Cli, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test, ClusterArgs};
+use cli::{Cli, ClusterArgs, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test};
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse().and_then(Cli::validate) {
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         Err(error) => {
             let is_help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             let _ = error.print();
-            return ExitCode::from(if is_help { verdict::VALID } else { verdict::WRONG_USE });
+            return ExitCode::from(if is_help { verdict::VALID } else { verdict::USAGE_ERROR });
         }
     };
     if let Err(error) = enter_sandbox(&cli.command) {
@@ -114,16 +114,16 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
 
 /// Runs a subcommand, or reports invalid settings as a usage error.
 fn run_with<S>(
-settings: Result<S, String>,
-run: impl AsyncFnOnce(S) -> anyhow::Result<ExitCode>,
+    settings: Result<S, String>,
+    run: impl AsyncFnOnce(S) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
-match settings {
-Ok(settings) => block_on(run(settings)),
-Err(error) => {
-eprintln!("error: {error}");
-Ok(ExitCode::from(verdict::WRONG_USE))
-}
-}
+    match settings {
+        Ok(settings) => block_on(run(settings)),
+        Err(error) => {
+            eprintln!("error: {error}");
+            Ok(ExitCode::from(verdict::USAGE_ERROR))
+        }
+    }
 }
 fn test_settings(test: Test) -> Result<run::Settings, String> {
     let classes = test.nemesis.iter().filter(|name| !name.is_empty());

@@ -80,11 +80,11 @@ struct RunResult {
 #[derive(Deserialize)]
 struct Results {
     verdict: String,
-    findings: Vec<NamedFinding>,
+    findings: Vec<NamedAnomaly>,
 }
 
 #[derive(Deserialize)]
-struct NamedFinding {
+struct NamedAnomaly {
     name: String,
 }
 
@@ -97,12 +97,14 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let mut problems = Vec::new();
     for mutant in &settings.mutants {
         match detect(&settings, mutant).await? {
-            None => problems.push(format!("{} ({}) was not detected by {}", mutant.bug, mutant.description, mutant.run)),
+            None => problems
+                .push(format!("{} ({}) was not detected by {}", mutant.bug, mutant.description, mutant.run)),
             // Control run without the bug, once per command and seed.
             Some(seed) if checked.insert((&mutant.run, seed)) => {
                 let result = run_once(&settings, mutant, None, seed).await?;
                 if result.verdict != "valid" {
-                    let (run, verdict, found) = (&mutant.run, &result.verdict, format_findings(&result.findings));
+                    let (run, verdict, found) =
+                        (&mutant.run, &result.verdict, format_findings(&result.findings));
                     problems.push(format!("{run} --seed {seed} is {verdict} without a bug: {found}"));
                 }
             }
@@ -127,7 +129,12 @@ async fn detect(settings: &Settings, mutant: &Mutant) -> anyhow::Result<Option<u
     Ok(None)
 }
 
-async fn run_once(settings: &Settings, mutant: &Mutant, bug: Option<&str>, seed: u64) -> anyhow::Result<RunResult> {
+async fn run_once(
+    settings: &Settings,
+    mutant: &Mutant,
+    bug: Option<&str>,
+    seed: u64,
+) -> anyhow::Result<RunResult> {
     let name = format!("{}-{}-{seed}", bug.unwrap_or("sound"), mutant.run.replace([' ', ','], "-"));
     let out = settings.out.join(name);
     std::fs::create_dir_all(&out)?;
@@ -194,7 +201,7 @@ mod tests {
 
     #[test]
     fn every_mutant_has_a_valid_run_and_expected_anomalies() {
-    let all = list(&[]).expect("mutants.toml parses");
+        let all = list(&[]).expect("mutants.toml parses");
         let bugs: BTreeSet<_> = all.iter().map(|mutant| &mutant.bug).collect();
         assert_eq!(bugs.len(), all.len(), "one entry for each bug");
         for mutant in &all {

@@ -13,7 +13,7 @@ use rand::Rng;
 use tokio::task::JoinSet;
 
 use crate::checker;
-use crate::cluster::observe::{NAME_GROUP, status_of};
+use crate::cluster::observer::{NAME_GROUP, status_of};
 use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
 use crate::history::record::{Call, Header, Phase, Role, SCHEMA};
@@ -148,7 +148,7 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&settings.cluster).await?);
     let observer = Arc::new(Observer::new(&cluster));
-    observer.await_whole(RECOVERY_LIMIT).await?;
+    observer.wait_until_healthy(RECOVERY_LIMIT).await?;
     let (topic, groups) = (settings.workload.topic(), settings.workload.groups());
     let message_type = settings.workload.message_type();
     setup::typed_topic_and_groups(&cluster, &topic, (QUEUES, message_type), groups).await?;
@@ -315,7 +315,7 @@ impl Phases<'_> {
         nemesis.heal().await?;
         self.phase("recovery");
         let began = Instant::now();
-        if let Err(problem) = self.observer.await_whole(RECOVERY_LIMIT).await {
+        if let Err(problem) = self.observer.wait_until_healthy(RECOVERY_LIMIT).await {
             self.phase(&format!("failed: {problem}"));
             return Ok(());
         }

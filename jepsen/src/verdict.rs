@@ -15,7 +15,7 @@ pub const UNKNOWN: u8 = 2;
 /// An error in the suite itself.
 pub const HARNESS_FAILURE: u8 = 3;
 /// Invalid command line.
-pub const WRONG_USE: u8 = 64;
+pub const USAGE_ERROR: u8 = 64;
 
 /// Returns the exit code for `verdict`.
 pub fn exit_code(verdict: Verdict) -> ExitCode {

@@ -16,7 +16,7 @@ use crate::body;
 use crate::history::record::{Cause, Delivery};
 
 /// A call must be answered within this time.
-pub const CALL_LIMIT: Duration = Duration::from_secs(3);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A receive waits this long for a message.
 pub const POLL: Duration = Duration::from_millis(1_000);
 /// An empty poll may end that much before its time.
@@ -54,7 +54,7 @@ impl Miss {
     }
 
     fn late() -> Self {
-        let msg = format!("no answer within {} ms", CALL_LIMIT.as_millis());
+        let msg = format!("no answer within {} ms", REQUEST_TIMEOUT.as_millis());
         Self::Unknown(Cause { code: "deadline".into(), msg })
     }
 
@@ -123,7 +123,7 @@ impl Session {
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(mq_protocol::headers::CLIENT_ID, self.client_id.clone());
-        request.set_timeout(CALL_LIMIT);
+        request.set_timeout(REQUEST_TIMEOUT);
         request
     }
 
@@ -205,7 +205,7 @@ impl Session {
             long_polling_timeout: Some(duration(POLL)),
             ..Default::default()
         });
-        match tokio::time::timeout(CALL_LIMIT, self.read_stream(request)).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, self.read_stream(request)).await {
             Ok(result) => result,
             Err(_) => Err(Miss::late()),
         }
@@ -255,7 +255,7 @@ impl Session {
 pub(crate) async fn in_time<T>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, Miss> {
-    match tokio::time::timeout(CALL_LIMIT, call).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(Miss::broken(&status)),
         Err(_) => Err(Miss::late()),

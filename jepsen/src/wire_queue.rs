@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::body;
 use crate::history::record::{Pulled, Range, Seen};
-use crate::wire::{CALL_LIMIT, Miss, Target, in_time};
+use crate::wire::{Miss, REQUEST_TIMEOUT, Target, in_time};
 use crate::workload::log::Member;
 
 const OK: i32 = 20_000;
@@ -130,7 +130,7 @@ async fn status(address: &str, group: &str) -> anyhow::Result<GroupStatus> {
 pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result<()> {
     let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
     let mut request = Request::new(TransferLeadershipRequest { group: group.to_owned(), target });
-    request.set_timeout(2 * CALL_LIMIT);
+    request.set_timeout(2 * REQUEST_TIMEOUT);
     let answer = client.transfer_leadership(request).await.context(address.to_owned())?.into_inner();
     if answer.code != OK {
         bail!("{address}: {} {}", answer.code, answer.message);
@@ -150,7 +150,7 @@ fn client(address: &str) -> Result<BrokerAdminClient<Channel>, Miss> {
 
 fn timed<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(CALL_LIMIT);
+    request.set_timeout(REQUEST_TIMEOUT);
     request
 }
 

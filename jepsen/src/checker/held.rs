@@ -14,18 +14,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, log};
+use super::{Anomaly, log};
 use crate::history::record::{Call as Values, Record};
 use crate::history::{Call, History, Outcome};
 
 /// On its way when the end came.
-const UNDER_WAY_NS: u64 = 2_000_000_000;
+const IN_FLIGHT_NS: u64 = 2_000_000_000;
 /// P8.
 const LATE_MS_MAX: u64 = 1_000;
 
 /// All that is known of one message.
 #[derive(Default)]
-struct Story<'a> {
+struct MessageHistory<'a> {
     send: Option<&'a Call>,
     due_ms: Option<u64>,
     recalls: Vec<&'a Call>,
@@ -41,110 +41,118 @@ fn ok<'a>(calls: &[&'a Call]) -> Option<&'a Call> {
     calls.iter().copied().filter(|call| call.outcome == Outcome::Ok).min_by_key(|call| call.end)
 }
 
-fn tell<'a>(history: &'a History, calls: &'a [Call]) -> BTreeMap<&'a str, Story<'a>> {
-    let mut stories: BTreeMap<&str, Story<'_>> = BTreeMap::new();
+fn group_by_message<'a>(history: &'a History, calls: &'a [Call]) -> BTreeMap<&'a str, MessageHistory<'a>> {
+    let mut messages: BTreeMap<&str, MessageHistory<'_>> = BTreeMap::new();
     for call in calls {
         match &call.values {
             Values::Hold(hold) => {
-                let story = stories.entry(&hold.mid).or_default();
-                (story.send, story.due_ms) = (Some(call), hold.due_ms);
+                let message = messages.entry(&hold.mid).or_default();
+                (message.send, message.due_ms) = (Some(call), hold.due_ms);
             }
-            Values::Recall(recall) => stories.entry(&recall.mid).or_default().recalls.push(call),
+            Values::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(call),
             Values::End(end) => {
-                let story = stories.entry(&end.mid).or_default();
-                if end.commit { story.commits.push(call) } else { story.rollbacks.push(call) }
+                let message = messages.entry(&end.mid).or_default();
+                if end.commit { message.commits.push(call) } else { message.rollbacks.push(call) }
             }
             _ => {}
         }
     }
     for record in &history.records {
         if let Values::Check(check) = &record.call {
-            stories.entry(&check.mid).or_default().checks.push((record.t, record.i));
+            messages.entry(&check.mid).or_default().checks.push((record.t, record.i));
         }
     }
     for (mid, seen) in log::first_seen(calls) {
-        stories.entry(mid).or_default().seen = Some(seen);
+        messages.entry(mid).or_default().seen = Some(seen);
     }
-    stories
+    messages
 }
 
 /// Everything that is wrong with messages that wait.
-pub fn check(history: &History, calls: &[Call]) -> Vec<Finding> {
+pub fn check(history: &History, calls: &[Call]) -> Vec<Anomaly> {
     let mut findings = log::check(calls);
-    let scans = log::whole_scans(calls);
+    let scans = log::complete_scans(calls);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
-    for (mid, story) in tell(history, calls) {
-        let Some(send) = story.send else { continue };
-        findings.extend(match story.due_ms {
-            Some(due_ms) => of_delay((mid, send, due_ms), &story, wall),
-            None => of_transaction((mid, send), &story, &history.records),
+    for (mid, message) in group_by_message(history, calls) {
+        let Some(send) = message.send else { continue };
+        findings.extend(match message.due_ms {
+            Some(due_ms) => check_delayed((mid, send, due_ms), &message, wall),
+            None => check_transaction((mid, send), &message, &history.records),
         });
-        findings.extend(lost((mid, send), &story, &scans));
-        if let (Some(due_ms), Some(seen)) = (story.due_ms, story.seen)
+        findings.extend(lost((mid, send), &message, &scans));
+        if let (Some(due_ms), Some(seen)) = (message.due_ms, message.seen)
             && history.header.faults.is_empty()
         {
-            let told = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
-            if seen.2 > told + LATE_MS_MAX {
-                let text = format!("{mid} was shown {} ms late", seen.2 - told);
-                findings.push(Finding::new("late", text, [send.invoked, seen.1]));
+            let reported = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
+            if seen.2 > reported + LATE_MS_MAX {
+                let text = format!("{mid} was shown {} ms late", seen.2 - reported);
+                findings.push(Anomaly::new("late", text, [send.invoked, seen.1]));
             }
         }
     }
     findings
 }
 
-fn of_delay((mid, send, due_ms): (&str, &Call, u64), story: &Story<'_>, wall: u64) -> Vec<Finding> {
+fn check_delayed(
+    (mid, send, due_ms): (&str, &Call, u64),
+    message: &MessageHistory<'_>,
+    wall: u64,
+) -> Vec<Anomaly> {
     let mut findings = Vec::new();
-    let Some((end, record, store_time)) = story.seen else { return findings };
+    let Some((end, record, store_time)) = message.seen else { return findings };
     // Both by the broker's clock and by the one that looked.
     let looked = end.saturating_add(wall) / 1_000_000;
     if store_time < due_ms || looked < due_ms {
         let text = format!("{mid} is due at {due_ms}, was shown at {store_time} and seen until {looked}");
-        findings.push(Finding::new("early", text, [send.invoked, record]));
+        findings.push(Anomaly::new("early", text, [send.invoked, record]));
     }
-    if let Some(recall) = ok(&story.recalls) {
+    if let Some(recall) = ok(&message.recalls) {
         let text = format!("{mid} was taken back and is shown");
-        findings.push(Finding::new("resurrected", text, [recall.invoked, record]));
+        findings.push(Anomaly::new("resurrected", text, [recall.invoked, record]));
     }
     findings
 }
 
-fn of_transaction((mid, send): (&str, &Call), story: &Story<'_>, records: &[Record]) -> Vec<Finding> {
+fn check_transaction(
+    (mid, send): (&str, &Call),
+    message: &MessageHistory<'_>,
+    records: &[Record],
+) -> Vec<Anomaly> {
     let mut findings = Vec::new();
-    let (committed, rolled_back) = (ok(&story.commits), ok(&story.rollbacks));
-    if let Some((end, record, _)) = story.seen {
-        if !story.commits.iter().any(|commit| commit.start <= end) {
+    let (committed, rolled_back) = (ok(&message.commits), ok(&message.rollbacks));
+    if let Some((end, record, _)) = message.seen {
+        if !message.commits.iter().any(|commit| commit.start <= end) {
             let text = format!("{mid} was seen before anybody committed it");
-            findings.push(Finding::new("visible-early", text, [send.invoked, record]));
+            findings.push(Anomaly::new("visible-early", text, [send.invoked, record]));
         }
         if let Some(rollback) = rolled_back {
             let text = format!("{mid} was rolled back and is shown");
-            findings.push(Finding::new("visible-after-rollback", text, [rollback.invoked, record]));
+            findings.push(Anomaly::new("visible-after-rollback", text, [rollback.invoked, record]));
         }
     }
     if let Some((commit, rollback)) = committed.zip(rolled_back) {
         let text = format!("{mid} was committed and rolled back, both with OK");
-        findings.push(Finding::new("double-resolution", text, [commit.invoked, rollback.invoked]));
+        findings.push(Anomaly::new("double-resolution", text, [commit.invoked, rollback.invoked]));
     }
     let ended = [committed, rolled_back].into_iter().flatten().min_by_key(|end| end.end);
     if let Some((call, end)) = ended.and_then(|call| Some((call, call.end?)))
-        && let Some((_, record)) = story
+        && let Some((_, record)) = message
             .checks
             .iter()
-            .find(|(time, _)| *time > end + UNDER_WAY_NS && !disturbed(records, (end, *time)))
+            .find(|(time, _)| *time > end + IN_FLIGHT_NS && !disturbed(records, (end, *time)))
     {
         let text = format!("a producer was asked for {mid} after its end was OK");
-        findings.push(Finding::new("checked-after-end", text, [call.invoked, *record]));
+        findings.push(Anomaly::new("checked-after-end", text, [call.invoked, *record]));
     }
     let over =
         records.iter().any(|record| matches!(&record.call, Values::Phase(phase) if phase.name == "drained"));
     // An end of unknown outcome may have done it; a commit shows whether it did.
     let unknown = |ends: &[&Call]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
-    let perhaps = unknown(&story.rollbacks) || (unknown(&story.commits) && story.seen.is_some());
+    let perhaps = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
     let open = ended.is_none() && !perhaps;
-    if over && send.outcome == Outcome::Ok && open && story.checks.is_empty() {
+    if over && send.outcome == Outcome::Ok && open && message.checks.is_empty() {
         let text = format!("nobody ended {mid}, and no producer was asked for it");
-        findings.push(Finding::new("unchecked", text, [send.invoked]));
+        findings.push(Anomaly::new("unchecked", text, [send.invoked]));
     }
     findings
 }
@@ -163,7 +171,7 @@ fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
                     active.remove(&key);
                 }
             }
-            if record.t + UNDER_WAY_NS >= from {
+            if record.t + IN_FLIGHT_NS >= from {
                 return true;
             }
         }
@@ -174,22 +182,22 @@ fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
 /// (begin of a scan, one of its records, the messages it saw) by node.
 type Scans<'a> = BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)>;
 
-fn lost((mid, send): (&str, &Call), story: &Story<'_>, scans: &Scans<'_>) -> Option<Finding> {
+fn lost((mid, send): (&str, &Call), message: &MessageHistory<'_>, scans: &Scans<'_>) -> Option<Anomaly> {
     // By when it is certain that it has to be there.
-    let certain = match story.due_ms {
+    let certain = match message.due_ms {
         Some(_) if send.outcome == Outcome::Ok => {
             // A recall that failed for certain changed nothing.
-            let left = story.recalls.iter().all(|recall| recall.outcome == Outcome::Fail);
+            let left = message.recalls.iter().all(|recall| recall.outcome == Outcome::Fail);
             left.then_some(send)?
         }
         Some(_) => return None,
-        None => ok(&story.commits)?,
+        None => ok(&message.commits)?,
     };
     let lacking = scans
         .iter()
         .find(|(_, (start, _, mids))| certain.end.is_some_and(|end| end < *start) && !mids.contains(mid));
     lacking.map(|(node, (_, record, _))| {
-        Finding::new(
+        Anomaly::new(
             "lost",
             format!("{mid} has to be there and is not on {node}"),
             [certain.invoked, *record],
@@ -199,7 +207,7 @@ fn lost((mid, send): (&str, &Call), story: &Story<'_>, scans: &Scans<'_>) -> Opt
 
 /// What was not covered: the scans of these nodes, and calls of each kind.
 pub fn missing(history: &History, calls: &[Call], transactions: bool) -> Vec<String> {
-    let scans = log::whole_scans(calls);
+    let scans = log::complete_scans(calls);
     let nodes = history.header.scanners.iter().filter(|node| !scans.contains_key(node.as_str()));
     let mut missing: Vec<String> = nodes
         .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
@@ -224,26 +232,26 @@ pub fn missing(history: &History, calls: &[Call], transactions: bool) -> Vec<Str
 
 /// Counts for people.
 pub fn notes(history: &History, calls: &[Call]) -> Vec<String> {
-    let stories = tell(history, calls);
+    let messages = group_by_message(history, calls);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
-    let shown = stories.values().filter(|story| story.seen.is_some()).count();
-    let mut late: Vec<u64> = stories
+    let shown = messages.values().filter(|message| message.seen.is_some()).count();
+    let mut late: Vec<u64> = messages
         .values()
-        .filter_map(|story| {
-            let (due, send) = (story.due_ms?, story.send?);
-            let told = send.end.map_or(due, |end| (wall + end) / 1_000_000).max(due);
-            Some(story.seen?.2.saturating_sub(told))
+        .filter_map(|message| {
+            let (due, send) = (message.due_ms?, message.send?);
+            let reported = send.end.map_or(due, |end| (wall + end) / 1_000_000).max(due);
+            Some(message.seen?.2.saturating_sub(reported))
         })
         .collect();
     late.sort_unstable();
-    let mut notes = vec![format!("messages that waited: {}, of these shown: {shown}", stories.len())];
+    let mut notes = vec![format!("messages that waited: {}, of these shown: {shown}", messages.len())];
     if let (Some(half), Some(most)) = (late.get(late.len() / 2), late.last()) {
         let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
         notes.push(format!(
             "shown within {half} ms (half) and {most} ms (all) of their time; {over} over a second"
         ));
     }
-    let asked: usize = stories.values().map(|story| story.checks.len()).sum();
+    let asked: usize = messages.values().map(|message| message.checks.len()).sum();
     if asked > 0 {
         notes.push(format!("questions to producers: {asked}"));
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Delivered, Finding, by_message};
+use super::{Anomaly, Delivered, by_message};
 use crate::history::record::Call as Values;
 use crate::history::{Call, Outcome};
 
@@ -15,7 +15,7 @@ use crate::history::{Call, Outcome};
 const SLACK_NS: u64 = 100_000_000;
 
 /// Conservative: only what no interleaving can explain is a finding.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Finding> {
+pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let unseen = unseen_receives(calls);
     let mut findings = Vec::new();
     for ((group, mid), list) in by_message(deliveries) {
@@ -42,7 +42,7 @@ fn unseen_receives(calls: &[Call]) -> BTreeMap<&str, Vec<u64>> {
     map
 }
 
-fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) -> Option<Finding> {
+fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) -> Option<Anomaly> {
     let free = first.call.start.saturating_add(first.receive.invisible_ms * 1_000_000);
     if second.end().saturating_add(SLACK_NS) >= free {
         return None;
@@ -50,10 +50,10 @@ fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) 
     let early = (free - second.end()) / 1_000_000;
     let text =
         format!("{mid} was delivered to {group} again {early} ms before its invisible time could be over");
-    Some(Finding::new("lease-overlap", text, [first.call.invoked, second.call.invoked]))
+    Some(Anomaly::new("lease-overlap", text, [first.call.invoked, second.call.invoked]))
 }
 
-fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> Vec<Finding> {
+fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     for (at, delivered) in list.iter().enumerate() {
         let attempt = u64::from(delivered.message.attempt);
@@ -66,13 +66,13 @@ fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> V
         let most = 1 + others + unseen;
         if attempt < least || attempt > most {
             let text = format!("{mid} came to {group} as attempt {attempt}; possible were {least} to {most}");
-            findings.push(Finding::new("attempt", text, [index]));
+            findings.push(Anomaly::new("attempt", text, [index]));
         }
         if let Some(same) = list[..at].iter().find(|d| d.message.attempt == delivered.message.attempt)
             && attempt >= least
         {
             let text = format!("{mid} came to {group} twice as attempt {attempt}");
-            findings.push(Finding::new("attempt", text, [same.call.invoked, index]));
+            findings.push(Anomaly::new("attempt", text, [same.call.invoked, index]));
         }
     }
     findings

@@ -23,7 +23,7 @@ use crate::history::{Call, History, HistoryError, Outcome};
 
 /// A broken promise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct Anomaly {
     /// Stable name: `lost`, `phantom`, `resurrected`, …
     pub name: &'static str,
     /// What happened, in words.
@@ -32,13 +32,13 @@ pub struct Finding {
     pub records: Vec<u64>,
 }
 
-impl Finding {
+impl Anomaly {
     fn new(name: &'static str, text: impl Into<String>, records: impl Into<Vec<u64>>) -> Self {
         Self { name, text: text.into(), records: records.into() }
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} (records {:?})", self.name, self.text, self.records)
     }
@@ -62,7 +62,7 @@ pub struct Report {
     /// The judgement.
     pub verdict: Verdict,
     /// Broken promises.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Anomaly>,
     /// What was not covered; makes a run without findings `unknown`.
     pub missing: Vec<String>,
     /// Counts per function and outcome.

@@ -11,11 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Finding, is_role};
+use super::{Anomaly, is_role};
 use crate::history::record::{Call, Record};
 
 /// One walk over the remarks.
-pub fn check(records: &[Record]) -> Vec<Finding> {
+pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     let mut leaders: BTreeMap<(&str, u64), (&str, u64)> = BTreeMap::new();
     let mut terms: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
@@ -28,13 +28,13 @@ pub fn check(records: &[Record]) -> Vec<Finding> {
                     let (first, at) = *leaders.entry((group, status.term)).or_insert((node, record.i));
                     if first != node {
                         let text = format!("{group}: {first} and {node} both lead term {}", status.term);
-                        findings.push(Finding::new("two-leaders", text, [at, record.i]));
+                        findings.push(Anomaly::new("two-leaders", text, [at, record.i]));
                     }
                 }
                 let (term, at) = terms.insert((group, node), (status.term, record.i)).unwrap_or_default();
                 if status.term < term {
                     let text = format!("{group}: the term of {node} falls from {term} to {}", status.term);
-                    findings.push(Finding::new("term-falls", text, [at, record.i]));
+                    findings.push(Anomaly::new("term-falls", text, [at, record.i]));
                 }
                 // An answer is not one instant: what was applied must be committed in the next one.
                 let (applied, at) =
@@ -42,19 +42,19 @@ pub fn check(records: &[Record]) -> Vec<Finding> {
                 if applied > status.committed && status.applied >= applied {
                     let text =
                         format!("{group}: {node} applied {applied} with {} committed", status.committed);
-                    findings.push(Finding::new("applied-ahead", text, [at, record.i]));
+                    findings.push(Anomaly::new("applied-ahead", text, [at, record.i]));
                 }
             }
             Call::Digest(digest) if !digest.difference.is_empty() => {
                 let text = format!("{}: members differ: {}", digest.group, digest.difference);
-                findings.push(Finding::new("divergence", text, [record.i]));
+                findings.push(Anomaly::new("divergence", text, [record.i]));
             }
             Call::Phase(phase) if phase.name.starts_with("failed") => {
-                findings.push(Finding::new("recovery", phase.name.clone(), [record.i]));
+                findings.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
             }
             Call::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} ended by itself: {}", fault.node, fault.detail);
-                findings.push(Finding::new("crash", text, [record.i]));
+                findings.push(Anomaly::new("crash", text, [record.i]));
             }
             _ => {}
         }

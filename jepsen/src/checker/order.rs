@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Delivered, Finding};
+use super::{Anomaly, Delivered};
 use crate::history::record::Call as Values;
 use crate::history::{Call, Outcome};
 
@@ -16,34 +16,34 @@ use crate::history::{Call, Outcome};
 type Place = (u32, u64);
 
 /// Checks places, then the order of sends per queue, then the order of first deliveries per group and queue.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Finding> {
+pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let (places, mut findings) = places(deliveries);
-    findings.extend(answers(calls, &places));
+    findings.extend(check_send_results(calls, &places));
     findings.extend(send_order(calls, &places));
     findings.extend(delivery_order(deliveries));
     findings
 }
 
-fn places<'a>(deliveries: &[Delivered<'a>]) -> (BTreeMap<&'a str, Place>, Vec<Finding>) {
-    let mut of_message: BTreeMap<&str, (Place, u64)> = BTreeMap::new();
-    let mut of_place: BTreeMap<Place, (&str, u64)> = BTreeMap::new();
+fn places<'a>(deliveries: &[Delivered<'a>]) -> (BTreeMap<&'a str, Place>, Vec<Anomaly>) {
+    let mut by_mid: BTreeMap<&str, (Place, u64)> = BTreeMap::new();
+    let mut by_position: BTreeMap<Place, (&str, u64)> = BTreeMap::new();
     let mut findings = Vec::new();
     for delivered in deliveries.iter().filter(|d| d.message.intact) {
         let mid = delivered.message.mid.as_str();
         let place = (delivered.message.queue, delivered.message.offset);
         let index = delivered.call.invoked;
-        let (before, first) = *of_message.entry(mid).or_insert((place, index));
+        let (before, first) = *by_mid.entry(mid).or_insert((place, index));
         if before != place {
             let text = format!("{mid} was delivered from {} and from {}", shown(before), shown(place));
-            findings.push(Finding::new("duplicate-offset", text, [first, index]));
+            findings.push(Anomaly::new("duplicate-offset", text, [first, index]));
         }
-        let (other, first) = *of_place.entry(place).or_insert((mid, index));
+        let (other, first) = *by_position.entry(place).or_insert((mid, index));
         if other != mid {
             let text = format!("{} held {other} and then {mid}", shown(place));
-            findings.push(Finding::new("divergence", text, [first, index]));
+            findings.push(Anomaly::new("divergence", text, [first, index]));
         }
     }
-    (of_message.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
+    (by_mid.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
 }
 
 fn shown((queue, offset): Place) -> String {
@@ -51,14 +51,14 @@ fn shown((queue, offset): Place) -> String {
 }
 
 /// The place told to the sender is the place it was delivered from.
-fn answers(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Finding> {
+fn check_send_results(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut findings = Vec::new();
-    for (call, mid, told) in confirmed(calls) {
+    for (call, mid, reported) in confirmed(calls) {
         let Some(place) = places.get(mid) else { continue };
-        if told.1 != place.1 || told.0.is_some_and(|queue| queue != place.0) {
+        if reported.1 != place.1 || reported.0.is_some_and(|queue| queue != place.0) {
             let text =
-                format!("{mid} was confirmed at offset {} and delivered from {}", told.1, shown(*place));
-            findings.push(Finding::new("duplicate-offset", text, [call.invoked]));
+                format!("{mid} was confirmed at offset {} and delivered from {}", reported.1, shown(*place));
+            findings.push(Anomaly::new("duplicate-offset", text, [call.invoked]));
         }
     }
     findings
@@ -72,11 +72,11 @@ fn confirmed(calls: &[Call]) -> impl Iterator<Item = (&Call, &str, (Option<u32>,
 }
 
 /// Per queue, walk the sends by begin and keep the largest offset among those that had ended before.
-fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Finding> {
+fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut queues: BTreeMap<u32, Vec<(&Call, &str, u64)>> = BTreeMap::new();
-    for (call, mid, told) in confirmed(calls) {
-        if let Some(queue) = told.0.or_else(|| places.get(mid).map(|place| place.0)) {
-            queues.entry(queue).or_default().push((call, mid, told.1));
+    for (call, mid, reported) in confirmed(calls) {
+        if let Some(queue) = reported.0.or_else(|| places.get(mid).map(|place| place.0)) {
+            queues.entry(queue).or_default().push((call, mid, reported.1));
         }
     }
     let mut findings = Vec::new();
@@ -97,7 +97,7 @@ fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Finding> {
                 let text = format!(
                     "queue {queue}: {mid} got offset {offset}, but {other}, confirmed before it began, has {most}"
                 );
-                findings.push(Finding::new("order", text, [before.invoked, call.invoked]));
+                findings.push(Anomaly::new("order", text, [before.invoked, call.invoked]));
             }
         }
     }
@@ -105,7 +105,7 @@ fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Finding> {
 }
 
 /// The same walk over first deliveries. Messages of one answer are compared in their order.
-fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Finding> {
+fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut queues: BTreeMap<(&str, u32), Vec<Delivered<'_>>> = BTreeMap::new();
     for delivered in deliveries.iter().filter(|d| d.message.attempt == 1) {
         queues.entry((&delivered.receive.group, delivered.message.queue)).or_default().push(*delivered);
@@ -117,7 +117,7 @@ fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Finding> {
                 "queue {queue}, {group}: offset {} was first delivered after offset {}",
                 later.message.offset, earlier.message.offset
             );
-            findings.push(Finding::new("order", text, [earlier.call.invoked, later.call.invoked]));
+            findings.push(Anomaly::new("order", text, [earlier.call.invoked, later.call.invoked]));
         }
     }
     findings

@@ -10,14 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Delivered, Finding};
+use super::{Anomaly, Delivered};
 use crate::history::record::Call as Values;
 use crate::history::{Call, Outcome};
 
 /// One finding per broken promise and message. `drained`: the run read everything back, so absence means loss.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>], groups: &[String], drained: bool) -> Vec<Finding> {
+pub fn check(calls: &[Call], deliveries: &[Delivered<'_>], groups: &[String], drained: bool) -> Vec<Anomaly> {
     let sends = sends(calls);
-    let mut findings = strangers(&sends, deliveries);
+    let mut findings = unexpected_messages(&sends, deliveries);
     if drained {
         findings.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
     }
@@ -35,30 +35,30 @@ fn sends(calls: &[Call]) -> BTreeMap<&str, &Call> {
         .collect()
 }
 
-fn strangers(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>]) -> Vec<Finding> {
+fn unexpected_messages(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for delivered in deliveries {
         let mid = delivered.message.mid.as_str();
         let at = delivered.call.invoked;
         let found = if !delivered.message.intact {
-            Some(Finding::new("corrupt", format!("the body of {mid} is not what was sent"), [at]))
+            Some(Anomaly::new("corrupt", format!("the body of {mid} is not what was sent"), [at]))
         } else {
             match sends.get(mid) {
-                None => Some(Finding::new("phantom", format!("{mid} was delivered, but never sent"), [at])),
+                None => Some(Anomaly::new("phantom", format!("{mid} was delivered, but never sent"), [at])),
                 Some(send) if send.start > delivered.end() => {
                     let text = format!("{mid} was delivered before its send began");
-                    Some(Finding::new("phantom", text, [send.invoked, at]))
+                    Some(Anomaly::new("phantom", text, [send.invoked, at]))
                 }
                 Some(send) if send.outcome == Outcome::Fail => {
                     let text = format!("{mid} was delivered, but its send had certainly failed");
-                    Some(Finding::new("aborted-read", text, [send.invoked, at]))
+                    Some(Anomaly::new("aborted-read", text, [send.invoked, at]))
                 }
                 Some(_) => None,
             }
         };
         if let Some(finding) = found
-            && told.insert((finding.name, mid))
+            && reported.insert((finding.name, mid))
         {
             findings.push(finding);
         }
@@ -66,7 +66,7 @@ fn strangers(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>]) -> Vec
     findings
 }
 
-fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Finding> {
+fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Anomaly> {
     let seen: BTreeSet<&str> =
         deliveries.iter().filter(|d| d.receive.group == group).map(|d| d.message.mid.as_str()).collect();
     let confirmed: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
@@ -84,12 +84,12 @@ fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str
                 "among others that were"
             };
             let text = format!("{mid} was confirmed and never delivered to {group} (sent {place} delivered)");
-            Finding::new("lost", text, [send.invoked])
+            Anomaly::new("lost", text, [send.invoked])
         })
         .collect()
 }
 
-fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Finding> {
+fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut settled: BTreeMap<(&str, &str), &Call> = BTreeMap::new();
     for call in calls.iter().filter(|call| call.outcome == Outcome::Ok) {
         if let Values::Ack(ack) = &call.values {
@@ -106,7 +106,7 @@ fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Finding> {
             && ack.ended_before(delivered.call)
         {
             let text = format!("{mid} was delivered to {group} again after its ack was answered OK");
-            findings.push(Finding::new("resurrected", text, [ack.invoked, delivered.call.invoked]));
+            findings.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.call.invoked]));
         }
     }
     findings

@@ -1,17 +1,17 @@
 //! Every answer carries a documented code (`unexpected-response`).
 
-use super::Finding;
+use super::Anomaly;
 use crate::history::Call;
 
 /// Codes are numbers of the RocketMQ protocol, or the suite's own names for what broke below it.
-pub fn check(calls: &[Call]) -> Vec<Finding> {
+pub fn check(calls: &[Call]) -> Vec<Anomaly> {
     calls
         .iter()
         .filter_map(|call| call.cause.as_ref().map(|cause| (call, cause)))
         .filter(|(_, cause)| cause.code.parse::<i32>().is_ok_and(|code| !documented(code)))
         .map(|(call, cause)| {
             let text = format!("{} was answered with {} {}", call.values.function(), cause.code, cause.msg);
-            Finding::new("unexpected-response", text, [call.invoked])
+            Anomaly::new("unexpected-response", text, [call.invoked])
         })
         .collect()
 }

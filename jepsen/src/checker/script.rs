@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Finding;
+use super::Anomaly;
 use crate::history::History;
 use crate::history::record::{Call, Record};
 
@@ -27,18 +27,18 @@ fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
 }
 
 /// Promises that a step saw broken: phases `broken NAME: TEXT`.
-pub fn check(records: &[Record]) -> Vec<Finding> {
+pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let broken = phases(records).filter_map(|(phase, at)| Some((phase.strip_prefix("broken ")?, at)));
     let findings = broken.map(|(text, at)| {
         let (name, text) = text.split_once(": ").unwrap_or((text, ""));
         let known = NAMES.into_iter().find(|known| *known == name).unwrap_or("broken");
-        Finding::new(known, text, [at])
+        Anomaly::new(known, text, [at])
     });
     findings.chain(phantoms(records)).collect()
 }
 
 /// Messages of phases `never MID` that somebody saw all the same: one finding each.
-fn phantoms(records: &[Record]) -> Vec<Finding> {
+fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut never: BTreeSet<&str> =
         phases(records).filter_map(|(phase, _)| phase.strip_prefix("never ")).collect();
     let mut findings = Vec::new();
@@ -53,7 +53,7 @@ fn phantoms(records: &[Record]) -> Vec<Finding> {
         for mid in mids {
             if never.remove(mid) {
                 let text = format!("{mid} was given to a node without a majority only, and is there");
-                findings.push(Finding::new("phantom", text, [record.i]));
+                findings.push(Anomaly::new("phantom", text, [record.i]));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Hand-made histories: a script of calls one after the other, each a millisecond long.
 
-use super::{Finding, check};
+use super::{Anomaly, check};
 use crate::history::History;
 use crate::history::record::{
     Ack, Call, Cause, Delivery, Header, Kind, Phase, Place, Process, Receive, Record, Role, SCHEMA, Send,
@@ -42,7 +42,7 @@ impl Script {
         Self { history, time: 0, process: 0, drained: true }
     }
 
-    pub(crate) fn findings(&self) -> Vec<Finding> {
+    pub(crate) fn findings(&self) -> Vec<Anomaly> {
         let mut history = self.history.clone();
         if self.drained {
             let (i, t) = (history.records.len() as u64, self.time);

@@ -18,7 +18,7 @@ use crate::sys::switch::Switch;
 /// Sites of a sandbox: three of the first cluster, and one for a member that joins later.
 pub const SITES: u8 = 4;
 /// Where a group's log lies in its folder.
-const LOG_FOLDER: &str = "commitlog";
+const LOG_DIR: &str = "commitlog";
 /// Size of a disk of which nothing else is said.
 const DISK_MIB: u64 = 512;
 /// Runs a program in the network of the site that a node's name ends with.
@@ -124,7 +124,7 @@ impl Machines {
                 None => 0,
             };
             let after = disk.view()?;
-            let (lost, lost_log) = (lost_bytes(&before, &after), lost_below(LOG_FOLDER, &before, &after));
+            let (lost, lost_log) = (lost_bytes(&before, &after), lost_below(LOG_DIR, &before, &after));
             cuts.push(PowerCut { node: node.to_owned(), lost, lost_log, restored });
         }
         Ok(cuts)

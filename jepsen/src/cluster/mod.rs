@@ -2,7 +2,7 @@
 //! nodes have networks and disks of their own.
 
 pub mod machines;
-pub mod observe;
+pub mod observer;
 pub mod process;
 
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ use tokio::process::Command;
 
 use crate::sys::switch::NETWORK;
 pub use machines::{Machines, PowerCut};
-pub use observe::{NodeView, Observer};
-pub use process::Recorded;
+pub use observer::{NodeView, Observer};
+pub use process::NodeProcess;
 pub use rustix::process::Signal;
 
 /// How to start a cluster.
@@ -154,8 +154,8 @@ impl Cluster {
     }
 
     /// The process of a node as recorded at its start.
-    pub fn process(&self, node: &str) -> Option<Recorded> {
-        Recorded::read(&self.dir.join(node).join("pid"))
+    pub fn process(&self, node: &str) -> Option<NodeProcess> {
+        NodeProcess::read(&self.dir.join(node).join("pid"))
     }
 
     /// Log of a node.
@@ -174,15 +174,15 @@ impl Cluster {
     }
 
     /// Kills a node and waits until its process is gone.
-    pub async fn kill(&self, node: &str) -> anyhow::Result<Recorded> {
+    pub async fn kill(&self, node: &str) -> anyhow::Result<NodeProcess> {
         let process = self.process(node).with_context(|| format!("{node} has no recorded process"))?;
         ensure!(process.signal(Signal::KILL), "{node} (pid {}) is not running", process.pid);
-        self.await_gone(node).await?;
+        self.wait_for_exit(node).await?;
         Ok(process)
     }
 
     /// Waits until a killed node's process is gone.
-    pub async fn await_gone(&self, node: &str) -> anyhow::Result<()> {
+    pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
         let end = Instant::now() + SIGNAL_LIMIT;
         while Instant::now() < end {
             // The first process of a sandbox inherits the nodes; as long as one has a thread, its files are open.
@@ -231,7 +231,7 @@ impl Cluster {
                 self.signal(node, Signal::KILL);
             }
             for node in nodes {
-                self.await_gone(node).await?;
+                self.wait_for_exit(node).await?;
             }
             Ok(())
         };

@@ -6,14 +6,14 @@ use rustix::process::{PidfdFlags, Signal, WaitOptions, pidfd_open, pidfd_send_si
 
 /// A recorded process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recorded {
+pub struct NodeProcess {
     /// Process id.
     pub pid: i32,
     /// Start time in clock ticks since boot, field 22 of `/proc/PID/stat`.
     pub started: u64,
 }
 
-impl Recorded {
+impl NodeProcess {
     /// Reads `PID STARTTIME` from a node's file; `None` when there is none.
     pub fn read(file: &Path) -> Option<Self> {
         let text = std::fs::read_to_string(file).ok()?;
@@ -65,17 +65,17 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    fn sleeping() -> (std::process::Child, Recorded) {
+    fn sleeping() -> (std::process::Child, NodeProcess) {
         let child = Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
         let pid = i32::try_from(child.id()).expect("a pid");
         let (_, started) = state_of(pid).expect("just started");
-        (child, Recorded { pid, started })
+        (child, NodeProcess { pid, started })
     }
 
     #[test]
     fn signals_reach_the_recorded_process_only() {
         let (mut child, recorded) = sleeping();
-        let other = Recorded { started: recorded.started + 1, ..recorded };
+        let other = NodeProcess { started: recorded.started + 1, ..recorded };
         assert!(!other.alive() && !other.signal(Signal::KILL), "another start time is another process");
         assert!(recorded.alive() && !recorded.paused());
         assert!(recorded.signal(Signal::STOP));

@@ -33,7 +33,7 @@ pub struct Killed {
 
 impl Killed {
     /// Returns the reason why this kill did not exercise a failover, if any.
-    pub fn objection(&self) -> Option<String> {
+    pub fn invalid_reason(&self) -> Option<String> {
         if self.in_flight == 0 {
             return Some(format!("no send was in flight when {} was killed", self.node));
         }
@@ -87,12 +87,7 @@ impl Group {
 async fn await_percent(sender: &Sender, percent: u64) -> anyhow::Result<()> {
     let end = Instant::now() + PROGRESS_LIMIT;
     while sender.percent() < percent {
-        ensure!(
-            Instant::now() < end,
-            "only {}% sent after {} s",
-            sender.percent(),
-            PROGRESS_LIMIT.as_secs()
-        );
+        ensure!(Instant::now() < end, "only {}% sent after {} s", sender.percent(), PROGRESS_LIMIT.as_secs());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     Ok(())
@@ -167,8 +162,8 @@ mod tests {
 
     #[test]
     fn kill_is_invalid_without_sends_in_flight_or_a_new_term() {
-        assert_eq!(killed(3, 5).objection(), None);
-        assert!(killed(0, 5).objection().expect("nothing in flight").contains("in flight"));
-        assert!(killed(3, 4).objection().expect("not the leader").contains("was not the leader"));
+        assert_eq!(killed(3, 5).invalid_reason(), None);
+        assert!(killed(0, 5).invalid_reason().expect("nothing in flight").contains("in flight"));
+        assert!(killed(3, 4).invalid_reason().expect("not the leader").contains("was not the leader"));
     }
 }

@@ -4,9 +4,9 @@
 //! group's leader is killed after one third, and the name server leader after two thirds. A consumer group
 //! then receives and acknowledges every message, and the replicas are compared.
 
+pub mod checker;
 pub mod faults;
 mod input;
-pub mod judge;
 pub mod receive;
 pub mod report;
 pub mod send;
@@ -21,9 +21,9 @@ use mq_client::Client;
 
 use crate::cluster::{Cluster, Observer, Options};
 use crate::setup;
+use checker::compare;
 use faults::Killed;
 use input::Input;
-use judge::judge;
 use report::Printer;
 use send::Sender;
 
@@ -34,7 +34,7 @@ const CONSUMER_GROUP: &str = "demo-readers";
 const DEFAULT_DIR: &str = "demo-data";
 /// A file that marks any other directory as a demo's, which the next demo may erase.
 const MARKER: &str = "demo";
-const WHOLE_LIMIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Demo settings.
 #[derive(Debug, Clone)]
@@ -66,7 +66,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     #[expect(clippy::disallowed_methods, reason = "the marker need not be durable")]
     std::fs::write(cluster.dir().join(MARKER), "")?;
     let observer = Arc::new(Observer::new(&cluster));
-    observer.await_whole(WHOLE_LIMIT).await?;
+    observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     let leaders = (observer.name_leader().await, observer.broker_leader().await);
     let (Some(name_leader), Some(leader)) = &leaders else { bail!("lost a leader right after startup") };
     printer.started(&cluster, &name_leader.node, &leader.node, began.elapsed());
@@ -113,30 +113,30 @@ async fn send_and_verify(
     for kill in &killed {
         cluster.start(&kill.node).await?;
     }
-    observer.await_whole(WHOLE_LIMIT).await?;
+    observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     printer.restarted(&killed, began.elapsed());
 
     let began = Instant::now();
-    let received = receive::everything(&client, TOPIC, CONSUMER_GROUP, &lines, &sent).await?;
-    let comparison = judge(&sent, &received.came);
+    let received = receive::drain(&client, TOPIC, CONSUMER_GROUP, &lines, &sent).await?;
+    let comparison = compare(&sent, &received.delivered);
     printer.received(&comparison, &received, lines.len(), began.elapsed());
 
-    let digest = observer.digest(setup::BROKER_GROUP, WHOLE_LIMIT).await?;
+    let digest = observer.digest(setup::BROKER_GROUP, HEALTHY_TIMEOUT).await?;
     printer.digest(&digest, cluster.brokers.len());
     for problem in &comparison.problems {
         printer.problem(problem);
     }
     for kill in &killed {
-        if let Some(problem) = kill.objection() {
+        if let Some(problem) = kill.invalid_reason() {
             printer.problem(&problem);
         }
     }
-    if received.unsettled > 0 {
-        printer.problem(&format!("{} deliveries could not be acknowledged", received.unsettled));
+    if received.failed_acks > 0 {
+        printer.problem(&format!("{} deliveries could not be acknowledged", received.failed_acks));
     }
     let equal = digest.difference.is_empty() && digest.members as usize == cluster.brokers.len();
-    let kills_valid = killed.iter().all(|kill| kill.objection().is_none());
-    Ok(comparison.good() && equal && kills_valid && received.unsettled == 0)
+    let kills_valid = killed.iter().all(|kill| kill.invalid_reason().is_none());
+    Ok(comparison.is_valid() && equal && kills_valid && received.failed_acks == 0)
 }
 
 /// Erases the cluster of an earlier demo. `cluster.sh` rejects a non-empty directory that holds no cluster.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mq_client::{Client, FilterExpression, MessageView};
 use tokio::task::JoinSet;
 
-use super::judge::{Came, Outcome, Sent};
+use super::checker::{Delivery, Outcome, Sent};
 
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
@@ -19,15 +19,15 @@ const PENDING_ACKS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct Received {
     /// Deliveries in arrival order.
-    pub came: Vec<Came>,
+    pub delivered: Vec<Delivery>,
     /// Number of deliveries whose ack failed.
-    pub unsettled: u64,
+    pub failed_acks: u64,
     /// Number of receive requests that failed and were retried.
-    pub repeated_calls: u64,
+    pub retries: u64,
 }
 
 /// Receives until every acknowledged line has arrived and a further poll is empty, or until the timeout.
-pub async fn everything(
+pub async fn drain(
     client: &Client,
     topic: &str,
     group: &str,
@@ -49,9 +49,9 @@ pub async fn everything(
     while Instant::now() < end {
         let messages = match consumer.receive(BATCH, INVISIBLE, LAST_POLL).await {
             Ok(messages) => messages,
-            Err(error) if received.repeated_calls < 20 => {
+            Err(error) if received.retries < 20 => {
                 tracing::debug!(%error, "retrying receive");
-                received.repeated_calls += 1;
+                received.retries += 1;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -64,10 +64,10 @@ pub async fn everything(
             if let Some(line) = line {
                 missing.remove(&line);
             }
-            received.came.push(to_delivery(message, line));
+            received.delivered.push(to_delivery(message, line));
         }
         while acks.len() >= PENDING_ACKS_MAX {
-            received.unsettled += acks.join_next().await.transpose()?.unwrap_or(0);
+            received.failed_acks += acks.join_next().await.transpose()?.unwrap_or(0);
         }
         if !messages.is_empty() {
             let consumer = consumer.clone();
@@ -77,13 +77,18 @@ pub async fn everything(
             });
         }
     }
-    while let Some(unsettled) = acks.join_next().await {
-        received.unsettled += unsettled?;
+    while let Some(failed_acks) = acks.join_next().await {
+        received.failed_acks += failed_acks?;
     }
     consumer.close().await;
     Ok(received)
 }
 
-fn to_delivery(message: &MessageView, line: Option<u64>) -> Came {
-    Came { line, queue: message.queue(), offset: message.queue_offset(), attempt: message.delivery_attempt() }
+fn to_delivery(message: &MessageView, line: Option<u64>) -> Delivery {
+    Delivery {
+        line,
+        queue: message.queue(),
+        offset: message.queue_offset(),
+        attempt: message.delivery_attempt(),
+    }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::checker::{Comparison, Outcome, Sent};
 use super::faults::Killed;
-use super::judge::{Judgement, Outcome, Sent};
 use super::receive::Received;
 use crate::cluster::Cluster;
 use crate::history::record::Digest;
@@ -104,16 +104,13 @@ impl Printer {
     /// Reports that the killed nodes have restarted and caught up.
     pub fn restarted(self, killed: &[Killed], took: Duration) {
         let nodes: Vec<&str> = killed.iter().map(|kill| kill.node.as_str()).collect();
-        let text = format!(
-            "{} restarted, all nodes caught up   {:.1} s",
-            nodes.join(" "),
-            took.as_secs_f64()
-        );
+        let text =
+            format!("{} restarted, all nodes caught up   {:.1} s", nodes.join(" "), took.as_secs_f64());
         self.line("restart", &text, json!({ "nodes": nodes, "seconds": took.as_secs_f64() }));
     }
 
     /// Reports the comparison of sent and received messages.
-    pub fn received(self, comparison: &Judgement, received: &Received, lines: usize, took: Duration) {
+    pub fn received(self, comparison: &Comparison, received: &Received, lines: usize, took: Duration) {
         let text = format!(
             "{} of {lines} acknowledged   lost {}   unexpected {}   reordered {}   duplicates {} (allowed)   {:.1} s",
             comparison.confirmed,
@@ -125,8 +122,8 @@ impl Printer {
         );
         let mut value = json!(comparison);
         if let Some(map) = value.as_object_mut() {
-            map.insert("unsettled".into(), json!(received.unsettled));
-            map.insert("repeated_calls".into(), json!(received.repeated_calls));
+            map.insert("unsettled".into(), json!(received.failed_acks));
+            map.insert("repeated_calls".into(), json!(received.retries));
         }
         self.line("receive", &text, value);
         if let Some((length, _)) = comparison.longest_gap {

@@ -8,7 +8,7 @@ use mq_client::{Client, Message, Producer, SendError};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::judge::{Outcome, Sent};
+use super::checker::{Outcome, Sent};
 
 const IN_FLIGHT_MAX: usize = 64;
 /// Timeout of a send, including retries.

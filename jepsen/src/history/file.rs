@@ -10,7 +10,7 @@ use mq_runtime::clock::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::call::{self, Call};
+use super::operation::{self, Call};
 use super::record::{self, Cause, Footer, Header, Kind, Process, Record, SCHEMA};
 
 /// A history that cannot be used.
@@ -102,7 +102,7 @@ impl History {
 
     /// Checks the rules and pairs begins with ends.
     pub fn calls(&self) -> Result<Vec<Call>, HistoryError> {
-        call::calls(&self.records)
+        operation::calls(&self.records)
     }
 }
 

@@ -1,8 +1,8 @@
 //! What clients saw, as JSON lines: a header, records, a footer.
 
-pub mod call;
 pub mod file;
+pub mod operation;
 pub mod record;
 
-pub use call::{Call, Outcome};
 pub use file::{History, HistoryError, Recorder};
+pub use operation::{Call, Outcome};

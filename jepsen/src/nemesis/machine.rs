@@ -160,7 +160,7 @@ impl Nemesis {
             let text = format!("its sync failed, and it ended with {code:?} instead of {DISK_EXIT}");
             self.note(planned, node, "crash", None, &text);
             self.cluster.signal(node, Signal::KILL);
-            self.cluster.await_gone(node).await?;
+            self.cluster.wait_for_exit(node).await?;
         }
         tokio::time::sleep(hold / 2).await;
         self.cluster.start(node).await?;

@@ -131,7 +131,7 @@ impl Nemesis {
         let hit: Vec<&str> =
             nodes.iter().copied().filter(|node| self.cluster.signal(node, Signal::KILL)).collect();
         for node in &nodes {
-            self.cluster.await_gone(node).await?;
+            self.cluster.wait_for_exit(node).await?;
         }
         tokio::time::sleep(hold / 2).await;
         for node in &nodes {

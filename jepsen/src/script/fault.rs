@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::client::Client;
-use super::play::{Done, PAUSE, Play, RECOVERY, Stop};
+use super::runner::{Done, PAUSE, Play, RECOVERY, Stop};
 use super::step::Step;
 use crate::cluster::{Joining, Machines, Signal};
 use crate::setup;
@@ -56,7 +56,7 @@ impl Play {
             Step::Restart { node } => {
                 let node = self.broker(node)?;
                 self.cluster.signal(&node, Signal::KILL);
-                self.cluster.await_gone(&node).await?;
+                self.cluster.wait_for_exit(&node).await?;
                 self.cluster.start(&node).await?;
             }
             Step::SlowSync { nodes } => self.slow_sync(&self.brokers(nodes)?).await?,
@@ -209,7 +209,7 @@ impl Play {
         for broker in order {
             for node in Self::machine(&broker) {
                 self.cluster.signal(&node, Signal::KILL);
-                self.cluster.await_gone(&node).await?;
+                self.cluster.wait_for_exit(&node).await?;
                 self.cluster.start(&node).await?;
                 self.down.remove(&node);
             }
@@ -220,7 +220,7 @@ impl Play {
 
     pub(super) async fn mend(&mut self, node: &str) -> Done {
         self.cluster.signal(node, Signal::KILL);
-        self.cluster.await_gone(node).await?;
+        self.cluster.wait_for_exit(node).await?;
         self.down.insert(node.to_owned());
         self.cluster.machines()?.disk(node)?.revive()?;
         Ok(())

@@ -1,11 +1,11 @@
 //! Directed scenarios: data files in `jepsen/scripts`, played on a sandbox and judged like every other run.
 
+mod assertion;
 pub mod client;
-mod demand;
 mod fault;
-pub mod play;
 pub mod power_cuts;
 mod pressure;
+pub mod runner;
 pub mod step;
 mod transactions;
 mod vote;
@@ -30,12 +30,12 @@ use crate::setup;
 use crate::verdict;
 use crate::wire::Target;
 use client::Shared;
-use play::Play;
+use runner::Play;
 use step::Step;
 
 const TOPIC: &str = "jepsen-script";
 const GROUP: &str = "jepsen-script-g";
-const WHOLE_LIMIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// All scripts by name.
 pub const SCRIPTS: &[(&str, &str)] = &[
@@ -103,7 +103,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&with_settings(&settings.cluster, &steps)).await?);
     let observer = Arc::new(Observer::new(&cluster));
-    observer.await_whole(WHOLE_LIMIT).await?;
+    observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     setup::topic_and_groups(&cluster, TOPIC, client::QUEUES, &[GROUP]).await?;
     if steps.iter().any(|(_, step)| matches!(step, Step::Hold { .. })) {
         transactions::set_up(&cluster).await?;

@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use crate::generator::stream;
-use crate::ledger::{Ledger, Ran};
+use crate::ledger::{Ledger, RunRecord};
 use crate::sys::sandbox;
 use crate::verdict;
 
@@ -79,7 +79,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
         let began = Instant::now();
         let exit = one(settings, cuts, seed, &out)?;
         let seconds = began.elapsed().as_secs();
-        ledger.add(&Ran { cell: CELL, seed: Some(seed), count: cuts, seconds, exit })?;
+        ledger.add(&RunRecord { cell: CELL, seed: Some(seed), count: cuts, seconds, exit })?;
         if exit != i32::from(verdict::VALID) {
             println!("kept     {}", out.display());
             return Ok(ExitCode::from(u8::try_from(exit).unwrap_or(verdict::HARNESS_FAILURE)));

@@ -13,7 +13,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::client::{Client, End};
-use super::play::{Done, Play, Stop};
+use super::runner::{Done, Play, Stop};
 use crate::sys::slow::SlowDisks;
 
 /// Bytes a second that each disk takes.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::v2;
 
 use super::client::{Client, End, QUEUES};
-use super::play::{Done, PAUSE, Play, Stop};
+use super::runner::{Done, PAUSE, Play, Stop};
 use crate::body;
 use crate::cluster::Cluster;
 use crate::history::record::{Call, End as Resolved, Hold, Kind};

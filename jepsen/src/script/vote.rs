@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::play::Play;
+use super::runner::Play;
 use crate::cluster::{Machines, NodeView, Signal};
 use crate::setup;
 use crate::wire_queue;
@@ -24,7 +24,7 @@ impl Play {
                 return Ok(true);
             }
             self.cluster.machines()?.switch().heal_all()?;
-            self.observer.await_whole(Duration::from_secs(30)).await?;
+            self.observer.wait_until_healthy(Duration::from_secs(30)).await?;
             let members = self.members();
             let Some(first) = members.iter().find(|member| member.node == leader) else { return Ok(false) };
             wire_queue::lead(&members, setup::BROKER_GROUP, first, Instant::now() + Duration::from_secs(30))

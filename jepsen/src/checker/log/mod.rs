@@ -2,10 +2,10 @@
 //!
 //! | finding | promise | in |
 //! |---|---|---|
-//! | `divergence` | a place (queue, offset) names one message with one store time, for everybody and for ever | `places` |
-//! | `duplicate-offset` | a message lies at one place, the one that its sender was told | `places` |
-//! | `phantom`, `aborted-read`, `corrupt` | nothing is visible that was not sent, or was refused, or is not what was sent | `places` |
-//! | `store-time` | store times never fall within a queue | `places` |
+//! | `divergence` | a place (queue, offset) names one message with one store time, for everybody and for ever | `offsets` |
+//! | `duplicate-offset` | a message lies at one place, the one that its sender was told | `offsets` |
+//! | `phantom`, `aborted-read`, `corrupt` | nothing is visible that was not sent, or was refused, or is not what was sent | `offsets` |
+//! | `store-time` | store times never fall within a queue | `offsets` |
 //! | `hole` | offsets are dense, within an answer and from one pull to the next; an answer lies between its min and max | `sequence` |
 //! | `order` | a pull sequence does not jump back; sends ordered in real time get offsets in that order | `sequence`, `order` |
 //! | `stale-read` | the leader's max offset is above every send confirmed before, and never falls | `order` |
@@ -13,14 +13,14 @@
 //!
 //! Equal digests are the matter of `monitor`.
 
+mod offsets;
 mod order;
-mod places;
 mod scan;
 mod sequence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Finding;
+use super::Anomaly;
 use crate::history::record::{Call as Values, Pull, Pulled, Seen};
 use crate::history::{Call, Outcome};
 
@@ -29,13 +29,13 @@ type Place = (u32, u64);
 
 /// An answered pull.
 #[derive(Debug, Clone, Copy)]
-struct Answer<'a> {
+struct PullResponse<'a> {
     call: &'a Call,
     pull: &'a Pull,
     pulled: &'a Pulled,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> PullResponse<'a> {
     fn seen(self) -> impl Iterator<Item = (Place, &'a Seen)> {
         self.pulled.records.iter().map(move |seen| ((self.pull.queue, seen.offset), seen))
     }
@@ -57,34 +57,34 @@ struct Sent<'a> {
     call: &'a Call,
     mid: &'a str,
     /// What the sender was told, when it was told OK.
-    told: Option<(Option<u32>, u64)>,
+    reported: Option<(Option<u32>, u64)>,
 }
 
 /// All findings of the log workload, without those that are the same for every workload.
-pub fn check(calls: &[Call]) -> Vec<Finding> {
-    let (answers, sends) = (answers(calls), sends(calls));
-    let (places, mut findings) = places::check(calls, &answers, &sends);
-    findings.extend(sequence::check(&answers));
+pub fn check(calls: &[Call]) -> Vec<Anomaly> {
+    let (responses, sends) = (responses(calls), sends(calls));
+    let (places, mut findings) = offsets::check(calls, &responses, &sends);
+    findings.extend(sequence::check(&responses));
     findings.extend(order::sends(&sends, &places));
     findings.extend(order::bounds(calls, &sends));
-    findings.extend(scan::lost(&answers, &sends));
+    findings.extend(scan::lost(&responses, &sends));
     findings
 }
 
 /// What the final scans did not reach, in words.
 /// `nodes`: through each of them everything must have been read.
 pub fn missing(nodes: &[String], calls: &[Call]) -> Vec<String> {
-    scan::missing(&answers(calls), &sends(calls), nodes)
+    scan::missing(&responses(calls), &sends(calls), nodes)
 }
 
 /// Counts for people.
 pub fn notes(calls: &[Call]) -> Vec<String> {
-    let answers = answers(calls);
-    let local = answers.iter().filter(|answer| answer.pull.replica.is_some());
+    let responses = responses(calls);
+    let local = responses.iter().filter(|answer| answer.pull.replica.is_some());
     let behind = local.clone().filter(|answer| answer.pulled.records.is_empty()).count();
-    let unknown: Vec<_> = sends(calls).into_iter().filter(|sent| sent.told.is_none()).collect();
+    let unknown: Vec<_> = sends(calls).into_iter().filter(|sent| sent.reported.is_none()).collect();
     let seen: std::collections::BTreeSet<&str> =
-        answers.iter().flat_map(|answer| answer.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
+        responses.iter().flat_map(|answer| answer.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
     let stored = unknown.iter().filter(|sent| seen.contains(sent.mid)).count();
     vec![
         format!("sends with unknown outcome: {}, of these stored: {stored}", unknown.len()),
@@ -95,7 +95,7 @@ pub fn notes(calls: &[Call]) -> Vec<String> {
 /// What was seen of each message first: the end of that call, its record, and the store time.
 pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
     let mut first: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
-    for answer in answers(calls) {
+    for answer in responses(calls) {
         let end = answer.call.end.unwrap_or(u64::MAX);
         for (_, seen) in answer.seen() {
             let found = (end, answer.call.invoked, seen.store_time);
@@ -107,16 +107,16 @@ pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
 }
 
 /// The scans that read everything, by node: when each began, one of its records, and the messages it saw.
-pub(super) fn whole_scans(calls: &[Call]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
-    scan::whole(&answers(calls))
+pub(super) fn complete_scans(calls: &[Call]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
+    scan::whole(&responses(calls))
 }
 
-fn answers(calls: &[Call]) -> Vec<Answer<'_>> {
+fn responses(calls: &[Call]) -> Vec<PullResponse<'_>> {
     calls
         .iter()
         .filter(|call| call.outcome == Outcome::Ok)
         .filter_map(|call| match &call.values {
-            Values::Pull(pull) => pull.answer.as_ref().map(|pulled| Answer { call, pull, pulled }),
+            Values::Pull(pull) => pull.answer.as_ref().map(|pulled| PullResponse { call, pull, pulled }),
             _ => None,
         })
         .collect()
@@ -129,10 +129,10 @@ fn sends(calls: &[Call]) -> Vec<Sent<'_>> {
         .filter_map(|call| match &call.values {
             Values::Send(send) => {
                 let place = send.place.filter(|_| call.outcome == Outcome::Ok);
-                Some(Sent { call, mid: &send.mid, told: place.map(|place| (place.queue, place.offset)) })
+                Some(Sent { call, mid: &send.mid, reported: place.map(|place| (place.queue, place.offset)) })
             }
             // Where it lies is not known before it is shown.
-            Values::Hold(hold) => Some(Sent { call, mid: &hold.mid, told: None }),
+            Values::Hold(hold) => Some(Sent { call, mid: &hold.mid, reported: None }),
             _ => None,
         })
         .collect()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Place, Sent, answers};
-use crate::checker::Finding;
+use super::{Place, Sent, responses};
+use crate::checker::Anomaly;
 use crate::history::record::Call as Values;
 use crate::history::{Call, Outcome};
 
@@ -17,7 +17,7 @@ struct Placed<'a> {
 
 /// Per queue, walk the sends by begin and keep the largest offset among those *confirmed* before. A send of unknown
 /// outcome that was stored counts as a later one, never as an earlier one: it may have been stored at any time.
-pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<Finding> {
+pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     for (queue, list) in by_queue(sends, places) {
         let mut ended: Vec<&Placed<'_>> = list.iter().filter(|sent| sent.confirmed).collect();
@@ -35,7 +35,7 @@ pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<F
                     "queue {queue}: {} got offset {}, but {}, confirmed before it began, has {}",
                     sent.mid, sent.offset, most.mid, most.offset
                 );
-                findings.push(Finding::new("order", text, [most.call.invoked, sent.call.invoked]));
+                findings.push(Anomaly::new("order", text, [most.call.invoked, sent.call.invoked]));
             }
         }
     }
@@ -46,12 +46,12 @@ fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<
     let mut queues: BTreeMap<u32, Vec<Placed<'a>>> = BTreeMap::new();
     for sent in sends {
         let known = places.get(sent.mid);
-        let place = match sent.told {
+        let place = match sent.reported {
             Some((queue, offset)) => queue.or(known.map(|place| place.0)).map(|queue| (queue, offset)),
             None => known.copied(),
         };
         if let Some((queue, offset)) = place {
-            let confirmed = sent.told.is_some();
+            let confirmed = sent.reported.is_some();
             queues.entry(queue).or_default().push(Placed {
                 call: sent.call,
                 mid: sent.mid,
@@ -72,14 +72,14 @@ struct Floor<'a> {
 
 /// The leader's max offset is above every send confirmed before the question, and never falls. Final scans are
 /// left to `scan`: what they lack is lost.
-pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Finding> {
+pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Anomaly> {
     let reads = reads(calls);
-    let told = sends.iter().filter_map(|sent| match sent.told {
+    let reported = sends.iter().filter_map(|sent| match sent.reported {
         Some((Some(queue), offset)) => Some(Floor { call: sent.call, queue, end: offset.saturating_add(1) }),
         _ => None,
     });
     let seen = reads.iter().map(|read| Floor { ..*read });
-    let mut floors: Vec<Floor<'_>> = told.chain(seen).collect();
+    let mut floors: Vec<Floor<'_>> = reported.chain(seen).collect();
     floors.sort_by_key(|floor| floor.call.end);
     let mut floors = floors.into_iter().peekable();
     let mut highest: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
@@ -94,7 +94,7 @@ pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Finding> {
         let (least, record) = highest.get(&read.queue).copied().unwrap_or_default();
         if read.end < least {
             let text = format!("queue {}: max offset {} after {least} was known", read.queue, read.end);
-            findings.push(Finding::new("stale-read", text, [record, read.call.invoked]));
+            findings.push(Anomaly::new("stale-read", text, [record, read.call.invoked]));
         }
     }
     findings
@@ -102,7 +102,7 @@ pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Finding> {
 
 /// Reads of the end through the leader, in the order of their begins.
 fn reads(calls: &[Call]) -> Vec<Floor<'_>> {
-    let pulls = answers(calls);
+    let pulls = responses(calls);
     let pulls = pulls.iter().filter(|answer| answer.pull.replica.is_none() && answer.pull.scan.is_none());
     let mut reads: Vec<Floor<'_>> = pulls
         .map(|answer| Floor { call: answer.call, queue: answer.pull.queue, end: answer.pulled.max })

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Answer, Sent};
-use crate::checker::Finding;
+use super::{PullResponse, Sent};
+use crate::checker::Anomaly;
 
 /// All that one scan of one queue saw.
 struct Scan<'a> {
@@ -23,9 +23,9 @@ impl Scan<'_> {
     }
 }
 
-fn scans<'a>(answers: &[Answer<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
+fn scans<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
     let mut scans: BTreeMap<(&str, u32), Scan<'_>> = BTreeMap::new();
-    for answer in answers {
+    for answer in responses {
         let Some(node) = answer.pull.scan.as_deref() else { continue };
         let scan = scans.entry((node, answer.pull.queue)).or_insert(Scan {
             start: answer.call.start,
@@ -45,9 +45,9 @@ fn scans<'a>(answers: &[Answer<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
 }
 
 /// The nodes through which every queue was read to its end that anybody read: (begin, record, messages).
-pub(super) fn whole<'a>(answers: &[Answer<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
-    let queues: BTreeSet<u32> = answers.iter().map(|answer| answer.pull.queue).collect();
-    let scans = scans(answers);
+pub(super) fn whole<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
+    let queues: BTreeSet<u32> = responses.iter().map(|answer| answer.pull.queue).collect();
+    let scans = scans(responses);
     let nodes: BTreeSet<&str> = scans.keys().map(|(node, _)| *node).collect();
     let whole = nodes.into_iter().filter_map(|node| {
         let mut all = (u64::MAX, 0, BTreeSet::new());
@@ -63,11 +63,11 @@ pub(super) fn whole<'a>(answers: &[Answer<'a>]) -> BTreeMap<&'a str, (u64, u64, 
 }
 
 /// One finding per message, naming the first leader that does not have it.
-pub(super) fn lost(answers: &[Answer<'_>], sends: &[Sent<'_>]) -> Vec<Finding> {
-    let scans = scans(answers);
+pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<Anomaly> {
+    let scans = scans(responses);
     let mut findings = Vec::new();
     for sent in sends {
-        let Some((Some(queue), offset)) = sent.told else { continue };
+        let Some((Some(queue), offset)) = sent.reported else { continue };
         let lacking = scans.iter().find(|((_, of), scan)| {
             let reached = scan.complete() || offset < scan.next;
             let due = sent.call.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
@@ -76,16 +76,16 @@ pub(super) fn lost(answers: &[Answer<'_>], sends: &[Sent<'_>]) -> Vec<Finding> {
         if let Some(((node, _), scan)) = lacking {
             let text =
                 format!("{} was confirmed at queue {queue} offset {offset} and is not on {node}", sent.mid);
-            findings.push(Finding::new("lost", text, [sent.call.invoked, scan.record]));
+            findings.push(Anomaly::new("lost", text, [sent.call.invoked, scan.record]));
         }
     }
     findings
 }
 
 /// Every queue that holds a confirmed send must be read to its end through every node of the list.
-pub(super) fn missing(answers: &[Answer<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
-    let scans = scans(answers);
-    let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.told?.0).collect();
+pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
+    let scans = scans(responses);
+    let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.reported?.0).collect();
     let mut missing = Vec::new();
     if nodes.is_empty() {
         missing.push("no node was to be scanned: losses cannot be excluded".to_owned());
@@ -104,7 +104,7 @@ pub(super) fn missing(answers: &[Answer<'_>], sends: &[Sent<'_>], nodes: &[Strin
         }
     }
     // A send that was confirmed without its queue is in no scan's account.
-    let nowhere = sends.iter().filter(|sent| matches!(sent.told, Some((None, _)))).count();
+    let nowhere = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
     if nowhere > 0 {
         missing.push(format!("{nowhere} confirmed sends do not say in which queue"));
     }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::Answer;
-use crate::checker::Finding;
+use super::PullResponse;
+use crate::checker::Anomaly;
 
 /// Checks each answer in itself, then each against the one before it of the same process and queue.
-pub(super) fn check(answers: &[Answer<'_>]) -> Vec<Finding> {
+pub(super) fn check(responses: &[PullResponse<'_>]) -> Vec<Anomaly> {
     let mut next: BTreeMap<(u64, u32), (u64, u64)> = BTreeMap::new();
     let mut findings = Vec::new();
-    for answer in answers {
+    for answer in responses {
         let key = (answer.call.process, answer.pull.queue);
         let (due, before) = match next.get(&key).filter(|_| !answer.pull.seek) {
             // What retention took away meanwhile is skipped.
@@ -22,7 +22,7 @@ pub(super) fn check(answers: &[Answer<'_>]) -> Vec<Finding> {
     findings
 }
 
-fn inside(answer: &Answer<'_>, due: u64, before: u64) -> Option<Finding> {
+fn inside(answer: &PullResponse<'_>, due: u64, before: u64) -> Option<Anomaly> {
     let (queue, index) = (answer.pull.queue, answer.call.invoked);
     let (min, max) = (answer.pulled.min, answer.pulled.max);
     let records = if before == index { vec![index] } else { vec![before, index] };
@@ -30,21 +30,21 @@ fn inside(answer: &Answer<'_>, due: u64, before: u64) -> Option<Finding> {
     for seen in &answer.pulled.records {
         if seen.offset > due {
             let text = format!("queue {queue}: offset {} came where {due} was due", seen.offset);
-            return Some(Finding::new("hole", text, records));
+            return Some(Anomaly::new("hole", text, records));
         }
         if seen.offset < due {
             let text = format!("queue {queue}: offset {} came again where {due} was due", seen.offset);
-            return Some(Finding::new("order", text, records));
+            return Some(Anomaly::new("order", text, records));
         }
         if seen.offset >= max {
             let text = format!("queue {queue}: offset {due} came out of a queue of {min} to {max}");
-            return Some(Finding::new("hole", text, records));
+            return Some(Anomaly::new("hole", text, records));
         }
         due = due.saturating_add(1);
     }
     if answer.pulled.records.is_empty() && due < max {
         let text = format!("queue {queue}: nothing came at {due} of a queue of {min} to {max}");
-        return Some(Finding::new("hole", text, records));
+        return Some(Anomaly::new("hole", text, records));
     }
     None
 }

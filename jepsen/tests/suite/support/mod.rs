@@ -1,6 +1,6 @@
 //! What the tests of checkers share: histories from records, and mutations that must be found.
 
-use mq_jepsen::checker::{Finding, check};
+use mq_jepsen::checker::{Anomaly, check};
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{Header, Record, SCHEMA};
 
@@ -32,7 +32,7 @@ pub fn history(
 }
 
 /// What the checkers find.
-pub fn findings(history: &History) -> Vec<Finding> {
+pub fn findings(history: &History) -> Vec<Anomaly> {
     check(history).expect("the simulation keeps the rules of histories").findings
 }
 

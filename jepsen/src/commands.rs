@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use mq_jepsen::ledger::{Ledger, Ran};
+use mq_jepsen::ledger::{Ledger, RunRecord};
 use mq_jepsen::{mutants, script, verdict};
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -51,7 +51,7 @@ impl LedgerArgs {
         let Self { case: cell, has, exit, seconds } = self;
         match (cell, has, exit, seconds) {
             (Some(cell), _, Some(exit), Some(seconds)) => {
-                ledger.add(&Ran { cell, seed: None, count: 1, seconds: *seconds, exit: *exit })?;
+                ledger.add(&RunRecord { cell, seed: None, count: 1, seconds: *seconds, exit: *exit })?;
             }
             (Some(cell), min_count, ..) => {
                 let count = ledger.count(cell)?;

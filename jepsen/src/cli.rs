@@ -9,7 +9,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mq_jepsen::cluster::Options;
 use mq_jepsen::run;
 
-use crate::printed::{LedgerArgs, ListKind};
+use crate::commands::{LedgerArgs, ListKind};
 
 #[derive(Parser)]
 #[command(name = "mqjepsen", version, about = "Jepsen-style fault tests for RaftMQ")]

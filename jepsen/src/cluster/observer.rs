@@ -19,7 +19,7 @@ use super::Cluster;
 use crate::history::record::{Digest, Status};
 
 /// A node's answer must come within this time.
-pub const ANSWER_LIMIT: Duration = Duration::from_millis(800);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Name of the name servers' Raft group in records.
 pub const NAME_GROUP: &str = "name";
 
@@ -69,7 +69,7 @@ impl Observer {
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(Duration::from_millis(300))
-            .timeout(ANSWER_LIMIT)
+            .timeout(RESPONSE_TIMEOUT)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(2));
         let channel = endpoint.connect_lazy();
@@ -82,7 +82,7 @@ impl Observer {
         let (node, address) = self.brokers.iter().find(|(name, _)| name == node)?;
         let mut client = BrokerAdminClient::new(self.channel(address).ok()?);
         let call = client.get_status(GetStatusRequest::default());
-        let answer = tokio::time::timeout(ANSWER_LIMIT, call).await.ok()?.ok()?.into_inner();
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner();
         Some(answer.groups.into_iter().map(|group| NodeView { node: node.clone(), group }).collect())
     }
 
@@ -91,7 +91,7 @@ impl Observer {
         let (node, address) = self.names.iter().find(|(name, _)| name == node)?;
         let mut client = RegistryClient::new(self.channel(address).ok()?);
         let call = client.get_name_status(GetNameStatusRequest {});
-        let answer = tokio::time::timeout(ANSWER_LIMIT, call).await.ok()?.ok()?.into_inner();
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner();
         answer.group.map(|group| NodeView { node: node.clone(), group })
     }
 
@@ -128,7 +128,7 @@ impl Observer {
 
     /// Waits until every node answers, both groups have a ready leader and every member has applied what the
     /// leader had committed when it was asked.
-    pub async fn await_whole(&self, limit: Duration) -> anyhow::Result<()> {
+    pub async fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + limit;
         loop {
             let (brokers, names) = (self.brokers().await, self.name_servers().await);

@@ -6,7 +6,7 @@ use anyhow::Context;
 use futures::future::join_all;
 
 use super::client::{Client, End};
-use super::play::{Done, PAUSE, Play, RECOVERY, Stop};
+use super::runner::{Done, PAUSE, Play, RECOVERY, Stop};
 use super::step::Service;
 use crate::setup;
 use crate::sys::rot;
@@ -59,8 +59,8 @@ impl Play {
         Ok(())
     }
 
-    pub(super) async fn await_whole(&self) -> Done {
-        let whole = self.observer.await_whole(RECOVERY).await;
+    pub(super) async fn wait_until_healthy(&self) -> Done {
+        let whole = self.observer.wait_until_healthy(RECOVERY).await;
         whole.map_err(|problem| Stop::Broken("recovery", format!("{problem:#}")))
     }
 
@@ -167,7 +167,7 @@ impl Play {
                     return Err(Stop::Broken("served-cut-off", text));
                 }
                 End::Silent => {
-                    let limit = crate::wire::CALL_LIMIT;
+                    let limit = crate::wire::REQUEST_TIMEOUT;
                     let text = format!("{node} did not answer {service:?} within {limit:?}");
                     return Err(Stop::Broken("hang", text));
                 }

@@ -202,7 +202,7 @@ impl Play {
                 self.gone.insert(node);
                 Ok(())
             }
-            Step::AwaitWhole => self.await_whole().await,
+            Step::AwaitWhole => self.wait_until_healthy().await,
             Step::AwaitExit { node, code } => self.await_exit(&self.broker(node)?, *code).await,
             Step::Pressure { time, budget_mib, body_kib } => {
                 self.pressure(*time, *budget_mib, *body_kib << 10).await
@@ -297,7 +297,7 @@ impl Play {
         self.phase("recovery");
         self.observer = Arc::new(Observer::of(&self.cluster, &self.joined, &self.gone));
         self.plan.members.retain(|member| !self.gone.contains(&member.node));
-        self.await_whole().await?;
+        self.wait_until_healthy().await?;
         crate::wire_queue::await_forwarding(&self.plan.members, &self.plan.target).await;
         self.phase("final");
         let (plan, recorder) = (&self.plan, &self.shared.recorder);

@@ -3,8 +3,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Answer, Place, Sent, shown};
-use crate::checker::Finding;
+use super::{Place, PullResponse, Sent, shown};
+use crate::checker::Anomaly;
 use crate::history::record::Seen;
 use crate::history::{Call, Outcome};
 
@@ -18,53 +18,53 @@ struct Held<'a> {
 /// Places by message, and what contradicts them.
 pub(super) fn check<'a>(
     calls: &'a [Call],
-    answers: &[Answer<'a>],
+    responses: &[PullResponse<'a>],
     sends: &[Sent<'a>],
-) -> (BTreeMap<&'a str, Place>, Vec<Finding>) {
-    let mut findings = strangers(calls, answers);
+) -> (BTreeMap<&'a str, Place>, Vec<Anomaly>) {
+    let mut findings = unexpected_messages(calls, responses);
     let mut table = Table::default();
     // A sender is a witness of its place like any reader.
     for sent in sends {
-        if let Some((Some(queue), offset)) = sent.told {
+        if let Some((Some(queue), offset)) = sent.reported {
             table.add((queue, offset), sent.mid, None, sent.call.invoked);
         }
     }
-    for answer in answers {
+    for answer in responses {
         for (place, seen) in answer.seen().filter(|(_, seen)| seen.intact) {
             table.add(place, &seen.mid, Some(seen.store_time), answer.call.invoked);
         }
     }
     findings.extend(table.store_times());
     for sent in sends {
-        if let (Some((None, offset)), Some(place)) = (sent.told, table.of_message.get(sent.mid))
+        if let (Some((None, offset)), Some(place)) = (sent.reported, table.by_mid.get(sent.mid))
             && place.0.1 != offset
         {
             let text =
                 format!("{} was confirmed at offset {offset} and lies at {}", sent.mid, shown(place.0));
-            findings.push(Finding::new("duplicate-offset", text, [sent.call.invoked, place.1]));
+            findings.push(Anomaly::new("duplicate-offset", text, [sent.call.invoked, place.1]));
         }
     }
     findings.extend(table.findings);
-    (table.of_message.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
+    (table.by_mid.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
 }
 
 #[derive(Default)]
 struct Table<'a> {
-    of_message: BTreeMap<&'a str, (Place, u64)>,
-    of_place: BTreeMap<Place, Held<'a>>,
+    by_mid: BTreeMap<&'a str, (Place, u64)>,
+    by_position: BTreeMap<Place, Held<'a>>,
     /// (name, message) that were reported already: a wrong place is seen by every scan.
-    told: BTreeSet<(&'static str, &'a str)>,
-    findings: Vec<Finding>,
+    reported: BTreeSet<(&'static str, &'a str)>,
+    findings: Vec<Anomaly>,
 }
 
 impl<'a> Table<'a> {
     fn add(&mut self, place: Place, mid: &'a str, store_time: Option<u64>, record: u64) {
-        let (before, first) = *self.of_message.entry(mid).or_insert((place, record));
+        let (before, first) = *self.by_mid.entry(mid).or_insert((place, record));
         if before != place {
             let text = format!("{mid} lies at {} and at {}", shown(before), shown(place));
             self.find("duplicate-offset", mid, text, [first, record]);
         }
-        let held = match self.of_place.entry(place) {
+        let held = match self.by_position.entry(place) {
             Entry::Vacant(free) => {
                 free.insert(Held { mid, store_time, record });
                 return;
@@ -86,23 +86,23 @@ impl<'a> Table<'a> {
     }
 
     fn find(&mut self, name: &'static str, mid: &'a str, text: String, records: [u64; 2]) {
-        if self.told.insert((name, mid)) {
-            self.findings.push(Finding::new(name, text, records));
+        if self.reported.insert((name, mid)) {
+            self.findings.push(Anomaly::new(name, text, records));
         }
     }
 
     /// The walk goes by offset, so neighbours in the map are neighbours in the queue.
-    fn store_times(&self) -> Vec<Finding> {
+    fn store_times(&self) -> Vec<Anomaly> {
         let mut findings = Vec::new();
         let mut newest: Option<(Place, u64, u64)> = None;
-        for (place, held) in &self.of_place {
+        for (place, held) in &self.by_position {
             let Some(time) = held.store_time else { continue };
             if let Some((before, most, record)) = newest.filter(|(before, ..)| before.0 == place.0)
                 && time < most
             {
                 let text =
                     format!("{} was stored at {time}, {} before it at {most}", shown(*place), shown(before));
-                findings.push(Finding::new("store-time", text, [record, held.record]));
+                findings.push(Anomaly::new("store-time", text, [record, held.record]));
                 continue;
             }
             newest = Some((*place, time, held.record));
@@ -111,27 +111,27 @@ impl<'a> Table<'a> {
     }
 }
 
-fn strangers<'a>(calls: &'a [Call], answers: &[Answer<'a>]) -> Vec<Finding> {
+fn unexpected_messages<'a>(calls: &'a [Call], responses: &[PullResponse<'a>]) -> Vec<Anomaly> {
     let sends: BTreeMap<&str, &Call> =
         calls.iter().filter_map(|call| Some((call.values.sent()?, call))).collect();
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut findings = Vec::new();
-    for answer in answers {
+    for answer in responses {
         for (place, seen) in answer.seen() {
-            if let Some((name, text, send)) = stranger(&sends, answer, place, seen)
-                && told.insert((name, place))
+            if let Some((name, text, send)) = unexpected_message(&sends, answer, place, seen)
+                && reported.insert((name, place))
             {
                 let records: Vec<u64> = send.into_iter().chain([answer.call.invoked]).collect();
-                findings.push(Finding::new(name, text, records));
+                findings.push(Anomaly::new(name, text, records));
             }
         }
     }
     findings
 }
 
-fn stranger(
+fn unexpected_message(
     sends: &BTreeMap<&str, &Call>,
-    answer: &Answer<'_>,
+    answer: &PullResponse<'_>,
     place: Place,
     seen: &Seen,
 ) -> Option<(&'static str, String, Option<u64>)> {

@@ -33,7 +33,7 @@ pub enum Outcome {
 
 /// A received message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Came {
+pub struct Delivery {
     /// Line number, or `None` if the body matches no line of the file.
     pub line: Option<u64>,
     /// Queue.
@@ -46,7 +46,7 @@ pub struct Came {
 
 /// Result of the comparison. Field names are keys of the JSON output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Judgement {
+pub struct Comparison {
     /// Lines whose send was acknowledged.
     pub confirmed: u64,
     /// Lines whose send was not acknowledged despite retries.
@@ -65,9 +65,9 @@ pub struct Judgement {
     pub problems: Vec<String>,
 }
 
-impl Judgement {
+impl Comparison {
     /// Returns whether every line was acknowledged and none is lost, unexpected or reordered.
-    pub fn good(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         [self.lost, self.invented, self.reordered, self.unconfirmed].iter().all(|count| *count == 0)
     }
 
@@ -79,11 +79,11 @@ impl Judgement {
 }
 
 /// Compares sends with deliveries. `sent` must contain each line once.
-pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
-    let mut result = Judgement::default();
-    let mut first: BTreeMap<u64, &Came> = BTreeMap::new();
+pub fn compare(sent: &[Sent], delivered: &[Delivery]) -> Comparison {
+    let mut result = Comparison::default();
+    let mut first: BTreeMap<u64, &Delivery> = BTreeMap::new();
     let by_line: BTreeMap<u64, &Sent> = sent.iter().map(|sent| (sent.line, sent)).collect();
-    for delivery in came {
+    for delivery in delivered {
         let known = delivery.line.and_then(|line| by_line.get(&line).map(|sent| (line, *sent)));
         let Some((line, sent)) = known else {
             result.invented += 1;
@@ -113,11 +113,12 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
                             sent.line
                         ));
                     }
-                    Some(came)
-                        if came.offset != *offset || queue.is_some_and(|queue| queue != came.queue) =>
+                    Some(delivered)
+                        if delivered.offset != *offset
+                            || queue.is_some_and(|queue| queue != delivered.queue) =>
                     {
                         result.reordered += 1;
-                        let actual = came.offset;
+                        let actual = delivered.offset;
                         result.problem(format!(
                             "line {} was acknowledged at offset {offset} but delivered from {actual}",
                             sent.line
@@ -133,17 +134,17 @@ pub fn judge(sent: &[Sent], came: &[Came]) -> Judgement {
         }
     }
     order_of_sends(sent, &first, &mut result);
-    order_of_deliveries(came, &mut result);
+    order_of_deliveries(delivered, &mut result);
     result.longest_gap = longest_gap(sent);
     result
 }
 
 /// Checks real-time order per queue: if A was acknowledged before B started, A has the lower offset.
-fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Came>, result: &mut Judgement) {
+fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Delivery>, result: &mut Comparison) {
     let mut queues: BTreeMap<u32, Vec<(&Sent, u64)>> = BTreeMap::new();
     for sent in sent {
         if let Outcome::Confirmed { queue, offset } = sent.outcome
-            && let Some(queue) = queue.or_else(|| first.get(&sent.line).map(|came| came.queue))
+            && let Some(queue) = queue.or_else(|| first.get(&sent.line).map(|delivered| delivered.queue))
         {
             queues.entry(queue).or_default().push((sent, offset));
         }
@@ -174,9 +175,9 @@ fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Came>, result: &mut Judg
 }
 
 /// Checks that first deliveries have increasing offsets per queue, as they must for one sequential consumer.
-fn order_of_deliveries(came: &[Came], result: &mut Judgement) {
+fn order_of_deliveries(delivered: &[Delivery], result: &mut Comparison) {
     let mut last: BTreeMap<u32, u64> = BTreeMap::new();
-    for delivery in came.iter().filter(|delivery| delivery.attempt == 1) {
+    for delivery in delivered.iter().filter(|delivery| delivery.attempt == 1) {
         let before = last.insert(delivery.queue, delivery.offset);
         if let Some(before) = before.filter(|before| *before >= delivery.offset) {
             result.reordered += 1;
@@ -202,73 +203,73 @@ mod tests {
         Sent { line, begin, end, outcome: Outcome::Confirmed { queue: Some(0), offset } }
     }
 
-    fn came(line: u64, offset: u64) -> Came {
-        Came { line: Some(line), queue: 0, offset, attempt: 1 }
+    fn delivered(line: u64, offset: u64) -> Delivery {
+        Delivery { line: Some(line), queue: 0, offset, attempt: 1 }
     }
 
-    fn three() -> (Vec<Sent>, Vec<Came>) {
+    fn three() -> (Vec<Sent>, Vec<Delivery>) {
         let sent = vec![sent(1, 0, 10, 0), sent(2, 20, 30, 1), sent(3, 90, 100, 2)];
-        (sent, vec![came(1, 0), came(2, 1), came(3, 2)])
+        (sent, vec![delivered(1, 0), delivered(2, 1), delivered(3, 2)])
     }
 
     #[test]
     fn exactly_once_in_order_is_valid() {
-        let (sent, came) = three();
-        let result = judge(&sent, &came);
-        assert!(result.good(), "{result:?}");
+        let (sent, delivered) = three();
+        let result = compare(&sent, &delivered);
+        assert!(result.is_valid(), "{result:?}");
         assert_eq!((result.confirmed, result.duplicates, result.longest_gap), (3, 0, Some((70, 30))));
     }
 
     #[test]
     fn a_missing_line_is_lost() {
-        let (sent, mut came) = three();
-        came.remove(1);
-        let result = judge(&sent, &came);
-        assert_eq!((result.lost, result.good()), (1, false));
+        let (sent, mut delivered) = three();
+        delivered.remove(1);
+        let result = compare(&sent, &delivered);
+        assert_eq!((result.lost, result.is_valid()), (1, false));
         assert!(result.problems[0].contains("line 2"));
     }
 
     #[test]
     fn unknown_messages_and_failed_sends_are_unexpected() {
-        let (mut sent, mut came) = three();
-        came.push(Came { line: None, queue: 0, offset: 3, attempt: 1 });
+        let (mut sent, mut delivered) = three();
+        delivered.push(Delivery { line: None, queue: 0, offset: 3, attempt: 1 });
         sent[0].outcome = Outcome::NotStored("42900".into());
-        let result = judge(&sent, &came);
+        let result = compare(&sent, &delivered);
         assert_eq!((result.invented, result.unconfirmed), (2, 1));
     }
 
     #[test]
     fn a_second_delivery_is_counted_and_allowed() {
-        let (sent, mut came) = three();
-        came.push(Came { attempt: 2, ..came[0].clone() });
-        let result = judge(&sent, &came);
-        assert!(result.good());
+        let (sent, mut delivered) = three();
+        delivered.push(Delivery { attempt: 2, ..delivered[0].clone() });
+        let result = compare(&sent, &delivered);
+        assert!(result.is_valid());
         assert_eq!(result.duplicates, 1);
     }
 
     #[test]
     fn indeterminate_send_is_unacknowledged_but_not_lost() {
-        let (mut sent, came) = three();
+        let (mut sent, delivered) = three();
         sent[2].outcome = Outcome::Unknown("deadline".into());
-        let result = judge(&sent, &came[..2]);
-        assert_eq!((result.lost, result.invented, result.unconfirmed, result.good()), (0, 0, 1, false));
+        let result = compare(&sent, &delivered[..2]);
+        assert_eq!((result.lost, result.invented, result.unconfirmed, result.is_valid()), (0, 0, 1, false));
     }
 
     #[test]
     fn offsets_against_the_order_of_sends_are_reordered() {
         let sends = [sent(1, 0, 10, 1), sent(2, 20, 30, 0)];
-        assert_eq!(judge(&sends, &[came(2, 0), came(1, 1)]).reordered, 1);
+        assert_eq!(compare(&sends, &[delivered(2, 0), delivered(1, 1)]).reordered, 1);
         let concurrent = [sent(1, 0, 25, 1), sent(2, 20, 30, 0)];
-        assert_eq!(judge(&concurrent, &[came(2, 0), came(1, 1)]).reordered, 0);
+        assert_eq!(compare(&concurrent, &[delivered(2, 0), delivered(1, 1)]).reordered, 0);
     }
 
     #[test]
     fn decreasing_or_mismatched_offsets_are_reordered() {
         let (sent, mut deliveries) = three();
         deliveries.swap(0, 1);
-        assert_eq!(judge(&sent, &deliveries).reordered, 1);
+        assert_eq!(compare(&sent, &deliveries).reordered, 1);
         let (sent, mut deliveries) = three();
         deliveries[2].offset = 7;
-        assert_eq!(judge(&sent, &deliveries).reordered, 1);
+        assert_eq!(compare(&sent, &deliveries).reordered, 1);
     }
 }
