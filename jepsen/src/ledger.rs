@@ -1,12 +1,10 @@
-//! What a commit has behind it: one line for each run of something that takes long, outside of the checkout, so that
-//! `make long` goes on where it was interrupted.
+//! Records long test runs per commit, outside the checkout, so that an interrupted `make long` can resume.
 //!
 //! ```text
 //! {"commit":"1735e93…","cell":"script amnesia","seed":17,"count":1,"seconds":6,"exit":0}
 //! ```
 //!
-//! Only runs that ended with 0 count. Of a checkout that differs from its commit nothing counts: what was changed is
-//! not known.
+//! Only runs that exit with 0 count, and none count in a checkout with uncommitted changes.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -74,12 +72,12 @@ impl Ledger {
         &self.commit
     }
 
-    /// How often the commit has something behind it.
+    /// Returns how often a test case has passed on this commit.
     pub fn count(&self, cell: &str) -> anyhow::Result<u32> {
         Ok(self.counts()?.get(cell).copied().unwrap_or(0))
     }
 
-    /// All that the commit has behind it.
+    /// Returns the pass counts of all test cases on this commit.
     pub fn counts(&self) -> anyhow::Result<BTreeMap<String, u32>> {
         let mut counts = BTreeMap::new();
         if self.commit.ends_with('+') {
@@ -105,7 +103,7 @@ impl Ledger {
         (1..).zip(text.lines()).map(parse).collect()
     }
 
-    /// Takes a run down.
+    /// Records a run.
     pub fn add(&self, ran: &RunRecord<'_>) -> anyhow::Result<()> {
         let RunRecord { cell, seed, count, seconds, exit } = *ran;
         let entry = Entry { commit: self.commit.clone(), cell: cell.to_owned(), seed, count, seconds, exit };

@@ -1,4 +1,4 @@
-//! How long clients waited, and for what: measured, not promised by this suite.
+//! Measures periods of unavailability. They are reported but do not affect the verdict.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Did enough happen to call a run without findings valid?
+//! Checks that a run had enough operations and faults to be called valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,16 +1,16 @@
-//! Messages that wait: for a time (W7) or for the end of their transaction (W6). What lies where is judged as in `log`.
+//! Checks delayed and transactional messages. Offsets are checked by [`log`].
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
-//! | `early` | a delayed message is not shown before its time |
-//! | `late` | without faults it is shown within a second of it |
-//! | `lost` | what was confirmed and not taken back, or committed, is there at the end, on every node |
-//! | `resurrected` | what was taken back with OK is never shown |
-//! | `visible-early` | a half message is not shown before somebody commits it |
-//! | `visible-after-rollback` | nor ever after a rollback that was OK |
-//! | `double-resolution` | of ends that contradict each other at most one is OK |
-//! | `checked-after-end` | after an end that was OK no producer is asked |
-//! | `unchecked` | for what nobody ended a producer is asked |
+//! | `early` | a delayed message is not visible before its due time |
+//! | `late` | without faults, it is visible within one second of its due time |
+//! | `lost` | acknowledged messages that were not recalled, and committed ones, end up on every node |
+//! | `resurrected` | a recalled message is never visible |
+//! | `visible-early` | a half message is not visible before its commit |
+//! | `visible-after-rollback` | a half message is never visible after a successful rollback |
+//! | `double-resolution` | a commit and a rollback never both succeed |
+//! | `checked-after-end` | an ended transaction is not checked |
+//! | `unchecked` | an open transaction is checked |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,9 @@ use super::{Anomaly, log};
 use crate::history::record::{Call as Values, Record};
 use crate::history::{Call, History, Outcome};
 
-/// On its way when the end came.
+/// Grace period for a transaction check that was in flight when the transaction ended.
 const IN_FLIGHT_NS: u64 = 2_000_000_000;
-/// P8.
+/// Maximum lateness of a delayed message without faults.
 const LATE_MS_MAX: u64 = 1_000;
 
 /// All that is known of one message.
@@ -68,7 +68,7 @@ fn group_by_message<'a>(history: &'a History, calls: &'a [Call]) -> BTreeMap<&'a
     messages
 }
 
-/// Everything that is wrong with messages that wait.
+/// Returns the anomalies of delayed and transactional messages.
 pub fn check(history: &History, calls: &[Call]) -> Vec<Anomaly> {
     let mut findings = log::check(calls);
     let scans = log::complete_scans(calls);
@@ -157,7 +157,7 @@ fn check_transaction(
     findings
 }
 
-/// A fault was at work between these times or shortly before: a question may have been on its way for as long.
+/// Returns whether a fault was active in or shortly before the interval, which may have delayed a check.
 fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
     let mut active: BTreeSet<(&str, &str)> = BTreeSet::new();
     for record in records.iter().take_while(|record| record.t <= to) {

@@ -1,6 +1,6 @@
 //! Deliveries of one message to one group: exclusive in time, counted without gaps or repeats.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
 //! | `lease-overlap` | a message is not delivered again before its invisible time has passed |
 //! | `attempt` | a delivery's attempt number is one more than the deliveries before it |

@@ -1,6 +1,4 @@
-//! Pure functions from a history to findings: no clock, no randomness, no input or output.
-//!
-//! A finding has a stable name, says in words what was promised and broken, and names the records involved.
+//! Checkers: pure functions from a history to anomalies, without clocks, randomness or I/O.
 
 pub mod availability;
 pub mod coverage;
@@ -21,7 +19,7 @@ use serde::Serialize;
 use crate::history::record::{Call as Values, Delivery, Process, Receive};
 use crate::history::{Call, History, HistoryError, Outcome};
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Anomaly {
     /// Stable name: `lost`, `phantom`, `resurrected`, …
@@ -44,24 +42,24 @@ impl fmt::Display for Anomaly {
     }
 }
 
-/// What a run ends with.
+/// Result of checking a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Every promise held, coverage reached, recovery reached.
+    /// No anomaly, with sufficient coverage and a completed recovery.
     Valid,
-    /// At least one promise broken.
+    /// At least one anomaly.
     Invalid,
-    /// Nothing is broken, but not enough happened to say so.
+    /// No anomaly, but insufficient coverage.
     Unknown,
 }
 
-/// Everything that the checkers have to say.
+/// Combined output of the checkers.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The judgement.
+    /// Overall result.
     pub verdict: Verdict,
-    /// Broken promises.
+    /// Anomalies.
     pub findings: Vec<Anomaly>,
     /// What was not covered; makes a run without findings `unknown`.
     pub missing: Vec<String>,
@@ -71,7 +69,7 @@ pub struct Report {
     pub notes: Vec<String>,
 }
 
-/// Workloads that can be judged.
+/// Workloads that have a checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Workload {
     Queue,
@@ -82,7 +80,7 @@ enum Workload {
 }
 
 impl Workload {
-    /// A history of an unknown workload is never called valid: nobody looked at it.
+    /// Rejects unknown workloads, so that an unchecked history is never reported valid.
     fn of(history: &History) -> Result<Self, HistoryError> {
         match history.header.workload.as_str() {
             "queue" => Ok(Self::Queue),
@@ -108,7 +106,7 @@ impl Workload {
     }
 }
 
-/// Judges a whole history.
+/// Checks a history.
 pub fn check(history: &History) -> Result<Report, HistoryError> {
     let workload = Workload::of(history)?;
     let calls = history.calls()?;
@@ -133,7 +131,7 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
         }
         Workload::Delay | Workload::Transaction => {
             if !coverage::drained(history) {
-                missing.push("what waited was not waited for: losses cannot be excluded".into());
+                missing.push("pending messages were not drained: losses cannot be excluded".into());
             }
             missing.extend(held::missing(history, &calls, workload == Workload::Transaction));
             notes.extend(held::notes(history, &calls));
@@ -171,7 +169,7 @@ fn counts(calls: &[Call]) -> BTreeMap<String, u64> {
     counts
 }
 
-/// One message handed to one group, with the call that brought it.
+/// A message delivered to a consumer group, with its receive operation.
 #[derive(Debug, Clone, Copy)]
 pub struct Delivered<'a> {
     /// The receive.

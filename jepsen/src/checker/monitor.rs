@@ -1,6 +1,6 @@
-//! What the nodes said about themselves.
+//! Checks the status that nodes report.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
 //! | `two-leaders` | a term of a group has at most one leader |
 //! | `term-falls` | the term of a node never falls, also across restarts |

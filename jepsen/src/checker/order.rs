@@ -1,6 +1,6 @@
 //! Places and their order.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
 //! | `divergence` | a place (queue, offset) names one message, for every group and for ever |
 //! | `duplicate-offset` | a message that was sent once lies at one place, the one that the sender was told |

@@ -1,6 +1,6 @@
-//! Total queue: what was confirmed comes out for every group, and nothing else does.
+//! Total-queue checker: every group receives all acknowledged messages and no unexpected ones.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
 //! | `lost` | every confirmed send is delivered to each group |
 //! | `phantom` | nothing is delivered that was never sent |

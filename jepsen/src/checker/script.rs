@@ -1,6 +1,6 @@
-//! What a script itself says: the promise that a step saw broken, the step that could not be carried out.
+//! Reports a script's failed assertions and the steps that it could not run.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
 //! | `served-cut-off` | a node without a majority confirms nothing, hands out nothing, answers no read |
 //! | `hang` | a node that cannot serve says so in time |

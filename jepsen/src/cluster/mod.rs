@@ -1,5 +1,5 @@
-//! A real cluster on this machine: binaries started by `deploy/cluster.sh`, signals sent from here. In a sandbox its
-//! nodes have networks and disks of their own.
+//! Controls a local cluster started by `deploy/cluster.sh`. In a sandbox, nodes have their own networks and
+//! disks.
 
 pub mod machines;
 pub mod observer;
@@ -25,9 +25,9 @@ pub use rustix::process::Signal;
 pub struct Options {
     /// `deploy/cluster.sh`.
     pub script: PathBuf,
-    /// Folder of the cluster.
+    /// Cluster directory.
     pub dir: PathBuf,
-    /// Folder of the binaries; the script looks for them when absent.
+    /// Directory of the binaries; if absent, the script finds them.
     pub bin: Option<PathBuf>,
     /// First of 60 ports, `auto`, or the shipped ports.
     pub port_base: Option<String>,
@@ -37,7 +37,7 @@ pub struct Options {
     pub settings: Vec<String>,
     /// Sizes of disks by node, where they are not the usual one; in a sandbox.
     pub disks_mib: BTreeMap<String, u64>,
-    /// On machines of their own; this program must be the first of a sandbox.
+    /// Whether to use sandbox machines; this process must then be the sandbox's PID 1.
     pub sandbox: bool,
 }
 
@@ -52,7 +52,7 @@ pub struct Joining {
     pub raft: String,
 }
 
-/// A started cluster; dropping it stops all of its processes, its folder stays.
+/// A running cluster. Dropping it kills its processes and keeps its directory.
 #[derive(Debug)]
 pub struct Cluster {
     script: PathBuf,
@@ -64,7 +64,7 @@ pub struct Cluster {
     /// Name servers and their API addresses.
     pub names: Vec<(String, String)>,
     machines: Option<Machines>,
-    /// Folder of the binaries.
+    /// Directory of the binaries.
     bin: PathBuf,
     stopped: bool,
 }
@@ -133,7 +133,7 @@ impl Cluster {
         self.machines.as_ref().context("this needs a sandbox (--sandbox)")
     }
 
-    /// Runs the deploy script for this cluster's folder; its error text goes into the error.
+    /// Runs the deploy script on this cluster. Errors include its stderr.
     async fn script(&self, arguments: &[String]) -> anyhow::Result<String> {
         let mut command = Command::new(&self.script);
         command.args(arguments).arg("--dir").arg(&self.dir).stdin(Stdio::null()).kill_on_drop(true);
@@ -163,7 +163,7 @@ impl Cluster {
         self.dir.join(node).join("log")
     }
 
-    /// Folder of the cluster.
+    /// Returns the cluster directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -238,7 +238,7 @@ impl Cluster {
         machines.lose_power(nodes, kill, torn).await
     }
 
-    /// Copies the folder with settings, logs and data, as far as it can be read.
+    /// Copies the cluster directory, with settings, logs and data, as far as it is readable.
     pub fn copy_to(&self, target: &Path) -> anyhow::Result<()> {
         let (from, to) = (self.dir.display().to_string(), target.display().to_string());
         crate::sys::tool("cp", &["--archive", "--sparse=always", &from, &to]).map(drop)
@@ -261,7 +261,7 @@ impl Cluster {
         Ok(Joining { client: address(0), api: address(2), raft: address(3) })
     }
 
-    /// Takes a member that came back with an empty folder into its group again, under the same name.
+    /// Re-adds a member that lost its data directory, under the same name.
     pub async fn replace(&self, node: &str) -> anyhow::Result<()> {
         self.script(&["replace-node".into(), node.into(), "--wait".into(), "60".into()]).await.map(drop)
     }
@@ -280,18 +280,18 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Stops whatever runs in an old cluster's folder and removes it.
+    /// Stops an earlier cluster and deletes its directory.
     pub async fn purge(options: &Options) -> anyhow::Result<()> {
         let old = Self::of(options);
         old.down(true).await
     }
 
-    /// Forgets the cluster: its processes go on.
+    /// Drops the handle without stopping the nodes.
     pub fn leave_running(mut self) {
         self.stopped = true;
     }
 
-    /// Stops all nodes; the folder stays unless `purge`.
+    /// Stops all nodes, and deletes the directory if `purge` is set.
     pub async fn down(mut self, purge: bool) -> anyhow::Result<()> {
         let mut arguments = vec!["down".to_owned()];
         arguments.extend(purge.then(|| "--purge".to_owned()));

@@ -1,4 +1,4 @@
-//! What nodes say about themselves, over their API ports. A node that does not answer in time is silent.
+//! Queries node status over the API ports. A node that times out counts as unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::Cluster;
 use crate::history::record::{Digest, Status};
 
-/// A node's answer must come within this time.
+/// Timeout of a status request.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Name of the name servers' Raft group in records.
 pub const NAME_GROUP: &str = "name";

@@ -1,4 +1,4 @@
-//! Writing a history while it happens, and reading it back.
+//! Records a history to a file and reads it back.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, Write};
@@ -24,15 +24,15 @@ pub enum HistoryError {
         /// Why.
         source: std::io::Error,
     },
-    /// A line is not what it should be.
+    /// A line is malformed.
     #[error("line {line}: {problem}")]
     Line {
         /// Counted from 1.
         line: u64,
-        /// What is wrong.
+        /// Description of the error.
         problem: String,
     },
-    /// The records break a rule of histories; nothing can be concluded from them.
+    /// The history is not well formed, so it cannot be checked.
     #[error("record {index}: {problem}")]
     Rule {
         /// Index of the record.
@@ -63,7 +63,7 @@ pub struct History {
     pub header: Header,
     /// Everything between.
     pub records: Vec<Record>,
-    /// Last line, when the run came to its end.
+    /// Last line; absent if the run was interrupted.
     pub footer: Option<Footer>,
 }
 
@@ -100,7 +100,7 @@ impl History {
         Ok(Self { header, records, footer })
     }
 
-    /// Checks the rules and pairs begins with ends.
+    /// Validates the records and pairs invocations with completions.
     pub fn calls(&self) -> Result<Vec<Call>, HistoryError> {
         operation::calls(&self.records)
     }
@@ -120,8 +120,8 @@ fn check_footer(footer: Option<&Footer>, records: usize, sha256: &str) -> Result
     Ok(())
 }
 
-/// Takes down records from all tasks; cheap to clone. Index and time are given under one lock, so that their
-/// order is the order in the file.
+/// Records events from all tasks; cheap to clone. Index and time are assigned under one lock, so they follow
+/// file order.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     inner: Arc<Mutex<Inner>>,
@@ -140,7 +140,7 @@ struct Inner {
 }
 
 impl Recorder {
-    /// Makes the file, which must not exist, and writes the header.
+    /// Creates the file, which must not exist, and writes the header.
     pub fn create(path: &Path, header: Header) -> Result<Self, HistoryError> {
         let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let file = OpenOptions::new().write(true).create_new(true).open(path).map_err(io)?;
@@ -183,12 +183,12 @@ impl Recorder {
         i
     }
 
-    /// A remark of the suite itself.
+    /// Records an `info` event from the nemesis, monitor or harness.
     pub fn remark(&self, role: record::Role, call: record::Call) {
         self.record(Process::Role(role), Kind::Info, call, Vec::new(), None);
     }
 
-    /// Sends that were begun so far, and those that the header plans.
+    /// Returns the numbers of invoked and planned sends.
     pub fn sends(&self) -> (usize, u64) {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.call.sent().is_some());

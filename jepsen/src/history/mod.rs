@@ -1,4 +1,4 @@
-//! What clients saw, as JSON lines: a header, records, a footer.
+//! The history of a run, stored as JSON lines: a header, records and a footer.
 
 pub mod file;
 pub mod operation;

@@ -1,48 +1,48 @@
-//! Calls put together from their two records, and the rules that a history must keep before it is judged.
+//! Pairs invocations with completions and checks that a history is well formed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::file::HistoryError;
 use super::record::{self, Cause, Kind, Process, Record};
 
-/// What the caller knows about a call.
+/// Outcome of an operation, as known to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// It happened.
     Ok,
     /// It certainly did not.
     Fail,
-    /// Unknown; also when the file ends before its end.
+    /// Indeterminate, which includes operations without a completion.
     Unknown,
 }
 
-/// One call of a client.
+/// A client operation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
-    /// Who.
+    /// Client process.
     pub process: u64,
-    /// Index of the begin.
+    /// Record index of the invocation.
     pub invoked: u64,
-    /// Time of the begin.
+    /// Invocation time.
     pub start: u64,
-    /// Time of the end; `None` when it never ended.
+    /// Completion time, if it completed.
     pub end: Option<u64>,
-    /// What is known.
+    /// Outcome.
     pub outcome: Outcome,
-    /// Values: those of the end when there is one.
+    /// Values of the completion, or of the invocation if there is none.
     pub values: record::Call,
     /// Why it is not OK.
     pub cause: Option<Cause>,
 }
 
 impl Call {
-    /// True when this call ended before the other began.
+    /// Returns whether this operation completed before `other` was invoked.
     pub fn ended_before(&self, other: &Call) -> bool {
         self.end.is_some_and(|end| end < other.start)
     }
 }
 
-/// Checks the rules of a history and pairs begins with ends. Calls come in the order of their begins.
+/// Validates `records` and returns their operations in invocation order.
 pub fn calls(records: &[Record]) -> Result<Vec<Call>, HistoryError> {
     let mut found: Vec<Call> = Vec::new();
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();

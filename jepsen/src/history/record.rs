@@ -5,8 +5,8 @@
 //! {"i":18,"t":1204877,"w":1793239200001000000,"p":3,"ty":"ok","f":"send","v":{"mid":"1a2b-3-9","place":{"queue":1,"offset":40}},"n":["b2"]}
 //! ```
 //!
-//! Always: `i` is dense from 0, `t` (ns since the start, monotonic) never falls, a process has at most one open
-//! call, and after `info` its number is never used again.
+//! Invariants: `i` is dense from 0, `t` (nanoseconds since the start) never decreases, a process has at most
+//! one pending operation, and a process number is never reused after `info`.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +22,11 @@ pub struct Record {
     pub t: u64,
     /// Wall time in nanoseconds.
     pub w: u64,
-    /// Who.
+    /// Process.
     pub p: Process,
-    /// Begin or end of a call, or a remark.
+    /// Event type.
     pub ty: Kind,
-    /// What, with arguments and (at the end) results.
+    /// Function, arguments and, on completion, results.
     #[serde(flatten)]
     pub call: Call,
     /// Nodes contacted.
@@ -37,7 +37,7 @@ pub struct Record {
     pub err: Option<Cause>,
 }
 
-/// Who acts.
+/// The source of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Process {
@@ -59,17 +59,17 @@ pub enum Role {
     Harness,
 }
 
-/// Begin or end of a call.
+/// Event type, as in Jepsen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// The call begins.
+    /// Invocation.
     Invoke,
     /// It happened.
     Ok,
     /// It certainly did not happen.
     Fail,
-    /// Unknown whether it happened; also every remark of a role.
+    /// Indeterminate completion, or any event of a [`Role`].
     Info,
 }
 
@@ -88,17 +88,17 @@ pub struct Cause {
 pub enum Call {
     /// A message is sent.
     Send(Send),
-    /// A message is sent that waits.
+    /// Sends a delayed or half message.
     Hold(Hold),
-    /// A delayed message is taken back.
+    /// Recalls a delayed message.
     Recall(Recall),
     /// A transaction is ended.
     End(End),
-    /// A producer is asked for the outcome of a transaction.
+    /// A producer receives a transaction check.
     Check(Check),
     /// A group asks for messages.
     Receive(Receive),
-    /// One delivery is settled.
+    /// Acknowledges a delivery.
     Ack(Ack),
     /// Records of a queue are read by offset.
     Pull(Pull),
@@ -106,7 +106,7 @@ pub enum Call {
     Bounds(Bounds),
     /// A fault begins, is probed, or ends.
     Fault(Fault),
-    /// What a node said about itself.
+    /// A node's reported Raft status.
     Status(Status),
     /// A phase of the run begins.
     Phase(Phase),
@@ -144,7 +144,7 @@ impl Call {
     }
 }
 
-/// Where a message lies.
+/// Queue and offset of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
     /// Queue number; not known from an answer to a send over the RocketMQ protocol.
@@ -164,7 +164,7 @@ pub struct Send {
     pub place: Option<Place>,
 }
 
-/// Arguments of a send whose message waits.
+/// Arguments of a delayed or transactional send.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// Identity of the message.
@@ -174,7 +174,7 @@ pub struct Hold {
     pub due_ms: Option<u64>,
 }
 
-/// Arguments of taking a delayed message back.
+/// Arguments of a recall.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recall {
     /// Message.
@@ -186,11 +186,11 @@ pub struct Recall {
 pub struct End {
     /// Message.
     pub mid: String,
-    /// Shown, else never.
+    /// Whether to commit or roll back.
     pub commit: bool,
 }
 
-/// A question that came to a producer.
+/// A transaction check received by a producer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// Message.
@@ -204,7 +204,7 @@ pub struct Receive {
     pub group: String,
     /// Invisible time asked for.
     pub invisible_ms: u64,
-    /// What came.
+    /// Delivered messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub messages: Vec<Delivery>,
     /// The answer was cut short (no time of delivery at its end, or empty before the poll was over): as after an
@@ -255,12 +255,12 @@ pub struct Pull {
     /// Part of the final scan through this node, which led then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<String>,
-    /// What came, when answered OK.
+    /// The response, if OK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answer: Option<Pulled>,
 }
 
-/// The answer to a pull.
+/// A pull response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulled {
     /// Least offset of the queue.
@@ -318,7 +318,7 @@ pub struct Fault {
     pub node: String,
     /// `start`, `probe`, `stop`, `skip` or `heal`.
     pub step: String,
-    /// Whether it bit (step `probe`).
+    /// Whether the fault took effect (step `probe`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bit: Option<bool>,
     /// Reason of a skip, pid, and so on.
@@ -326,7 +326,7 @@ pub struct Fault {
     pub detail: String,
 }
 
-/// What a node said about one Raft group.
+/// A node's reported status in one Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Node.

@@ -166,7 +166,7 @@ impl Client {
         let process = self.begin(call(None), node);
         let filling = self.filling;
         let sent = match self.session(node).await {
-            Ok(session) => session.send_to(queue, numbers, &mid, body::make(&mid, filling)).await,
+            Ok(session) => session.send_to(queue, numbers, &mid, body::encode(&mid, filling)).await,
             Err(miss) => Err(miss),
         };
         match sent {

@@ -25,8 +25,7 @@ const CELL: &str = "power-cuts";
 /// The script of so many cuts.
 pub fn text(count: u32, seed: u64) -> String {
     let mut random = stream(seed, "power-cuts");
-    let mut lines =
-        vec!["# RB-1: power cuts of random machines under load".to_owned(), format!("load {RATE}")];
+    let mut lines = vec!["# Power cuts of random machines under load".to_owned(), format!("load {RATE}")];
     for _ in 0..count {
         let mut nodes = ["b1", "b2", "b3"];
         nodes.shuffle(&mut random);

@@ -1,4 +1,4 @@
-//! Senders that bring ten times what the brokers' disks take (P13).
+//! Overloads the brokers with ten times the write rate of their disks.
 //!
 //! Sends begin by the clock, not when an earlier one is answered: senders that wait for answers offer the less the longer the
 //! brokers keep them waiting. What is offered and what is confirmed are compared over the same time; what the brokers still

@@ -42,7 +42,7 @@ impl Client {
         let call = Call::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(call.clone(), node);
         let held = match self.session_of(node, &target()).await {
-            Ok(session) => session.hold(&mid, body::make(&mid, 100), Until::End).await,
+            Ok(session) => session.hold(&mid, body::encode(&mid, 100), Until::End).await,
             Err(miss) => Err(miss),
         };
         match held {

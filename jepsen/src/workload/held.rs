@@ -161,7 +161,7 @@ impl Worker {
         let node = self.node(at);
         let mid = format!("{}-{}-{}", self.shared.plan.log.run, self.caller.process(), self.counter);
         self.counter += 1;
-        let body = body::make(&mid, self.caller.random.random_range(0..1_500));
+        let body = body::encode(&mid, self.caller.random.random_range(0..1_500));
         let until = match self.shared.plan.what {
             What::Delay => Until::Due(SystemClock::wall_now_ms() + delay_ms),
             What::Transaction => Until::End,

@@ -140,7 +140,7 @@ impl Worker {
         } else {
             self.caller.random.random_range(0..1_500)
         };
-        let body = body::make(&mid, filling);
+        let body = body::encode(&mid, filling);
         let call = |place| Call::Send(Send { mid: mid.clone(), place });
         let process = self.begin(call(None), node);
         let sent = match self.session(node).await {

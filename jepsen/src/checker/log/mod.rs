@@ -1,17 +1,17 @@
-//! The log workload: what senders were told, what pulls and final scans saw, on the leader and on every replica.
+//! Checks the log workload: send results against pulls and final scans, on the leader and every replica.
 //!
-//! | finding | promise | in |
+//! | anomaly | guarantee | module |
 //! |---|---|---|
-//! | `divergence` | a place (queue, offset) names one message with one store time, for everybody and for ever | `offsets` |
-//! | `duplicate-offset` | a message lies at one place, the one that its sender was told | `offsets` |
-//! | `phantom`, `aborted-read`, `corrupt` | nothing is visible that was not sent, or was refused, or is not what was sent | `offsets` |
-//! | `store-time` | store times never fall within a queue | `offsets` |
-//! | `hole` | offsets are dense, within an answer and from one pull to the next; an answer lies between its min and max | `sequence` |
-//! | `order` | a pull sequence does not jump back; sends ordered in real time get offsets in that order | `sequence`, `order` |
-//! | `stale-read` | the leader's max offset is above every send confirmed before, and never falls | `order` |
-//! | `lost` | a scan through a leader shows every send that was confirmed before the scan began | `scan` |
+//! | `divergence` | a queue offset always holds the same message and store time | `offsets` |
+//! | `duplicate-offset` | a message is stored once, at the offset returned to its producer | `offsets` |
+//! | `phantom`, `aborted-read`, `corrupt` | no unsent, rejected or altered message is visible | `offsets` |
+//! | `store-time` | store times never decrease within a queue | `offsets` |
+//! | `hole` | offsets are dense within and across pulls, and within the response's min and max | `sequence` |
+//! | `order` | pulls never go backwards; offsets respect the real-time order of sends | `sequence`, `order` |
+//! | `stale-read` | the leader's max offset exceeds every acknowledged offset and never decreases | `order` |
+//! | `lost` | a scan through a leader returns every send acknowledged before it started | `scan` |
 //!
-//! Equal digests are the matter of `monitor`.
+//! `monitor` compares the digests.
 
 mod offsets;
 mod order;

@@ -1,4 +1,4 @@
-//! What lies where: one message and one store time per place, one place per message, nothing that was not sent.
+//! Checks that messages and queue offsets map one to one, and that every stored message was sent.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Real time: what ended before something else began lies before it, and is seen by it.
+//! Checks real-time order: an operation observes, and is ordered after, all that completed before it.
 
 use std::collections::BTreeMap;
 

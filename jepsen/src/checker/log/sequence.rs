@@ -1,4 +1,4 @@
-//! Pulls one after the other: nothing skipped, nothing again, nothing outside of the queue's bounds.
+//! Checks consecutive pulls for skipped, repeated and out-of-range offsets.
 
 use std::collections::BTreeMap;
 

@@ -51,7 +51,7 @@ impl Sender {
         self.counter += 1;
         let large = self.caller.random.random_bool(0.05);
         let filling = if large { 60_000 } else { self.caller.random.random_range(0..1_500) };
-        let (body, numbers) = (body::make(&mid, filling), self.numbers());
+        let (body, numbers) = (body::encode(&mid, filling), self.numbers());
         let call = |place| Call::Send(Send { mid: mid.clone(), place });
         let process = self.caller.begin(call(None), &node);
         let plan = &self.shared.plan;
