@@ -1,5 +1,5 @@
-//! How long senders wait when the leader's process dies or freezes: the longest gap between two confirmed sends, round
-//! by round, seen by the native client at a steady rate.
+//! Measures failover time: per round, the longest gap between acknowledged sends of the native client at a
+//! steady rate while the leader is killed or paused.
 
 mod full_load;
 

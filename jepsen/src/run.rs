@@ -1,4 +1,5 @@
-//! A run: start, main (load and faults), heal, recovery, final (drain, then calls that must succeed), check.
+//! Runs a test in phases: start, main (load and faults), heal, recovery, final (drain, then operations that
+//! must succeed), check.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
-//! One API call = one operation: a client without retries, against one node.
+//! A single-node client without retries, so that one request is one operation.
 //!
-//! Every outcome falls into the three classes of a history. Certain is only what the protocol's table says (a typed
-//! refusal before proposing) and a connect that failed; all else is unknown.
+//! An operation is `fail` only after a connection failure or a typed rejection issued before proposing. Any
+//! other error is indeterminate.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Messages that wait: sent with a time or as half of a transaction, taken back, ended, and asked for.
+//! Requests for delayed and transactional messages: send, recall, end and transaction check.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Queues by position over a broker's API port: from the leader behind a barrier, or as one member has them.
+//! Reads queues by offset over a broker's API port, from the leader behind a read barrier or from one
+//! replica.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Sends as fast as the brokers confirm them, so that a leader dies with a backlog, and the first receive after it.
+//! Sends at full speed, so that the leader dies with a backlog, and times the first receive afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Faults on networks and disks; they need the machines of a sandbox.
+//! Network and disk faults. They require a sandbox.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Faults on processes, networks and disks. Each has a start, a probe (did it bite?) and a stop; one at a time, in a seeded order.
+//! The nemesis: injects process, network and disk faults one at a time, in a seeded order. Each fault is
+//! started, probed to confirm that it took effect, and stopped.
 
 mod machine;
 mod reach;

@@ -1,4 +1,4 @@
-//! Whether enough faults bit for a verdict, as [`crate::checker::coverage`] asks for.
+//! Tracks whether enough faults took effect to satisfy [`crate::checker::coverage`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Which fault next: rounds in which every enabled pair of class and target occurs once, in a seeded order.
+//! Schedules faults in rounds. Each round has every enabled pair of class and target once, in a seeded order.
 
 use std::str::FromStr;
 

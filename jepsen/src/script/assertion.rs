@@ -1,4 +1,4 @@
-//! What scripts demand of the cluster: leaders, confirmed sends, refusals, ends.
+//! Script assertions about leaders, acknowledged sends, rejections and process exits.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Single calls of scripts: to one node, with what came of them. The load in the background is the log workload's.
+//! Individual requests that a script sends to one node. Background load comes from the log workload.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! What scripts do to machines, disks and processes.
+//! Script steps that inject machine, disk and process faults.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

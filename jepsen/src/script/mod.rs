@@ -1,4 +1,4 @@
-//! Directed scenarios: data files in `jepsen/scripts`, played on a sandbox and judged like every other run.
+//! Scripted fault scenarios from `jepsen/scripts`, run in a sandbox and checked like any other history.
 
 mod assertion;
 pub mod client;

@@ -1,6 +1,5 @@
-//! Power cuts without end: of random subsets of the three machines, under load, each followed by a restart of all
-//! three in a random order. In runs of ten, each on a fresh cluster with a history of its own; what a commit has
-//! behind it stands in the ledger.
+//! Repeatedly cuts the power of a random subset of the three machines under load, then restarts all three in
+//! random order. Each batch of ten cuts has a fresh cluster and history, and is recorded in the ledger.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

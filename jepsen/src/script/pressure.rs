@@ -1,8 +1,7 @@
 //! Overloads the brokers with ten times the write rate of their disks.
 //!
-//! Sends begin by the clock, not when an earlier one is answered: senders that wait for answers offer the less the longer the
-//! brokers keep them waiting. What is offered and what is confirmed are compared over the same time; what the brokers still
-//! owe at its end is waited for, but says nothing of their rate.
+//! The load is open-loop, because senders that wait for responses slow down with the brokers. Offered and
+//! acknowledged rates cover the same interval; later responses are awaited but not counted towards the rate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

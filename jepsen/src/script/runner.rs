@@ -1,4 +1,4 @@
-//! Carries the steps of a script out, one after the other.
+//! Executes the steps of a script in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -45,8 +45,9 @@
 //! | `lead NODE` | hands the leadership to a node and waits until it leads |
 //! | `sleep TIME`, `sleep TIME..TIME` | a pause, random within the range |
 //!
-//! NODE is a name given by `let`, `b1`…, or `all`. Every script ends by itself with: everything healed and started,
-//! the cluster whole, all of the topic read through each broker as leader and as replica, digests compared.
+//! NODE is a name bound by `let`, `b1`…, or `all`. After the last step, the runner heals all faults, starts
+//! all nodes, waits for a healthy cluster, scans the topic through each broker as leader and as replica, and
+//! compares digests.
 
 use std::time::Duration;
 

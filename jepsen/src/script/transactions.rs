@@ -1,5 +1,5 @@
-//! Transactions in scripts: begun through the leader, refused by a node that may not end them, ended at last. They have a
-//! topic of their own; what its queues hold in the end is looked at here, and not by the scans.
+//! Transaction steps: begin through the leader, assert that a node unable to end them rejects the request,
+//! then end them. They use a separate topic, which is verified here instead of by the final scans.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! An election that a voter decides and forgets: its answer is on the way when it loses its power.
+//! Tests vote durability: a voter loses power while its vote response is in flight.
 
 use std::time::{Duration, Instant};
 

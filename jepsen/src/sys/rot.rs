@@ -1,4 +1,4 @@
-//! Bits that flip in files of a stopped node.
+//! Flips bits in the files of a stopped node.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! Disks that take few bytes a second, for the processes that use them: the block layer's own limit, set by a control group.
+//! Throttles the disk write rate of processes with a block I/O cgroup.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

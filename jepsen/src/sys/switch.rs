@@ -1,5 +1,5 @@
-//! The network of the sandbox: one namespace per site on a bridge, and a table of directed pairs that the bridge
-//! does not pass. A cut loses packets silently; a connect hangs, as on a real network.
+//! The sandbox network: one namespace per site on a bridge, and a table of blocked directed pairs. A
+//! partition drops packets silently, so connecting hangs as on a real network.
 
 use std::time::Duration;
 

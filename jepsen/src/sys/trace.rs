@@ -1,4 +1,4 @@
-//! Syncs that fail or take long: strace, attached to a running process, answers or delays them.
+//! Fails or delays the syncs of a running process by attaching strace.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

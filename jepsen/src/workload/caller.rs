@@ -1,5 +1,5 @@
-//! One logical client: its process number, its random numbers, its connection, and the two records around each of its
-//! calls.
+//! A logical client, with its process number, random stream and connection. Records the invocation and
+//! completion of each operation.
 
 use std::time::Duration;
 

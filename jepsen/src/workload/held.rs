@@ -1,6 +1,6 @@
-//! W6 and W7: messages that wait for the end of their transaction or for a time. Senders end most transactions (some twice,
-//! contradicting themselves) and take some delayed messages back, each call through any node; for what nobody ended,
-//! producers are asked that answer by the message. Readers follow the queues; at the end all of them are read.
+//! The delay and transaction workloads. Producers end most transactions (some twice, with conflicting
+//! outcomes) and recall some delayed messages, through any node. Transaction checks resolve the rest, with an
+//! outcome derived from the message. Readers tail the queues, which are all scanned at the end.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

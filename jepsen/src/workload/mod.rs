@@ -1,4 +1,4 @@
-//! Load on a cluster, taken down as a history. A file per workload.
+//! Workloads: client operations against a cluster, recorded as a history.
 
 pub(crate) mod caller;
 pub mod held;

@@ -1,4 +1,5 @@
-//! W1: send; receive; ack most, let some expire, ack some twice. Two subscription groups, each must get everything.
+//! The queue workload: send, receive and ack. Some deliveries expire and some are acknowledged twice. Each of
+//! two consumer groups must receive every message.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! W2: send to chosen queues; pull by offset from the leader and from replicas; ask for the ends of queues. At the
-//! end every queue is read through every node as leader, and as each replica has it.
+//! The log workload: send to chosen queues, pull by offset from the leader and replicas, and query offset
+//! bounds. At the end, every queue is scanned through each node, both as leader and as replica.
 
 mod read;
 mod scan;

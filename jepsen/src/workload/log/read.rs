@@ -1,5 +1,5 @@
-//! Pulls by offset and questions for the ends of queues. A read has no effect, so whatever breaks has failed for
-//! certain, and the process goes on.
+//! Pulls and offset queries. Reads have no side effects, so any error is a definite failure and the process
+//! continues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

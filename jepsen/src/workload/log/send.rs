@@ -1,4 +1,4 @@
-//! Sends to queues of the sender's choice, through any member. No call is repeated.
+//! Sends to a chosen queue through any member, without retries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
