@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use super::coverage::{leader_changes, time_of};
-use crate::history::record::{Call as Values, Record};
-use crate::history::{Call, Outcome};
+use crate::history::record::{Operation as Values, Record};
+use crate::history::{Operation, Outcome};
 
 /// Lines for people: the longest pause per function in the main phase with the faults inside it, fault counts.
-pub fn notes(records: &[Record], calls: &[Call], functions: &[&str]) -> Vec<String> {
+pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let from = time_of(records, "main").unwrap_or(0);
     let to = time_of(records, "heal").unwrap_or(u64::MAX);
     let mut lines = Vec::new();
     for function in functions {
-        let mut ends: Vec<u64> = calls
+        let mut ends: Vec<u64> = operations
             .iter()
             .filter(|call| call.outcome == Outcome::Ok && call.values.function() == *function)
             .filter_map(|call| call.end)
@@ -39,7 +39,7 @@ pub fn notes(records: &[Record], calls: &[Call], functions: &[&str]) -> Vec<Stri
         }
     }
     for (name, (tried, bit)) in faults {
-        lines.push(format!("fault {name}: {tried}, of these {bit} bit"));
+        lines.push(format!("fault {name}: {tried} injected, {bit} took effect"));
     }
     lines.push(format!("leader changes of broker groups: {}", leader_changes(records)));
     lines

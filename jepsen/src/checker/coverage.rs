@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::record::{Call as Values, Fault, Record};
-use crate::history::{Call, History, Outcome};
+use crate::history::record::{Fault, Operation as Values, Record};
+use crate::history::{History, Operation, Outcome};
 
 const OK_IN_MAIN: u64 = 50;
 const OK_IN_FINAL: u64 = 20;
@@ -24,7 +24,7 @@ pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
 }
 
 /// Everything that is missing, in words.
-pub fn missing(history: &History, calls: &[Call], functions: &[&str]) -> Vec<String> {
+pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let records = &history.records;
     let mut missing = Vec::new();
     let heal = time_of(records, "heal").unwrap_or(u64::MAX);
@@ -32,8 +32,8 @@ pub fn missing(history: &History, calls: &[Call], functions: &[&str]) -> Vec<Str
     for (phase, least) in [("main", OK_IN_MAIN), ("final", OK_IN_FINAL)] {
         for function in functions {
             let in_phase =
-                |call: &&Call| if phase == "main" { call.start < heal } else { call.start >= last };
-            let counted = calls.iter().filter(|call| call.outcome == Outcome::Ok).filter(in_phase);
+                |call: &&Operation| if phase == "main" { call.start < heal } else { call.start >= last };
+            let counted = operations.iter().filter(|call| call.outcome == Outcome::Ok).filter(in_phase);
             let ok = counted.filter(|call| call.values.function() == *function).count() as u64;
             if ok < least {
                 missing.push(format!("{ok} OK of {function} in phase {phase}, at least {least} are needed"));
@@ -41,10 +41,10 @@ pub fn missing(history: &History, calls: &[Call], functions: &[&str]) -> Vec<Str
         }
     }
     missing.extend(missing_faults(history));
-    let sends = calls.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
+    let sends = operations.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
     missing.extend(missing_sends(sends, history.header.planned_sends));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
-        missing.push("the run did not come to its end".into());
+        missing.push("the run did not finish".into());
     }
     missing
 }
@@ -69,7 +69,9 @@ fn missing_faults(history: &History) -> Vec<String> {
     for class in &history.header.faults {
         let bit = faults.iter().filter(|f| &f.class == class && f.bit == Some(true)).count() as u64;
         if bit < FAULTS_PER_CLASS {
-            missing.push(format!("fault {class} bit {bit} times, at least {FAULTS_PER_CLASS} are needed"));
+            missing.push(format!(
+                "fault {class} took effect {bit} times, at least {FAULTS_PER_CLASS} are needed"
+            ));
         }
     }
     missing.extend(
@@ -105,20 +107,27 @@ pub fn leader_changes(records: &[Record]) -> usize {
 mod tests {
     use crate::checker::testing::Script;
     use crate::checker::{Verdict, check};
-    use crate::history::record::{Call, Fault, Footer, Phase, Role, Status};
+    use crate::history::record::{Fault, Footer, Operation, Phase, Role, Status};
 
-    fn phase(name: &str) -> Call {
-        Call::Phase(Phase { name: name.into() })
+    fn phase(name: &str) -> Operation {
+        Operation::Phase(Phase { name: name.into() })
     }
 
-    fn fault(step: &str, bit: Option<bool>) -> Call {
+    fn fault(step: &str, bit: Option<bool>) -> Operation {
         let (class, target) = ("kill".into(), "leader".into());
-        Call::Fault(Fault { class, target, node: "b1".into(), step: step.into(), bit, detail: String::new() })
+        Operation::Fault(Fault {
+            class,
+            target,
+            node: "b1".into(),
+            step: step.into(),
+            bit,
+            detail: String::new(),
+        })
     }
 
-    fn leader(term: u64) -> Call {
+    fn leader(term: u64) -> Operation {
         let (node, group) = ("b1".into(), "broker-a".into());
-        Call::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
+        Operation::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
     }
 
     fn run(main: u64, last: u64, bits: u64, terms: u64) -> (Verdict, Vec<String>) {
@@ -130,15 +139,15 @@ mod tests {
         for term in 1..=terms {
             script.remark(Role::Monitor, leader(term));
         }
-        let calls = |script: &mut Script, from: u64, count: u64| {
+        let operations = |script: &mut Script, from: u64, count: u64| {
             for n in from..from + count {
                 let mid = format!("m{n}");
                 script.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1).acked("g", &mid);
             }
         };
-        calls(&mut script, 0, main);
+        operations(&mut script, 0, main);
         script.remark(Role::Harness, phase("heal")).remark(Role::Harness, phase("final"));
-        calls(&mut script, main, last);
+        operations(&mut script, main, last);
         script.remark(Role::Harness, phase("drained"));
         let mut history = script.history();
         history.header.faults = vec!["kill".into()];
@@ -158,7 +167,7 @@ mod tests {
     fn a_run_that_never_hit_its_fault_is_no_pass() {
         let (verdict, missing) = run(60, 20, 1, 3);
         assert_eq!(verdict, Verdict::Unknown);
-        assert_eq!(missing, ["fault kill bit 1 times, at least 2 are needed"]);
+        assert_eq!(missing, ["fault kill took effect 1 times, at least 2 are needed"]);
     }
 
     #[test]

@@ -15,8 +15,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Anomaly, log};
-use crate::history::record::{Call as Values, Record};
-use crate::history::{Call, History, Outcome};
+use crate::history::record::{Operation as Values, Record};
+use crate::history::{History, Operation, Outcome};
 
 /// Grace period for a transaction check that was in flight when the transaction ended.
 const IN_FLIGHT_NS: u64 = 2_000_000_000;
@@ -26,24 +26,27 @@ const LATE_MS_MAX: u64 = 1_000;
 /// All that is known of one message.
 #[derive(Default)]
 struct MessageHistory<'a> {
-    send: Option<&'a Call>,
+    send: Option<&'a Operation>,
     due_ms: Option<u64>,
-    recalls: Vec<&'a Call>,
-    commits: Vec<&'a Call>,
-    rollbacks: Vec<&'a Call>,
+    recalls: Vec<&'a Operation>,
+    commits: Vec<&'a Operation>,
+    rollbacks: Vec<&'a Operation>,
     /// (time, record) of each question.
     checks: Vec<(u64, u64)>,
     /// End of the call that saw it first, its record, store time.
     seen: Option<(u64, u64, u64)>,
 }
 
-fn ok<'a>(calls: &[&'a Call]) -> Option<&'a Call> {
-    calls.iter().copied().filter(|call| call.outcome == Outcome::Ok).min_by_key(|call| call.end)
+fn ok<'a>(operations: &[&'a Operation]) -> Option<&'a Operation> {
+    operations.iter().copied().filter(|call| call.outcome == Outcome::Ok).min_by_key(|call| call.end)
 }
 
-fn group_by_message<'a>(history: &'a History, calls: &'a [Call]) -> BTreeMap<&'a str, MessageHistory<'a>> {
+fn group_by_message<'a>(
+    history: &'a History,
+    operations: &'a [Operation],
+) -> BTreeMap<&'a str, MessageHistory<'a>> {
     let mut messages: BTreeMap<&str, MessageHistory<'_>> = BTreeMap::new();
-    for call in calls {
+    for call in operations {
         match &call.values {
             Values::Hold(hold) => {
                 let message = messages.entry(&hold.mid).or_default();
@@ -62,18 +65,18 @@ fn group_by_message<'a>(history: &'a History, calls: &'a [Call]) -> BTreeMap<&'a
             messages.entry(&check.mid).or_default().checks.push((record.t, record.i));
         }
     }
-    for (mid, seen) in log::first_seen(calls) {
+    for (mid, seen) in log::first_seen(operations) {
         messages.entry(mid).or_default().seen = Some(seen);
     }
     messages
 }
 
 /// Returns the anomalies of delayed and transactional messages.
-pub fn check(history: &History, calls: &[Call]) -> Vec<Anomaly> {
-    let mut findings = log::check(calls);
-    let scans = log::complete_scans(calls);
+pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
+    let mut findings = log::check(operations);
+    let scans = log::complete_scans(operations);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
-    for (mid, message) in group_by_message(history, calls) {
+    for (mid, message) in group_by_message(history, operations) {
         let Some(send) = message.send else { continue };
         findings.extend(match message.due_ms {
             Some(due_ms) => check_delayed((mid, send, due_ms), &message, wall),
@@ -85,7 +88,7 @@ pub fn check(history: &History, calls: &[Call]) -> Vec<Anomaly> {
         {
             let reported = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
             if seen.2 > reported + LATE_MS_MAX {
-                let text = format!("{mid} was shown {} ms late", seen.2 - reported);
+                let text = format!("{mid} became visible {} ms late", seen.2 - reported);
                 findings.push(Anomaly::new("late", text, [send.invoked, seen.1]));
             }
         }
@@ -94,7 +97,7 @@ pub fn check(history: &History, calls: &[Call]) -> Vec<Anomaly> {
 }
 
 fn check_delayed(
-    (mid, send, due_ms): (&str, &Call, u64),
+    (mid, send, due_ms): (&str, &Operation, u64),
     message: &MessageHistory<'_>,
     wall: u64,
 ) -> Vec<Anomaly> {
@@ -107,14 +110,14 @@ fn check_delayed(
         findings.push(Anomaly::new("early", text, [send.invoked, record]));
     }
     if let Some(recall) = ok(&message.recalls) {
-        let text = format!("{mid} was taken back and is shown");
+        let text = format!("{mid} is visible after its recall");
         findings.push(Anomaly::new("resurrected", text, [recall.invoked, record]));
     }
     findings
 }
 
 fn check_transaction(
-    (mid, send): (&str, &Call),
+    (mid, send): (&str, &Operation),
     message: &MessageHistory<'_>,
     records: &[Record],
 ) -> Vec<Anomaly> {
@@ -122,11 +125,11 @@ fn check_transaction(
     let (committed, rolled_back) = (ok(&message.commits), ok(&message.rollbacks));
     if let Some((end, record, _)) = message.seen {
         if !message.commits.iter().any(|commit| commit.start <= end) {
-            let text = format!("{mid} was seen before anybody committed it");
+            let text = format!("{mid} was visible before its commit");
             findings.push(Anomaly::new("visible-early", text, [send.invoked, record]));
         }
         if let Some(rollback) = rolled_back {
-            let text = format!("{mid} was rolled back and is shown");
+            let text = format!("{mid} is visible after its rollback");
             findings.push(Anomaly::new("visible-after-rollback", text, [rollback.invoked, record]));
         }
     }
@@ -141,17 +144,17 @@ fn check_transaction(
             .iter()
             .find(|(time, _)| *time > end + IN_FLIGHT_NS && !disturbed(records, (end, *time)))
     {
-        let text = format!("a producer was asked for {mid} after its end was OK");
+        let text = format!("transaction {mid} was checked after it ended");
         findings.push(Anomaly::new("checked-after-end", text, [call.invoked, *record]));
     }
     let over =
         records.iter().any(|record| matches!(&record.call, Values::Phase(phase) if phase.name == "drained"));
     // An end of unknown outcome may have done it; a commit shows whether it did.
-    let unknown = |ends: &[&Call]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
+    let unknown = |ends: &[&Operation]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
     let perhaps = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
     let open = ended.is_none() && !perhaps;
     if over && send.outcome == Outcome::Ok && open && message.checks.is_empty() {
-        let text = format!("nobody ended {mid}, and no producer was asked for it");
+        let text = format!("transaction {mid} was neither ended nor checked");
         findings.push(Anomaly::new("unchecked", text, [send.invoked]));
     }
     findings
@@ -182,7 +185,7 @@ fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
 /// (begin of a scan, one of its records, the messages it saw) by node.
 type Scans<'a> = BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)>;
 
-fn lost((mid, send): (&str, &Call), message: &MessageHistory<'_>, scans: &Scans<'_>) -> Option<Anomaly> {
+fn lost((mid, send): (&str, &Operation), message: &MessageHistory<'_>, scans: &Scans<'_>) -> Option<Anomaly> {
     // By when it is certain that it has to be there.
     let certain = match message.due_ms {
         Some(_) if send.outcome == Outcome::Ok => {
@@ -197,23 +200,19 @@ fn lost((mid, send): (&str, &Call), message: &MessageHistory<'_>, scans: &Scans<
         .iter()
         .find(|(_, (start, _, mids))| certain.end.is_some_and(|end| end < *start) && !mids.contains(mid));
     lacking.map(|(node, (_, record, _))| {
-        Anomaly::new(
-            "lost",
-            format!("{mid} has to be there and is not on {node}"),
-            [certain.invoked, *record],
-        )
+        Anomaly::new("lost", format!("{mid} is missing on {node}"), [certain.invoked, *record])
     })
 }
 
 /// What was not covered: the scans of these nodes, and calls of each kind.
-pub fn missing(history: &History, calls: &[Call], transactions: bool) -> Vec<String> {
-    let scans = log::complete_scans(calls);
+pub fn missing(history: &History, operations: &[Operation], transactions: bool) -> Vec<String> {
+    let scans = log::complete_scans(operations);
     let nodes = history.header.scanners.iter().filter(|node| !scans.contains_key(node.as_str()));
     let mut missing: Vec<String> = nodes
         .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
         .collect();
     let count = |wanted: fn(&Values) -> bool| {
-        calls.iter().filter(|call| call.outcome == Outcome::Ok && wanted(&call.values)).count()
+        operations.iter().filter(|call| call.outcome == Outcome::Ok && wanted(&call.values)).count()
     };
     let asked = history.records.iter().filter(|record| matches!(record.call, Values::Check(_))).count();
     let kinds = if transactions {
@@ -231,8 +230,8 @@ pub fn missing(history: &History, calls: &[Call], transactions: bool) -> Vec<Str
 }
 
 /// Counts for people.
-pub fn notes(history: &History, calls: &[Call]) -> Vec<String> {
-    let messages = group_by_message(history, calls);
+pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
+    let messages = group_by_message(history, operations);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
     let shown = messages.values().filter(|message| message.seen.is_some()).count();
     let mut late: Vec<u64> = messages
@@ -253,7 +252,7 @@ pub fn notes(history: &History, calls: &[Call]) -> Vec<String> {
     }
     let asked: usize = messages.values().map(|message| message.checks.len()).sum();
     if asked > 0 {
-        notes.push(format!("questions to producers: {asked}"));
+        notes.push(format!("transaction checks: {asked}"));
     }
     notes
 }

@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 
 use super::{Anomaly, Delivered, by_message};
-use crate::history::record::Call as Values;
-use crate::history::{Call, Outcome};
+use crate::history::record::Operation as Values;
+use crate::history::{Operation, Outcome};
 
 /// Clocks of different machines run at slightly different speeds.
 const SLACK_NS: u64 = 100_000_000;
 
 /// Conservative: only what no interleaving can explain is a finding.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let unseen = unseen_receives(calls);
+pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+    let unseen = unseen_receives(operations);
     let mut findings = Vec::new();
     for ((group, mid), list) in by_message(deliveries) {
         for pair in list.windows(2) {
@@ -30,9 +30,9 @@ pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
 
 /// Begins of the receives of each group that may have taken messages that nobody saw: the answer is unknown, or it
 /// was cut short.
-fn unseen_receives(calls: &[Call]) -> BTreeMap<&str, Vec<u64>> {
+fn unseen_receives(operations: &[Operation]) -> BTreeMap<&str, Vec<u64>> {
     let mut map: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for call in calls {
+    for call in operations {
         if let Values::Receive(receive) = &call.values
             && (call.outcome == Outcome::Unknown || (call.outcome == Outcome::Ok && receive.cut))
         {
@@ -65,13 +65,15 @@ fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> V
         let unseen = unseen.iter().filter(|start| **start < delivered.end()).count() as u64;
         let most = 1 + others + unseen;
         if attempt < least || attempt > most {
-            let text = format!("{mid} came to {group} as attempt {attempt}; possible were {least} to {most}");
+            let text = format!(
+                "{mid} was delivered to {group} as attempt {attempt}; possible were {least} to {most}"
+            );
             findings.push(Anomaly::new("attempt", text, [index]));
         }
         if let Some(same) = list[..at].iter().find(|d| d.message.attempt == delivered.message.attempt)
             && attempt >= least
         {
-            let text = format!("{mid} came to {group} twice as attempt {attempt}");
+            let text = format!("{mid} was delivered to {group} twice as attempt {attempt}");
             findings.push(Anomaly::new("attempt", text, [same.call.invoked, index]));
         }
     }

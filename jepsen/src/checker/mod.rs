@@ -16,8 +16,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::history::record::{Call as Values, Delivery, Process, Receive};
-use crate::history::{Call, History, HistoryError, Outcome};
+use crate::history::record::{Delivery, Operation as Values, Process, Receive};
+use crate::history::{History, HistoryError, Operation, Outcome};
 
 /// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -109,56 +109,56 @@ impl Workload {
 /// Checks a history.
 pub fn check(history: &History) -> Result<Report, HistoryError> {
     let workload = Workload::of(history)?;
-    let calls = history.calls()?;
-    let mut notes = availability::notes(&history.records, &calls, workload.functions());
+    let operations = history.operations()?;
+    let mut notes = availability::notes(&history.records, &operations, workload.functions());
     let mut missing = match workload {
         // Its steps are its coverage.
         Workload::Script => script::missing(history),
-        _ => coverage::missing(history, &calls, workload.functions()),
+        _ => coverage::missing(history, &operations, workload.functions()),
     };
     let mut findings = match workload {
         Workload::Queue => {
-            let deliveries = deliveries(&calls);
+            let deliveries = deliveries(&operations);
             let drained = coverage::drained(history);
             if !drained {
-                missing.push("the final drain did not come to its end: losses cannot be excluded".into());
+                missing.push("the final drain did not finish: losses cannot be excluded".into());
             }
-            notes.extend(queue::notes(&calls, &deliveries));
-            let mut findings = queue::check(&calls, &deliveries, &history.header.groups, drained);
-            findings.extend(lease::check(&calls, &deliveries));
-            findings.extend(order::check(&calls, &deliveries));
+            notes.extend(queue::notes(&operations, &deliveries));
+            let mut findings = queue::check(&operations, &deliveries, &history.header.groups, drained);
+            findings.extend(lease::check(&operations, &deliveries));
+            findings.extend(order::check(&operations, &deliveries));
             findings
         }
         Workload::Delay | Workload::Transaction => {
             if !coverage::drained(history) {
                 missing.push("pending messages were not drained: losses cannot be excluded".into());
             }
-            missing.extend(held::missing(history, &calls, workload == Workload::Transaction));
-            notes.extend(held::notes(history, &calls));
-            held::check(history, &calls)
+            missing.extend(held::missing(history, &operations, workload == Workload::Transaction));
+            notes.extend(held::notes(history, &operations));
+            held::check(history, &operations)
         }
         Workload::Log | Workload::Script => {
-            missing.extend(log::missing(&script::scanners(history), &calls));
-            notes.extend(log::notes(&calls));
-            log::check(&calls)
+            missing.extend(log::missing(&script::scanners(history), &operations));
+            notes.extend(log::notes(&operations));
+            log::check(&operations)
         }
     };
     findings.extend(script::check(&history.records));
     findings.extend(monitor::check(&history.records));
-    findings.extend(responses::check(&calls));
+    findings.extend(responses::check(&operations));
     let verdict = match (findings.is_empty(), missing.is_empty()) {
         (false, _) => Verdict::Invalid,
         (true, true) => Verdict::Valid,
         (true, false) => Verdict::Unknown,
     };
-    let counts = counts(&calls);
+    let counts = counts(&operations);
     Ok(Report { verdict, findings, missing, counts, notes })
 }
 
 /// Calls per function and outcome, `send.ok` and so on.
-fn counts(calls: &[Call]) -> BTreeMap<String, u64> {
+fn counts(operations: &[Operation]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for call in calls {
+    for call in operations {
         let outcome = match call.outcome {
             Outcome::Ok => "ok",
             Outcome::Fail => "fail",
@@ -173,7 +173,7 @@ fn counts(calls: &[Call]) -> BTreeMap<String, u64> {
 #[derive(Debug, Clone, Copy)]
 pub struct Delivered<'a> {
     /// The receive.
-    pub call: &'a Call,
+    pub call: &'a Operation,
     /// Its arguments.
     pub receive: &'a Receive,
     /// The message.
@@ -192,8 +192,8 @@ impl Delivered<'_> {
 }
 
 /// All deliveries of OK receives, in the order of the calls' begins.
-fn deliveries(calls: &[Call]) -> Vec<Delivered<'_>> {
-    calls
+fn deliveries(operations: &[Operation]) -> Vec<Delivered<'_>> {
+    operations
         .iter()
         .filter(|call| call.outcome == Outcome::Ok)
         .filter_map(|call| match &call.values {

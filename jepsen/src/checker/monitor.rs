@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::{Anomaly, is_role};
-use crate::history::record::{Call, Record};
+use crate::history::record::{Operation, Record};
 
 /// One walk over the remarks.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
@@ -22,7 +22,7 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let mut ahead: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for record in records.iter().filter(|record| is_role(record.p)) {
         match &record.call {
-            Call::Status(status) => {
+            Operation::Status(status) => {
                 let (group, node) = (status.group.as_str(), status.node.as_str());
                 if status.leads {
                     let (first, at) = *leaders.entry((group, status.term)).or_insert((node, record.i));
@@ -45,15 +45,15 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
                     findings.push(Anomaly::new("applied-ahead", text, [at, record.i]));
                 }
             }
-            Call::Digest(digest) if !digest.difference.is_empty() => {
+            Operation::Digest(digest) if !digest.difference.is_empty() => {
                 let text = format!("{}: members differ: {}", digest.group, digest.difference);
                 findings.push(Anomaly::new("divergence", text, [record.i]));
             }
-            Call::Phase(phase) if phase.name.starts_with("failed") => {
+            Operation::Phase(phase) if phase.name.starts_with("failed") => {
                 findings.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
             }
-            Call::Fault(fault) if fault.step == "crash" => {
-                let text = format!("{} ended by itself: {}", fault.node, fault.detail);
+            Operation::Fault(fault) if fault.step == "crash" => {
+                let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
                 findings.push(Anomaly::new("crash", text, [record.i]));
             }
             _ => {}
@@ -65,18 +65,18 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
 #[cfg(test)]
 mod tests {
     use crate::checker::testing::{Script, names};
-    use crate::history::record::{Call, Digest, Fault, Phase, Role, Status};
+    use crate::history::record::{Digest, Fault, Operation, Phase, Role, Status};
 
-    fn status(node: &str, term: u64, leads: bool) -> Call {
+    fn status(node: &str, term: u64, leads: bool) -> Operation {
         progress(node, term, leads, 9, 9)
     }
 
-    fn progress(node: &str, term: u64, leads: bool, committed: u64, applied: u64) -> Call {
+    fn progress(node: &str, term: u64, leads: bool, committed: u64, applied: u64) -> Operation {
         let (node, group) = (node.into(), "broker-a".into());
-        Call::Status(Status { node, group, term, leads, committed, applied })
+        Operation::Status(Status { node, group, term, leads, committed, applied })
     }
 
-    fn found(remarks: impl IntoIterator<Item = Call>) -> Vec<&'static str> {
+    fn found(remarks: impl IntoIterator<Item = Operation>) -> Vec<&'static str> {
         let mut script = Script::new(&["g"]);
         for remark in remarks {
             script.remark(Role::Monitor, remark);
@@ -111,12 +111,12 @@ mod tests {
     fn different_digests_failed_recovery_and_crashes_are_found() {
         let digest = |difference: &str| {
             let (group, difference) = ("broker-a".into(), difference.into());
-            Call::Digest(Digest { group, index: 9, members: 3, difference })
+            Operation::Digest(Digest { group, index: 9, members: 3, difference })
         };
         assert_eq!(found([digest("")]), [""; 0]);
         assert_eq!(found([digest("b2: queue 1/1/0")]), ["divergence"]);
         let phase = Phase { name: "failed: no leader within 60 s".into() };
-        assert_eq!(found([Call::Phase(phase)]), ["recovery"]);
+        assert_eq!(found([Operation::Phase(phase)]), ["recovery"]);
         let fault = Fault {
             class: "none".into(),
             target: "none".into(),
@@ -125,6 +125,6 @@ mod tests {
             bit: None,
             detail: "pid 7".into(),
         };
-        assert_eq!(found([Call::Fault(fault)]), ["crash"]);
+        assert_eq!(found([Operation::Fault(fault)]), ["crash"]);
     }
 }

@@ -4,22 +4,22 @@
 //! |---|---|
 //! | `divergence` | a place (queue, offset) names one message, for every group and for ever |
 //! | `duplicate-offset` | a message that was sent once lies at one place, the one that the sender was told |
-//! | `order` | a send that begins after another was confirmed gets the larger offset of a queue; the first deliveries of a queue rise |
+//! | `order` | a send that begins after another was acknowledged gets the larger offset of a queue; the first deliveries of a queue rise |
 
 use std::collections::BTreeMap;
 
 use super::{Anomaly, Delivered};
-use crate::history::record::Call as Values;
-use crate::history::{Call, Outcome};
+use crate::history::record::Operation as Values;
+use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
 type Place = (u32, u64);
 
 /// Checks places, then the order of sends per queue, then the order of first deliveries per group and queue.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let (places, mut findings) = places(deliveries);
-    findings.extend(check_send_results(calls, &places));
-    findings.extend(send_order(calls, &places));
+    findings.extend(check_send_results(operations, &places));
+    findings.extend(send_order(operations, &places));
     findings.extend(delivery_order(deliveries));
     findings
 }
@@ -51,30 +51,33 @@ fn shown((queue, offset): Place) -> String {
 }
 
 /// The place told to the sender is the place it was delivered from.
-fn check_send_results(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
+fn check_send_results(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut findings = Vec::new();
-    for (call, mid, reported) in confirmed(calls) {
+    for (call, mid, reported) in confirmed(operations) {
         let Some(place) = places.get(mid) else { continue };
         if reported.1 != place.1 || reported.0.is_some_and(|queue| queue != place.0) {
-            let text =
-                format!("{mid} was confirmed at offset {} and delivered from {}", reported.1, shown(*place));
+            let text = format!(
+                "{mid} was acknowledged at offset {} and delivered from {}",
+                reported.1,
+                shown(*place)
+            );
             findings.push(Anomaly::new("duplicate-offset", text, [call.invoked]));
         }
     }
     findings
 }
 
-fn confirmed(calls: &[Call]) -> impl Iterator<Item = (&Call, &str, (Option<u32>, u64))> {
-    calls.iter().filter(|call| call.outcome == Outcome::Ok).filter_map(|call| match &call.values {
+fn confirmed(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &str, (Option<u32>, u64))> {
+    operations.iter().filter(|call| call.outcome == Outcome::Ok).filter_map(|call| match &call.values {
         Values::Send(send) => send.place.map(|place| (call, send.mid.as_str(), (place.queue, place.offset))),
         _ => None,
     })
 }
 
 /// Per queue, walk the sends by begin and keep the largest offset among those that had ended before.
-fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
-    let mut queues: BTreeMap<u32, Vec<(&Call, &str, u64)>> = BTreeMap::new();
-    for (call, mid, reported) in confirmed(calls) {
+fn send_order(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
+    let mut queues: BTreeMap<u32, Vec<(&Operation, &str, u64)>> = BTreeMap::new();
+    for (call, mid, reported) in confirmed(operations) {
         if let Some(queue) = reported.0.or_else(|| places.get(mid).map(|place| place.0)) {
             queues.entry(queue).or_default().push((call, mid, reported.1));
         }
@@ -84,7 +87,7 @@ fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
         let mut ended: Vec<_> = sends.iter().collect();
         ended.sort_by_key(|(call, ..)| call.end);
         let mut ended = ended.into_iter().peekable();
-        let mut largest: Option<(&Call, &str, u64)> = None;
+        let mut largest: Option<(&Operation, &str, u64)> = None;
         for (call, mid, offset) in &sends {
             while let Some(before) = ended.next_if(|(before, ..)| before.ended_before(call)) {
                 if largest.is_none_or(|(_, _, most)| before.2 > most) {
@@ -95,7 +98,7 @@ fn send_order(calls: &[Call], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
                 && *offset <= most
             {
                 let text = format!(
-                    "queue {queue}: {mid} got offset {offset}, but {other}, confirmed before it began, has {most}"
+                    "queue {queue}: {mid} got offset {offset}, but {other}, acknowledged before it began, has {most}"
                 );
                 findings.push(Anomaly::new("order", text, [before.invoked, call.invoked]));
             }

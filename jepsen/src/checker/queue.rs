@@ -2,7 +2,7 @@
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `lost` | every confirmed send is delivered to each group |
+//! | `lost` | every acknowledged send is delivered to each group |
 //! | `phantom` | nothing is delivered that was never sent |
 //! | `aborted-read` | nothing is delivered whose send certainly failed |
 //! | `corrupt` | a delivered body is what was sent |
@@ -11,22 +11,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Anomaly, Delivered};
-use crate::history::record::Call as Values;
-use crate::history::{Call, Outcome};
+use crate::history::record::Operation as Values;
+use crate::history::{Operation, Outcome};
 
 /// One finding per broken promise and message. `drained`: the run read everything back, so absence means loss.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>], groups: &[String], drained: bool) -> Vec<Anomaly> {
-    let sends = sends(calls);
+pub fn check(
+    operations: &[Operation],
+    deliveries: &[Delivered<'_>],
+    groups: &[String],
+    drained: bool,
+) -> Vec<Anomaly> {
+    let sends = sends(operations);
     let mut findings = unexpected_messages(&sends, deliveries);
     if drained {
         findings.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
     }
-    findings.extend(resurrected(calls, deliveries));
+    findings.extend(resurrected(operations, deliveries));
     findings
 }
 
-fn sends(calls: &[Call]) -> BTreeMap<&str, &Call> {
-    calls
+fn sends(operations: &[Operation]) -> BTreeMap<&str, &Operation> {
+    operations
         .iter()
         .filter_map(|call| match &call.values {
             Values::Send(send) => Some((send.mid.as_str(), call)),
@@ -35,7 +40,7 @@ fn sends(calls: &[Call]) -> BTreeMap<&str, &Call> {
         .collect()
 }
 
-fn unexpected_messages(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+fn unexpected_messages(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     let mut reported = BTreeSet::new();
     for delivered in deliveries {
@@ -51,7 +56,7 @@ fn unexpected_messages(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_
                     Some(Anomaly::new("phantom", text, [send.invoked, at]))
                 }
                 Some(send) if send.outcome == Outcome::Fail => {
-                    let text = format!("{mid} was delivered, but its send had certainly failed");
+                    let text = format!("{mid} was delivered, but its send definitely failed");
                     Some(Anomaly::new("aborted-read", text, [send.invoked, at]))
                 }
                 Some(_) => None,
@@ -66,7 +71,7 @@ fn unexpected_messages(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_
     findings
 }
 
-fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Anomaly> {
+fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Anomaly> {
     let seen: BTreeSet<&str> =
         deliveries.iter().filter(|d| d.receive.group == group).map(|d| d.message.mid.as_str()).collect();
     let confirmed: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
@@ -83,15 +88,16 @@ fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str
             } else {
                 "among others that were"
             };
-            let text = format!("{mid} was confirmed and never delivered to {group} (sent {place} delivered)");
+            let text =
+                format!("{mid} was acknowledged and never delivered to {group} (sent {place} delivered)");
             Anomaly::new("lost", text, [send.invoked])
         })
         .collect()
 }
 
-fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let mut settled: BTreeMap<(&str, &str), &Call> = BTreeMap::new();
-    for call in calls.iter().filter(|call| call.outcome == Outcome::Ok) {
+fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+    let mut settled: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
+    for call in operations.iter().filter(|call| call.outcome == Outcome::Ok) {
         if let Values::Ack(ack) = &call.values {
             let first = settled.entry((&ack.group, &ack.mid)).or_insert(call);
             if call.end < first.end {
@@ -105,7 +111,7 @@ fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
         if let Some(ack) = settled.get(&(group, mid))
             && ack.ended_before(delivered.call)
         {
-            let text = format!("{mid} was delivered to {group} again after its ack was answered OK");
+            let text = format!("{mid} was delivered to {group} again after a successful ack");
             findings.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.call.invoked]));
         }
     }
@@ -113,9 +119,10 @@ fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
 }
 
 /// Counts for people: unknown sends that appeared, deliveries that were not the first.
-pub fn notes(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<String> {
+pub fn notes(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<String> {
     let seen: BTreeSet<&str> = deliveries.iter().map(|d| d.message.mid.as_str()).collect();
-    let unknown: Vec<_> = sends(calls).into_iter().filter(|(_, s)| s.outcome == Outcome::Unknown).collect();
+    let unknown: Vec<_> =
+        sends(operations).into_iter().filter(|(_, s)| s.outcome == Outcome::Unknown).collect();
     let appeared = unknown.iter().filter(|(mid, _)| seen.contains(mid)).count();
     let mut first = BTreeSet::new();
     let again = deliveries.iter().filter(|d| !first.insert(d.key())).count();

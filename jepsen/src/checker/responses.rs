@@ -1,16 +1,16 @@
 //! Every answer carries a documented code (`unexpected-response`).
 
 use super::Anomaly;
-use crate::history::Call;
+use crate::history::Operation;
 
 /// Codes are numbers of the RocketMQ protocol, or the suite's own names for what broke below it.
-pub fn check(calls: &[Call]) -> Vec<Anomaly> {
-    calls
+pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
+    operations
         .iter()
         .filter_map(|call| call.cause.as_ref().map(|cause| (call, cause)))
         .filter(|(_, cause)| cause.code.parse::<i32>().is_ok_and(|code| !documented(code)))
         .map(|(call, cause)| {
-            let text = format!("{} was answered with {} {}", call.values.function(), cause.code, cause.msg);
+            let text = format!("{} returned {} {}", call.values.function(), cause.code, cause.msg);
             Anomaly::new("unexpected-response", text, [call.invoked])
         })
         .collect()

@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 
 use super::Anomaly;
 use crate::history::History;
-use crate::history::record::{Call, Record};
+use crate::history::record::{Operation, Record};
 
 const NAMES: [&str; 8] =
     ["elected", "served-cut-off", "hang", "phantom", "unavailable", "recovery", "crash", "no-exit"];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
     records.iter().filter_map(|record| match &record.call {
-        Call::Phase(phase) => Some((phase.name.as_str(), record.i)),
+        Operation::Phase(phase) => Some((phase.name.as_str(), record.i)),
         _ => None,
     })
 }
@@ -44,10 +44,12 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     for record in records {
         let mids: Vec<&str> = match &record.call {
-            Call::Pull(pull) => {
+            Operation::Pull(pull) => {
                 pull.answer.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
             }
-            Call::Receive(receive) => receive.messages.iter().map(|message| message.mid.as_str()).collect(),
+            Operation::Receive(receive) => {
+                receive.messages.iter().map(|message| message.mid.as_str()).collect()
+            }
             _ => continue,
         };
         for mid in mids {
@@ -72,7 +74,7 @@ pub fn missing(history: &History) -> Vec<String> {
     let unmet = phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("unmet: "));
     let mut missing: Vec<String> = unmet.map(str::to_owned).collect();
     if !phases(&history.records).any(|(phase, _)| phase == "end") {
-        missing.push("the script did not come to its end".into());
+        missing.push("the script did not finish".into());
     }
     let complete = history.footer.as_ref().is_some_and(|footer| footer.end == "complete");
     if !complete {
@@ -90,7 +92,7 @@ mod tests {
     fn history(names: &[&str]) -> History {
         let mut script = Script::new(&["g"]);
         for name in names {
-            script.remark(Role::Harness, Call::Phase(Phase { name: (*name).into() }));
+            script.remark(Role::Harness, Operation::Phase(Phase { name: (*name).into() }));
         }
         script.history()
     }
@@ -105,7 +107,7 @@ mod tests {
     #[test]
     fn what_must_never_be_seen_is_found_once() {
         let mut script = Script::new(&["g"]);
-        script.remark(Role::Harness, Call::Phase(Phase { name: "never m1".into() }));
+        script.remark(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
         script.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
         assert_eq!(check(&script.history().records), []);
         script.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);

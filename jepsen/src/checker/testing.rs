@@ -3,7 +3,7 @@
 use super::{Anomaly, check};
 use crate::history::History;
 use crate::history::record::{
-    Ack, Call, Cause, Delivery, Header, Kind, Phase, Place, Process, Receive, Record, Role, SCHEMA, Send,
+    Ack, Cause, Delivery, Header, Kind, Operation, Phase, Place, Process, Receive, Record, Role, SCHEMA, Send,
 };
 
 /// Builds a history call by call; every call uses a process number of its own.
@@ -46,7 +46,7 @@ impl Script {
         let mut history = self.history.clone();
         if self.drained {
             let (i, t) = (history.records.len() as u64, self.time);
-            let call = Call::Phase(Phase { name: "drained".into() });
+            let call = Operation::Phase(Phase { name: "drained".into() });
             let p = Process::Role(Role::Harness);
             history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, call, n: vec![], err: None });
         }
@@ -57,10 +57,10 @@ impl Script {
         self.history.clone()
     }
 
-    pub(crate) fn add(&mut self, p: Process, ty: Kind, call: Call) {
+    pub(crate) fn add(&mut self, p: Process, ty: Kind, call: Operation) {
         self.time += 500_000;
         let code = match call {
-            Call::Ack(_) => "40013",
+            Operation::Ack(_) => "40013",
             _ => "50002",
         };
         let err = (ty == Kind::Fail).then(|| Cause { code: code.into(), msg: String::new() });
@@ -68,18 +68,18 @@ impl Script {
         self.history.records.push(Record { i, t: self.time, w: 0, p, ty, call, n: vec![], err });
     }
 
-    pub(crate) fn remark(&mut self, role: Role, call: Call) -> &mut Self {
+    pub(crate) fn remark(&mut self, role: Role, call: Operation) -> &mut Self {
         self.add(Process::Role(role), Kind::Info, call);
         self
     }
 
-    fn begin(&mut self, call: Call) -> Open {
+    fn begin(&mut self, call: Operation) -> Open {
         self.process += 1;
         self.add(Process::Worker(self.process), Kind::Invoke, call);
         Open(self.process)
     }
 
-    fn whole(&mut self, begin: Call, ty: Kind, end: Call) -> &mut Self {
+    fn whole(&mut self, begin: Operation, ty: Kind, end: Operation) -> &mut Self {
         let Open(process) = self.begin(begin);
         self.add(Process::Worker(process), ty, end);
         self
@@ -153,7 +153,7 @@ impl Script {
 
     /// Damages the body of the last delivery.
     pub(crate) fn broken_body(&mut self) -> &mut Self {
-        if let Some(Record { call: Call::Receive(receive), .. }) = self.history.records.last_mut() {
+        if let Some(Record { call: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
             receive.messages[0].intact = false;
         }
         self
@@ -166,8 +166,12 @@ impl Script {
     /// An empty answer from a node whose leader went away meanwhile.
     pub(crate) fn receive_cut(&mut self, group: &str) -> &mut Self {
         let invisible_ms = 10_000;
-        let end =
-            Call::Receive(Receive { group: group.into(), invisible_ms, messages: Vec::new(), cut: true });
+        let end = Operation::Receive(Receive {
+            group: group.into(),
+            invisible_ms,
+            messages: Vec::new(),
+            cut: true,
+        });
         self.whole(receive(group, Vec::new()), Kind::Ok, end)
     }
 
@@ -184,14 +188,14 @@ impl Script {
     }
 }
 
-fn send(mid: &str, place: Option<Place>) -> Call {
-    Call::Send(Send { mid: mid.into(), place })
+fn send(mid: &str, place: Option<Place>) -> Operation {
+    Operation::Send(Send { mid: mid.into(), place })
 }
 
-fn receive(group: &str, messages: Vec<Delivery>) -> Call {
-    Call::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, cut: false })
+fn receive(group: &str, messages: Vec<Delivery>) -> Operation {
+    Operation::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, cut: false })
 }
 
-fn ack(group: &str, mid: &str) -> Call {
-    Call::Ack(Ack { group: group.into(), mid: mid.into(), attempt: 1 })
+fn ack(group: &str, mid: &str) -> Operation {
+    Operation::Ack(Ack { group: group.into(), mid: mid.into(), attempt: 1 })
 }

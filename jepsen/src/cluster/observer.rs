@@ -138,7 +138,7 @@ impl Observer {
             ];
             let Some(problem) = problem.into_iter().flatten().next() else { return Ok(()) };
             if Instant::now() > end {
-                bail!("not whole within {} s: {problem}", limit.as_secs());
+                bail!("cluster not healthy within {} s: {problem}", limit.as_secs());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -181,7 +181,7 @@ impl Observer {
                         }
                     }
                     Ok(Err(status)) => status.to_string(),
-                    Err(_) => "no answer within 10 s".to_owned(),
+                    Err(_) => "no response within 10 s".to_owned(),
                 };
                 if Instant::now() > end {
                     bail!("no digest from {node} within {} s: {problem}", limit.as_secs());
@@ -243,7 +243,7 @@ fn leader_of(views: &[NodeView], members: usize) -> Option<NodeView> {
 
 fn incomplete(what: &str, views: &[NodeView], members: usize) -> Option<String> {
     if views.len() < members {
-        return Some(format!("{what}: {} of {members} members answer", views.len()));
+        return Some(format!("{what}: {} of {members} members respond", views.len()));
     }
     let Some(leader) = leader_of(views, members) else { return Some(format!("{what}: no ready leader")) };
     let behind = views.iter().find(|view| view.group.applied_index < leader.group.committed_index)?;
@@ -253,10 +253,12 @@ fn incomplete(what: &str, views: &[NodeView], members: usize) -> Option<String> 
 
 /// The first part that is not the same everywhere, in words; empty when all are equal.
 fn difference(answers: &[(String, ReadDigestResponse)]) -> String {
-    let Some(((first, expected), others)) = answers.split_first() else { return "nobody answered".into() };
+    let Some(((first, expected), others)) = answers.split_first() else {
+        return "no member responded".into();
+    };
     let all: Vec<&[_]> = answers.iter().map(|(_, answer)| answer.parts.as_slice()).collect();
     let all = mq_client::admin::comparable(&all);
-    let Some((expected_parts, other_parts)) = all.split_first() else { return "nobody answered".into() };
+    let Some((expected_parts, other_parts)) = all.split_first() else { return "no member responded".into() };
     for ((node, answer), parts) in others.iter().zip(other_parts) {
         if answer.index != expected.index {
             return format!("{first} answers for index {}, {node} for {}", expected.index, answer.index);

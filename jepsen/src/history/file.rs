@@ -10,7 +10,7 @@ use mq_runtime::clock::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::operation::{self, Call};
+use super::operation::{self, Operation};
 use super::record::{self, Cause, Footer, Header, Kind, Process, Record, SCHEMA};
 
 /// A history that cannot be used.
@@ -68,7 +68,7 @@ pub struct History {
 }
 
 impl History {
-    /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::calls`].
+    /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::operations`].
     pub fn read(path: &Path) -> Result<Self, HistoryError> {
         let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let reader = BufReader::new(File::open(path).map_err(io)?);
@@ -101,8 +101,8 @@ impl History {
     }
 
     /// Validates the records and pairs invocations with completions.
-    pub fn calls(&self) -> Result<Vec<Call>, HistoryError> {
-        operation::calls(&self.records)
+    pub fn operations(&self) -> Result<Vec<Operation>, HistoryError> {
+        operation::operations(&self.records)
     }
 }
 
@@ -164,7 +164,7 @@ impl Recorder {
         &self,
         p: Process,
         ty: Kind,
-        call: record::Call,
+        call: record::Operation,
         n: Vec<String>,
         err: Option<Cause>,
     ) -> u64 {
@@ -184,7 +184,7 @@ impl Recorder {
     }
 
     /// Records an `info` event from the nemesis, monitor or harness.
-    pub fn remark(&self, role: record::Role, call: record::Call) {
+    pub fn remark(&self, role: record::Role, call: record::Operation) {
         self.record(Process::Role(role), Kind::Info, call, Vec::new(), None);
     }
 
@@ -255,8 +255,8 @@ mod tests {
     fn written(folder: &Path) -> (PathBuf, History) {
         let path = folder.join("history.jsonl");
         let recorder = Recorder::create(&path, header()).expect("new file");
-        let send = |place| record::Call::Send(Send { mid: "r-0-0".into(), place });
-        recorder.remark(Role::Harness, record::Call::Phase(Phase { name: "main".into() }));
+        let send = |place| record::Operation::Send(Send { mid: "r-0-0".into(), place });
+        recorder.remark(Role::Harness, record::Operation::Phase(Phase { name: "main".into() }));
         recorder.record(Process::Worker(0), Kind::Invoke, send(None), vec!["b1".into()], None);
         let place = Some(Place { queue: Some(1), offset: 4 });
         recorder.record(Process::Worker(0), Kind::Ok, send(place), vec!["b1".into()], None);
@@ -269,7 +269,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("temporary folder");
         let (path, history) = written(folder.path());
         assert_eq!(History::read(&path).expect("readable"), history);
-        assert_eq!(history.calls().expect("keeps the rules").len(), 1);
+        assert_eq!(history.operations().expect("keeps the rules").len(), 1);
         assert!(Recorder::create(&path, header()).is_err(), "an old history is never overwritten");
     }
 

@@ -5,4 +5,4 @@ pub mod operation;
 pub mod record;
 
 pub use file::{History, HistoryError, Recorder};
-pub use operation::{Call, Outcome};
+pub use operation::{Operation, Outcome};

@@ -18,7 +18,7 @@ pub enum Outcome {
 
 /// A client operation.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Call {
+pub struct Operation {
     /// Client process.
     pub process: u64,
     /// Record index of the invocation.
@@ -30,21 +30,21 @@ pub struct Call {
     /// Outcome.
     pub outcome: Outcome,
     /// Values of the completion, or of the invocation if there is none.
-    pub values: record::Call,
+    pub values: record::Operation,
     /// Why it is not OK.
     pub cause: Option<Cause>,
 }
 
-impl Call {
+impl Operation {
     /// Returns whether this operation completed before `other` was invoked.
-    pub fn ended_before(&self, other: &Call) -> bool {
+    pub fn ended_before(&self, other: &Operation) -> bool {
         self.end.is_some_and(|end| end < other.start)
     }
 }
 
 /// Validates `records` and returns their operations in invocation order.
-pub fn calls(records: &[Record]) -> Result<Vec<Call>, HistoryError> {
-    let mut found: Vec<Call> = Vec::new();
+pub fn operations(records: &[Record]) -> Result<Vec<Operation>, HistoryError> {
+    let mut found: Vec<Operation> = Vec::new();
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
     let mut retired: BTreeSet<u64> = BTreeSet::new();
     let mut time = 0;
@@ -100,8 +100,8 @@ pub fn calls(records: &[Record]) -> Result<Vec<Call>, HistoryError> {
     Ok(found)
 }
 
-fn begun(process: u64, record: &Record) -> Call {
-    Call {
+fn begun(process: u64, record: &Record) -> Operation {
+    Operation {
         process,
         invoked: record.i,
         start: record.t,
@@ -118,22 +118,22 @@ mod tests {
     use crate::history::record::Send;
 
     fn record(i: u64, t: u64, p: u64, ty: Kind) -> Record {
-        let call = record::Call::Send(Send { mid: format!("r-{p}-0"), place: None });
+        let call = record::Operation::Send(Send { mid: format!("r-{p}-0"), place: None });
         Record { i, t, w: 0, p: Process::Worker(p), ty, call, n: vec![], err: None }
     }
 
     fn broken(records: &[Record]) -> String {
-        calls(records).expect_err("the history breaks a rule").to_string()
+        operations(records).expect_err("the history breaks a rule").to_string()
     }
 
     #[test]
     fn pairs_calls_and_keeps_open_ones_unknown() {
         let records =
             [record(0, 5, 1, Kind::Invoke), record(1, 6, 2, Kind::Invoke), record(2, 9, 1, Kind::Ok)];
-        let calls = calls(&records).expect("keeps all rules");
-        assert_eq!(calls.len(), 2);
-        assert_eq!((calls[0].outcome, calls[0].end), (Outcome::Ok, Some(9)));
-        assert_eq!((calls[1].outcome, calls[1].end), (Outcome::Unknown, None));
+        let operations = operations(&records).expect("keeps all rules");
+        assert_eq!(operations.len(), 2);
+        assert_eq!((operations[0].outcome, operations[0].end), (Outcome::Ok, Some(9)));
+        assert_eq!((operations[1].outcome, operations[1].end), (Outcome::Unknown, None));
     }
 
     #[test]

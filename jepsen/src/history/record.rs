@@ -28,7 +28,7 @@ pub struct Record {
     pub ty: Kind,
     /// Function, arguments and, on completion, results.
     #[serde(flatten)]
-    pub call: Call,
+    pub call: Operation,
     /// Nodes contacted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub n: Vec<String>,
@@ -85,7 +85,7 @@ pub struct Cause {
 /// Function and values of a record (`f` and `v`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "v", rename_all = "lowercase")]
-pub enum Call {
+pub enum Operation {
     /// A message is sent.
     Send(Send),
     /// Sends a delayed or half message.
@@ -114,12 +114,12 @@ pub enum Call {
     Digest(Digest),
 }
 
-impl Call {
+impl Operation {
     /// The message that a send is about, of whatever kind.
     pub fn sent(&self) -> Option<&str> {
         match self {
-            Call::Send(send) => Some(&send.mid),
-            Call::Hold(hold) => Some(&hold.mid),
+            Operation::Send(send) => Some(&send.mid),
+            Operation::Hold(hold) => Some(&hold.mid),
             _ => None,
         }
     }
@@ -127,19 +127,19 @@ impl Call {
     /// Name of the function, as in `f`.
     pub fn function(&self) -> &'static str {
         match self {
-            Call::Send(_) => "send",
-            Call::Hold(_) => "hold",
-            Call::Recall(_) => "recall",
-            Call::End(_) => "end",
-            Call::Check(_) => "check",
-            Call::Receive(_) => "receive",
-            Call::Ack(_) => "ack",
-            Call::Pull(_) => "pull",
-            Call::Bounds(_) => "bounds",
-            Call::Fault(_) => "fault",
-            Call::Status(_) => "status",
-            Call::Phase(_) => "phase",
-            Call::Digest(_) => "digest",
+            Operation::Send(_) => "send",
+            Operation::Hold(_) => "hold",
+            Operation::Recall(_) => "recall",
+            Operation::End(_) => "end",
+            Operation::Check(_) => "check",
+            Operation::Receive(_) => "receive",
+            Operation::Ack(_) => "ack",
+            Operation::Pull(_) => "pull",
+            Operation::Bounds(_) => "bounds",
+            Operation::Fault(_) => "fault",
+            Operation::Status(_) => "status",
+            Operation::Phase(_) => "phase",
+            Operation::Digest(_) => "digest",
         }
     }
 }

@@ -16,7 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
-use crate::history::record::{Call, Fault, Role};
+use crate::history::record::{Fault, Operation, Role};
 pub use reach::Reach;
 use schedule::{Class, Planned, Target};
 
@@ -192,7 +192,7 @@ impl Nemesis {
             bit,
             detail: detail.into(),
         };
-        self.recorder.remark(Role::Nemesis, Call::Fault(fault));
+        self.recorder.remark(Role::Nemesis, Operation::Fault(fault));
     }
 
     /// Wakes what is stopped and starts what is not there. A process that nobody killed is noted as a crash.

@@ -9,7 +9,7 @@ use rand::Rng;
 
 use crate::body;
 use crate::history::Recorder;
-use crate::history::record::{Ack, Call, Kind, Phase, Place, Process, Receive, Role, Send};
+use crate::history::record::{Ack, Kind, Operation, Phase, Place, Process, Receive, Role, Send};
 use crate::wire::{Handed, Miss, Session, Target};
 use crate::workload::caller::Line;
 
@@ -121,13 +121,13 @@ impl Client {
         self.line.session(at, &self.shared.nodes[at].1, self.process, target).await
     }
 
-    pub(super) fn begin(&self, call: Call, node: &str) -> Process {
+    pub(super) fn begin(&self, call: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process);
         self.shared.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
         process
     }
 
-    pub(super) fn missed(&mut self, process: Process, call: Call, node: &str, miss: Miss) -> End {
+    pub(super) fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) -> End {
         let (end, busy) = (End::of(&miss), matches!(&miss, Miss::Fail(cause) if cause.code == BUSY));
         let (kind, cause) = match miss {
             Miss::Fail(cause) => (Kind::Fail, cause),
@@ -155,14 +155,14 @@ impl Client {
     pub async fn send(&mut self, node: &str, forbidden: bool) -> End {
         let mid = self.next_mid();
         if forbidden {
-            let never = Call::Phase(Phase { name: format!("never {mid}") });
+            let never = Operation::Phase(Phase { name: format!("never {mid}") });
             self.shared.recorder.remark(Role::Harness, never);
         }
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
         // A process is one producer; its calls come one after the other.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
         let numbers = ProducerNumbers { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
-        let call = |place| Call::Send(Send { mid: mid.clone(), place });
+        let call = |place| Operation::Send(Send { mid: mid.clone(), place });
         let process = self.begin(call(None), node);
         let filling = self.filling;
         let sent = match self.session(node).await {
@@ -184,7 +184,7 @@ impl Client {
         let group = self.shared.group.clone();
         let invisible_ms = u64::try_from(INVISIBLE.as_millis()).unwrap_or(u64::MAX);
         let call =
-            |messages, cut| Call::Receive(Receive { group: group.clone(), invisible_ms, messages, cut });
+            |messages, cut| Operation::Receive(Receive { group: group.clone(), invisible_ms, messages, cut });
         let process = self.begin(call(Vec::new(), false), node);
         let came = match self.session(node).await {
             Ok(session) => session.receive(&group, 16, INVISIBLE).await,
@@ -205,7 +205,7 @@ impl Client {
     pub async fn ack(&mut self, node: &str, message: &Handed) -> End {
         let group = self.shared.group.clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let call = Call::Ack(Ack { group: group.clone(), mid, attempt });
+        let call = Operation::Ack(Ack { group: group.clone(), mid, attempt });
         let process = self.begin(call.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,

@@ -14,7 +14,7 @@ use super::step::{Role, Step};
 use super::transactions::Held;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::stream;
-use crate::history::record::{Call, Fault, Phase, Role as Author};
+use crate::history::record::{Fault, Operation, Phase, Role as Author};
 use crate::setup;
 use crate::sys::trace::Trace;
 use crate::wire::Handed;
@@ -115,14 +115,14 @@ impl Play {
 
     /// A phase of the run.
     pub fn phase(&self, name: &str) {
-        self.shared.recorder.remark(Author::Harness, Call::Phase(Phase { name: name.into() }));
+        self.shared.recorder.remark(Author::Harness, Operation::Phase(Phase { name: name.into() }));
     }
 
     /// Takes down what a fault did.
     pub fn note(&self, class: &str, node: &str, step: &str, bit: Option<bool>, detail: String) {
         let (class, target, node, step) = (class.into(), "script".into(), node.into(), step.into());
         let fault = Fault { class, target, node, step, bit, detail };
-        self.shared.recorder.remark(Author::Nemesis, Call::Fault(fault));
+        self.shared.recorder.remark(Author::Nemesis, Operation::Fault(fault));
     }
 
     /// All steps, then the end that every script has. A step that fails ends the steps, never the end: what is
@@ -314,7 +314,7 @@ impl Play {
         let limit = if problems.is_empty() { RECOVERY } else { RECOVERY / 6 };
         let digest = self.observer.digest(setup::BROKER_GROUP, limit).await;
         let digest = digest.map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
-        self.shared.recorder.remark(Author::Harness, Call::Digest(digest));
+        self.shared.recorder.remark(Author::Harness, Operation::Digest(digest));
         self.phase("end");
         Ok(())
     }

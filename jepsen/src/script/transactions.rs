@@ -9,7 +9,7 @@ use super::client::{Client, End, QUEUES};
 use super::runner::{Done, PAUSE, Play, Stop};
 use crate::body;
 use crate::cluster::Cluster;
-use crate::history::record::{Call, End as Resolved, Hold, Kind};
+use crate::history::record::{End as Resolved, Hold, Kind, Operation};
 use crate::setup;
 use crate::wire::{Session, Target};
 use crate::wire_held::Until;
@@ -39,7 +39,7 @@ impl Client {
     /// Begins a transaction.
     async fn hold(&mut self, node: &str) -> (End, Option<Held>) {
         let mid = self.next_mid();
-        let call = Call::Hold(Hold { mid: mid.clone(), due_ms: None });
+        let call = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(call.clone(), node);
         let held = match self.session_of(node, &target()).await {
             Ok(session) => session.hold(&mid, body::encode(&mid, 100), Until::End).await,
@@ -56,7 +56,7 @@ impl Client {
 
     /// Ends it.
     pub(super) async fn end(&mut self, node: &str, held: &Held, commit: bool) -> End {
-        let call = Call::End(Resolved { mid: held.mid.clone(), commit });
+        let call = Operation::End(Resolved { mid: held.mid.clone(), commit });
         let process = self.begin(call.clone(), node);
         let session: Result<&mut Session, _> = self.session_of(node, &target()).await;
         let ended = match session {

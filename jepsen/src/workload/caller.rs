@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::generator::{ProcessNumber, stream};
 use crate::history::Recorder;
-use crate::history::record::{Call, Cause, Kind, Process};
+use crate::history::record::{Cause, Kind, Operation, Process};
 use crate::wire::{Miss, Session, Target};
 
 /// The connection of one client: to one node at a time.
@@ -105,14 +105,21 @@ impl Caller {
     }
 
     /// A call begins.
-    pub(super) fn begin(&self, call: Call, node: &str) -> Process {
+    pub(super) fn begin(&self, call: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process.get());
         self.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
         process
     }
 
     /// It ends; `call` holds what came of it.
-    pub(super) fn end(&mut self, process: Process, kind: Kind, call: Call, node: &str, cause: Option<Cause>) {
+    pub(super) fn end(
+        &mut self,
+        process: Process,
+        kind: Kind,
+        call: Operation,
+        node: &str,
+        cause: Option<Cause>,
+    ) {
         self.recorder.record(process, kind, call, vec![node.to_owned()], cause);
         if kind == Kind::Info {
             self.process.retire();
@@ -120,7 +127,7 @@ impl Caller {
     }
 
     /// It ends, but not with OK, and its connection is given up. Waits a moment: the next call goes to another node.
-    pub(super) async fn missed(&mut self, process: Process, call: Call, node: &str, miss: Miss) {
+    pub(super) async fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) {
         self.line.close();
         let (kind, cause) = match miss {
             Miss::Fail(cause) => (Kind::Fail, cause),

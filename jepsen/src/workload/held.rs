@@ -18,7 +18,7 @@ use super::log;
 use crate::body;
 use crate::generator::{Pace, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Call, Check, End, Hold, Kind, Recall, Role};
+use crate::history::record::{Check, End, Hold, Kind, Operation, Recall, Role};
 use crate::wire::{Miss, Session};
 use crate::wire_held::{Question, Questions, Until};
 
@@ -85,7 +85,7 @@ impl Shared {
     fn asked(&self, question: Question) {
         let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.asked.fetch_max(elapsed, Ordering::Relaxed);
-        self.recorder.remark(Role::Harness, Call::Check(Check { mid: question.mid.clone() }));
+        self.recorder.remark(Role::Harness, Operation::Check(Check { mid: question.mid.clone() }));
         let mut questions = self.questions.lock();
         if questions.1.insert(question.mid.clone()) {
             questions.0.push_back(question);
@@ -170,7 +170,7 @@ impl Worker {
             Until::Due(ms) => Some(ms),
             Until::End => None,
         };
-        let call = Call::Hold(Hold { mid: mid.clone(), due_ms });
+        let call = Operation::Hold(Hold { mid: mid.clone(), due_ms });
         let process = self.caller.begin(call.clone(), &node);
         let held = match self.session(at).await {
             Ok(session) => session.hold(&mid, body, until).await,
@@ -218,8 +218,8 @@ impl Worker {
         let at = self.caller.random.random_range(0..self.shared.plan.log.members.len());
         let node = self.node(at);
         let call = match act {
-            Act::Recall => Call::Recall(Recall { mid: mid.to_owned() }),
-            Act::End { commit } => Call::End(End { mid: mid.to_owned(), commit }),
+            Act::Recall => Operation::Recall(Recall { mid: mid.to_owned() }),
+            Act::End { commit } => Operation::End(End { mid: mid.to_owned(), commit }),
         };
         let process = self.caller.begin(call.clone(), &node);
         let done = match (self.session(at).await, act) {

@@ -14,7 +14,7 @@ use super::caller::Caller;
 use crate::body;
 use crate::generator::{Pace, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Ack, Call, Kind, Place, Process, Receive, Send};
+use crate::history::record::{Ack, Kind, Operation, Place, Process, Receive, Send};
 use crate::wire::{Handed, Miss, Session, Target};
 
 /// What the load looks like.
@@ -118,16 +118,16 @@ impl Worker {
         self.shared.plan.nodes[node].0.clone()
     }
 
-    fn begin(&self, call: Call, node: usize) -> Process {
+    fn begin(&self, call: Operation, node: usize) -> Process {
         self.caller.begin(call, &self.node(node))
     }
 
-    fn done(&mut self, process: Process, call: Call, node: usize) {
+    fn done(&mut self, process: Process, call: Operation, node: usize) {
         let node = self.node(node);
         self.caller.end(process, Kind::Ok, call, &node, None);
     }
 
-    async fn missed(&mut self, process: Process, call: Call, node: usize, miss: Miss) {
+    async fn missed(&mut self, process: Process, call: Operation, node: usize, miss: Miss) {
         let node = self.node(node);
         self.caller.missed(process, call, &node, miss).await;
     }
@@ -142,7 +142,7 @@ impl Worker {
             self.caller.random.random_range(0..1_500)
         };
         let body = body::encode(&mid, filling);
-        let call = |place| Call::Send(Send { mid: mid.clone(), place });
+        let call = |place| Operation::Send(Send { mid: mid.clone(), place });
         let process = self.begin(call(None), node);
         let sent = match self.session(node).await {
             Ok(session) => session.send(&mid, body).await,
@@ -165,7 +165,7 @@ impl Worker {
         let (name, invisible) = (self.shared.plan.groups[group].clone(), self.shared.plan.invisible);
         let invisible_ms = u64::try_from(invisible.as_millis()).unwrap_or(u64::MAX);
         let call =
-            |messages, cut| Call::Receive(Receive { group: name.clone(), invisible_ms, messages, cut });
+            |messages, cut| Operation::Receive(Receive { group: name.clone(), invisible_ms, messages, cut });
         let process = self.begin(call(Vec::new(), false), node);
         let came = match self.session(node).await {
             Ok(session) => session.receive(&name, 16, invisible).await,
@@ -193,7 +193,7 @@ impl Worker {
         let node = self.choose_node();
         let group = self.shared.plan.groups[group].clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let call = Call::Ack(Ack { group: group.clone(), mid, attempt });
+        let call = Operation::Ack(Ack { group: group.clone(), mid, attempt });
         let process = self.begin(call.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use mq_jepsen::checker::check;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Call, Cause, Header, Kind, Place, Process, Pull, Pulled, Range, Record, SCHEMA, Seen, Send,
+    Bounds, Cause, Header, Kind, Operation, Place, Process, Pull, Pulled, Range, Record, SCHEMA, Seen, Send,
 };
 
 const MS: u64 = 1_000_000;
@@ -32,7 +32,7 @@ struct Case {
 #[derive(Default)]
 struct Reader {
     now: u64,
-    open: BTreeMap<u64, (Call, u32)>,
+    open: BTreeMap<u64, (Operation, u32)>,
     records: Vec<Record>,
     scanners: Vec<String>,
     expected: Option<BTreeSet<String>>,
@@ -91,7 +91,7 @@ impl Reader {
     fn event(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         match words {
             ["send", mid, of] => {
-                let call = Call::Send(Send { mid: (*mid).into(), place: None });
+                let call = Operation::Send(Send { mid: (*mid).into(), place: None });
                 self.begin(process, call, queue(of)?);
             }
             ["pull", of, from, options @ ..] => {
@@ -110,19 +110,19 @@ impl Reader {
                         _ => {}
                     }
                 }
-                self.begin(process, Call::Pull(pull), 0);
+                self.begin(process, Operation::Pull(pull), 0);
             }
             ["bounds", of, options @ ..] => {
                 let replica = options.get(1).map(ToString::to_string);
                 let bounds = Bounds { queue: queue(of)?, replica, range: None };
-                self.begin(process, Call::Bounds(bounds), 0);
+                self.begin(process, Operation::Bounds(bounds), 0);
             }
             end => return self.end(process, end),
         }
         Ok(())
     }
 
-    fn begin(&mut self, process: u64, call: Call, of: u32) {
+    fn begin(&mut self, process: u64, call: Operation, of: u32) {
         self.open.insert(process, (call.clone(), of));
         self.add(process, Kind::Invoke, call);
     }
@@ -137,17 +137,17 @@ impl Reader {
         };
         match (&mut call, words) {
             (_, ["fail" | "unknown"]) => {}
-            (Call::Send(send), ["ok", offset]) => {
+            (Operation::Send(send), ["ok", offset]) => {
                 send.place = Some(Place { queue: Some(of), offset: number(offset)? });
             }
-            (Call::Pull(pull), ["got", min, max, records @ ..]) => {
+            (Operation::Pull(pull), ["got", min, max, records @ ..]) => {
                 let (min, max) = (number(min)?, number(max)?);
                 let from = pull.from.max(min);
                 let records = (from..).zip(records).filter(|(_, word)| **word != "_");
                 let records = records.map(|(offset, word)| seen(offset, word)).collect::<Result<_, _>>()?;
                 pull.answer = Some(Pulled { min, max, records });
             }
-            (Call::Bounds(bounds), ["range", min, max]) => {
+            (Operation::Bounds(bounds), ["range", min, max]) => {
                 bounds.range = Some(Range { min: number(min)?, max: number(max)? });
             }
             _ => return Err(format!("`{}` does not end that call", words.join(" "))),
@@ -156,7 +156,7 @@ impl Reader {
         Ok(())
     }
 
-    fn add(&mut self, process: u64, ty: Kind, call: Call) {
+    fn add(&mut self, process: u64, ty: Kind, call: Operation) {
         let err = match ty {
             Kind::Fail => Some(Cause { code: "50002".into(), msg: String::new() }),
             Kind::Info => Some(Cause { code: "deadline".into(), msg: String::new() }),

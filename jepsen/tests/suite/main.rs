@@ -4,5 +4,5 @@ mod corpus;
 mod sandbox;
 mod simulated_histories;
 mod simulated_log;
-mod simulated_waiting;
+mod simulated_pending;
 mod support;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Ack, Call, Cause, Delivery, Kind, Phase, Place, Process, Receive, Record, Role, Send,
+    Ack, Cause, Delivery, Kind, Operation, Phase, Place, Process, Receive, Record, Role, Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -52,7 +52,7 @@ impl Simulation {
         Self { random, now: 1_000 * MS, process: 0, stored, next: [0; 2], held, records }
     }
 
-    fn call(&mut self, begin: Call, ty: Kind, end: Call, code: &str) {
+    fn call(&mut self, begin: Operation, ty: Kind, end: Operation, code: &str) {
         self.process += 1;
         let p = Process::Worker(self.process);
         let err = (ty != Kind::Ok).then(|| Cause { code: code.into(), msg: String::new() });
@@ -65,7 +65,7 @@ impl Simulation {
 
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
-        let begin = Call::Send(Send { mid: mid.clone(), place: None });
+        let begin = Operation::Send(Send { mid: mid.clone(), place: None });
         let dice = self.random.random_range(0..100);
         let (queue, stores) = (self.random.random_range(0..2u32), dice < 87);
         let offset = self.next[queue as usize];
@@ -76,7 +76,7 @@ impl Simulation {
         match dice {
             0..80 => {
                 let place = Some(Place { queue: None, offset });
-                self.call(begin, Kind::Ok, Call::Send(Send { mid, place }), "");
+                self.call(begin, Kind::Ok, Operation::Send(Send { mid, place }), "");
             }
             80..92 => self.call(begin.clone(), Kind::Info, begin, "deadline"),
             _ => self.call(begin.clone(), Kind::Fail, begin, "50002"),
@@ -104,7 +104,7 @@ impl Simulation {
             });
         }
         let receive = |messages| {
-            Call::Receive(Receive {
+            Operation::Receive(Receive {
                 group: GROUPS[group].into(),
                 invisible_ms: INVISIBLE_MS,
                 messages,
@@ -126,7 +126,7 @@ impl Simulation {
         let (group, at, attempt) = self.held.remove(self.random.random_range(0..self.held.len()));
         let now = self.now;
         let stored = &mut self.stored[at];
-        let call = Call::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
+        let call = Operation::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
         let progress = &mut stored.progress[group];
         if !progress.settled && (progress.attempt != attempt || progress.free_at <= now) {
             return self.call(call.clone(), Kind::Fail, call, "40013");
@@ -168,7 +168,7 @@ impl Simulation {
         }
         self.records.sort_by_key(|record| record.t);
         let t = self.records.last().map_or(0, |record| record.t);
-        let call = Call::Phase(Phase { name: "drained".into() });
+        let call = Operation::Phase(Phase { name: "drained".into() });
         let p = Process::Role(Role::Harness);
         self.records.push(Record { i: 0, t, w: 0, p, ty: Kind::Info, call, n: vec![], err: None });
         history("queue", seed, &GROUPS, &[], self.records)
@@ -186,7 +186,7 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 fn confirmed(history: &History) -> BTreeMap<String, u64> {
     let ok = history.records.iter().filter(|record| record.ty == Kind::Ok);
     ok.filter_map(|record| match &record.call {
-        Call::Send(send) => Some((send.mid.clone(), record.t)),
+        Operation::Send(send) => Some((send.mid.clone(), record.t)),
         _ => None,
     })
     .collect()
@@ -195,7 +195,7 @@ fn confirmed(history: &History) -> BTreeMap<String, u64> {
 fn receives(history: &mut History) -> impl Iterator<Item = (u64, &mut Receive)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
         match &mut record.call {
-            Call::Receive(receive) => Some((record.t, receive)),
+            Operation::Receive(receive) => Some((record.t, receive)),
             _ => None,
         }
     })
@@ -236,7 +236,7 @@ fn a_delivered_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some(victim) = confirmed(history).into_keys().next() else { return false };
         for record in &mut history.records {
-            if matches!(&record.call, Call::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.call, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -269,7 +269,7 @@ fn a_delivery_after_the_ack_is_a_resurrection() {
         let acked = history.records.iter().filter(|record| record.ty == Kind::Ok);
         let Some((t, ack)) = acked
             .filter_map(|record| match &record.call {
-                Call::Ack(ack) => Some((record.t, ack.clone())),
+                Operation::Ack(ack) => Some((record.t, ack.clone())),
                 _ => None,
             })
             .next()
@@ -308,8 +308,8 @@ fn confirmed_offsets_in_the_wrong_order_are_found() {
         };
         for record in &mut history.records {
             match &mut record.call {
-                Call::Send(Send { mid, place: Some(place) }) => swap(mid, &mut place.offset),
-                Call::Receive(receive) => {
+                Operation::Send(Send { mid, place: Some(place) }) => swap(mid, &mut place.offset),
+                Operation::Receive(receive) => {
                     receive.messages.iter_mut().for_each(|message| swap(&message.mid, &mut message.offset));
                 }
                 _ => {}

@@ -5,7 +5,7 @@ use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Call, Cause, Kind, Place, Process, Pull, Pulled, Range, Record, Seen, Send,
+    Bounds, Cause, Kind, Operation, Place, Process, Pull, Pulled, Range, Record, Seen, Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -46,7 +46,7 @@ impl Simulation {
     }
 
     /// `wide`: the call may overlap others; sequences of one process may not.
-    fn call(&mut self, process: Option<u64>, begin: Call, ty: Kind, end: Call) {
+    fn call(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
         let process = process.unwrap_or_else(|| {
             self.process += 1;
             self.process
@@ -66,7 +66,7 @@ impl Simulation {
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
         let queue = self.random.random_range(0..QUEUES);
-        let begin = Call::Send(Send { mid: mid.clone(), place: None });
+        let begin = Operation::Send(Send { mid: mid.clone(), place: None });
         let dice = self.random.random_range(0..100);
         let list = &mut self.queues[queue as usize];
         let offset = list.len() as u64;
@@ -76,7 +76,7 @@ impl Simulation {
         match dice {
             0..80 => {
                 let place = Some(Place { queue: Some(queue), offset });
-                self.call(None, begin, Kind::Ok, Call::Send(Send { mid, place }));
+                self.call(None, begin, Kind::Ok, Operation::Send(Send { mid, place }));
             }
             80..92 => self.call(None, begin.clone(), Kind::Info, begin),
             _ => self.call(None, begin.clone(), Kind::Fail, begin),
@@ -100,7 +100,8 @@ impl Simulation {
         let answer = self.answer(queue, from, self.end(queue));
         let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
         self.readers[queue as usize].1 = next;
-        let pull = |answer| Call::Pull(Pull { queue, from, replica: None, seek: false, scan: None, answer });
+        let pull =
+            |answer| Operation::Pull(Pull { queue, from, replica: None, seek: false, scan: None, answer });
         self.call(Some(process), pull(None), Kind::Ok, pull(Some(answer)));
     }
 
@@ -114,7 +115,7 @@ impl Simulation {
         let replica = Some(NODES[node].to_owned());
         let answer = self.answer(queue, from, end);
         let pull = |answer| {
-            Call::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, answer })
+            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, answer })
         };
         self.call(None, pull(None), Kind::Ok, pull(Some(answer)));
     }
@@ -122,7 +123,7 @@ impl Simulation {
     fn bounds(&mut self) {
         let queue = self.random.random_range(0..QUEUES);
         let range = Range { min: self.min[queue as usize], max: self.end(queue) };
-        let bounds = |range| Call::Bounds(Bounds { queue, replica: None, range });
+        let bounds = |range| Operation::Bounds(Bounds { queue, replica: None, range });
         if self.random.random_bool(0.1) {
             return self.call(None, bounds(None), Kind::Fail, bounds(None));
         }
@@ -139,7 +140,7 @@ impl Simulation {
                     let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
                     let scan = Some(node.to_owned());
                     let pull = |answer| {
-                        Call::Pull(Pull { queue, from, replica: None, seek, scan: scan.clone(), answer })
+                        Operation::Pull(Pull { queue, from, replica: None, seek, scan: scan.clone(), answer })
                     };
                     self.call(Some(number), pull(None), Kind::Ok, pull(Some(answer)));
                     (from, seek) = (next, false);
@@ -187,7 +188,7 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 fn pulls(history: &mut History) -> impl Iterator<Item = (&mut u64, &mut Pull)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
         match &mut record.call {
-            Call::Pull(pull) => Some((&mut record.t, pull)),
+            Operation::Pull(pull) => Some((&mut record.t, pull)),
             _ => None,
         }
     })
@@ -207,7 +208,7 @@ fn victim(history: &mut History) -> Option<(u32, u64, String)> {
         .iter()
         .filter(|record| record.ty == Kind::Ok)
         .filter_map(|record| match &record.call {
-            Call::Send(send) => Some(send.mid.clone()),
+            Operation::Send(send) => Some(send.mid.clone()),
             _ => None,
         })
         .collect();
@@ -248,7 +249,7 @@ fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
             .iter()
             .filter(|record| record.ty == Kind::Ok)
             .filter_map(|record| match &record.call {
-                Call::Send(Send { mid, place: Some(place) }) => {
+                Operation::Send(Send { mid, place: Some(place) }) => {
                     Some((place.queue?, place.offset, mid.clone()))
                 }
                 _ => None,
@@ -304,7 +305,7 @@ fn a_message_told_at_another_place_is_a_duplicate_offset() {
     mutated("duplicate-offset", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if let Call::Send(Send { mid, place: Some(place) }) = &mut record.call
+            if let Operation::Send(Send { mid, place: Some(place) }) = &mut record.call
                 && *mid == victim
             {
                 place.offset += 1_000;
@@ -329,7 +330,7 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if matches!(&record.call, Call::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.call, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -404,7 +405,7 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
             .iter()
             .filter(|record| record.ty == Kind::Ok)
             .filter_map(|record| match &record.call {
-                Call::Send(Send { mid, place: Some(Place { queue: Some(0), offset }) }) => {
+                Operation::Send(Send { mid, place: Some(Place { queue: Some(0), offset }) }) => {
                     Some((record.t, *offset, mid.clone()))
                 }
                 _ => None,
@@ -423,12 +424,12 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
         };
         for record in &mut history.records {
             match &mut record.call {
-                Call::Send(Send { mid, place: Some(place) }) if *mid == first.2 => {
+                Operation::Send(Send { mid, place: Some(place) }) if *mid == first.2 => {
                     debug_assert_eq!(place.offset, first.1);
                     place.offset = last.1;
                 }
-                Call::Send(Send { mid, place: Some(place) }) if *mid == last.2 => place.offset = first.1,
-                Call::Pull(Pull { answer: Some(answer), .. }) => {
+                Operation::Send(Send { mid, place: Some(place) }) if *mid == last.2 => place.offset = first.1,
+                Operation::Pull(Pull { answer: Some(answer), .. }) => {
                     answer.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
                 }
                 _ => {}
@@ -444,7 +445,7 @@ fn a_max_offset_below_a_confirmed_send_is_stale() {
         let last =
             history.records.iter_mut().rev().filter(|record| record.ty == Kind::Ok).find_map(|record| {
                 match &mut record.call {
-                    Call::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
+                    Operation::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
                     _ => None,
                 }
             });
@@ -456,7 +457,7 @@ fn a_max_offset_below_a_confirmed_send_is_stale() {
 fn a_scan_that_is_missing_or_ends_early_is_no_pass() {
     let mut history = simulated(1);
     history.records.retain(
-        |record| !matches!(&record.call, Call::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
+        |record| !matches!(&record.call, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
     );
     let history = self::history("log", 1, &[], &NODES, history.records);
     let missing = check(&history).expect("keeps the rules").missing;

@@ -21,8 +21,8 @@ mod sequence;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Anomaly;
-use crate::history::record::{Call as Values, Pull, Pulled, Seen};
-use crate::history::{Call, Outcome};
+use crate::history::record::{Operation as Values, Pull, Pulled, Seen};
+use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
 type Place = (u32, u64);
@@ -30,7 +30,7 @@ type Place = (u32, u64);
 /// An answered pull.
 #[derive(Debug, Clone, Copy)]
 struct PullResponse<'a> {
-    call: &'a Call,
+    call: &'a Operation,
     pull: &'a Pull,
     pulled: &'a Pulled,
 }
@@ -54,35 +54,35 @@ impl<'a> PullResponse<'a> {
 /// A send that was not certainly refused.
 #[derive(Debug, Clone, Copy)]
 struct Sent<'a> {
-    call: &'a Call,
+    call: &'a Operation,
     mid: &'a str,
     /// What the sender was told, when it was told OK.
     reported: Option<(Option<u32>, u64)>,
 }
 
 /// All findings of the log workload, without those that are the same for every workload.
-pub fn check(calls: &[Call]) -> Vec<Anomaly> {
-    let (responses, sends) = (responses(calls), sends(calls));
-    let (places, mut findings) = offsets::check(calls, &responses, &sends);
+pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
+    let (responses, sends) = (responses(operations), sends(operations));
+    let (places, mut findings) = offsets::check(operations, &responses, &sends);
     findings.extend(sequence::check(&responses));
     findings.extend(order::sends(&sends, &places));
-    findings.extend(order::bounds(calls, &sends));
+    findings.extend(order::bounds(operations, &sends));
     findings.extend(scan::lost(&responses, &sends));
     findings
 }
 
 /// What the final scans did not reach, in words.
 /// `nodes`: through each of them everything must have been read.
-pub fn missing(nodes: &[String], calls: &[Call]) -> Vec<String> {
-    scan::missing(&responses(calls), &sends(calls), nodes)
+pub fn missing(nodes: &[String], operations: &[Operation]) -> Vec<String> {
+    scan::missing(&responses(operations), &sends(operations), nodes)
 }
 
 /// Counts for people.
-pub fn notes(calls: &[Call]) -> Vec<String> {
-    let responses = responses(calls);
+pub fn notes(operations: &[Operation]) -> Vec<String> {
+    let responses = responses(operations);
     let local = responses.iter().filter(|answer| answer.pull.replica.is_some());
     let behind = local.clone().filter(|answer| answer.pulled.records.is_empty()).count();
-    let unknown: Vec<_> = sends(calls).into_iter().filter(|sent| sent.reported.is_none()).collect();
+    let unknown: Vec<_> = sends(operations).into_iter().filter(|sent| sent.reported.is_none()).collect();
     let seen: std::collections::BTreeSet<&str> =
         responses.iter().flat_map(|answer| answer.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
     let stored = unknown.iter().filter(|sent| seen.contains(sent.mid)).count();
@@ -93,9 +93,9 @@ pub fn notes(calls: &[Call]) -> Vec<String> {
 }
 
 /// What was seen of each message first: the end of that call, its record, and the store time.
-pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
+pub(super) fn first_seen(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, u64)> {
     let mut first: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
-    for answer in responses(calls) {
+    for answer in responses(operations) {
         let end = answer.call.end.unwrap_or(u64::MAX);
         for (_, seen) in answer.seen() {
             let found = (end, answer.call.invoked, seen.store_time);
@@ -107,12 +107,12 @@ pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
 }
 
 /// The scans that read everything, by node: when each began, one of its records, and the messages it saw.
-pub(super) fn complete_scans(calls: &[Call]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
-    scan::whole(&responses(calls))
+pub(super) fn complete_scans(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
+    scan::whole(&responses(operations))
 }
 
-fn responses(calls: &[Call]) -> Vec<PullResponse<'_>> {
-    calls
+fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
+    operations
         .iter()
         .filter(|call| call.outcome == Outcome::Ok)
         .filter_map(|call| match &call.values {
@@ -122,8 +122,8 @@ fn responses(calls: &[Call]) -> Vec<PullResponse<'_>> {
         .collect()
 }
 
-fn sends(calls: &[Call]) -> Vec<Sent<'_>> {
-    calls
+fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
+    operations
         .iter()
         .filter(|call| call.outcome != Outcome::Fail)
         .filter_map(|call| match &call.values {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Place, PullResponse, Sent, shown};
 use crate::checker::Anomaly;
 use crate::history::record::Seen;
-use crate::history::{Call, Outcome};
+use crate::history::{Operation, Outcome};
 
 /// What the first witness of a place said.
 struct Held<'a> {
@@ -17,11 +17,11 @@ struct Held<'a> {
 
 /// Places by message, and what contradicts them.
 pub(super) fn check<'a>(
-    calls: &'a [Call],
+    operations: &'a [Operation],
     responses: &[PullResponse<'a>],
     sends: &[Sent<'a>],
 ) -> (BTreeMap<&'a str, Place>, Vec<Anomaly>) {
-    let mut findings = unexpected_messages(calls, responses);
+    let mut findings = unexpected_messages(operations, responses);
     let mut table = Table::default();
     // A sender is a witness of its place like any reader.
     for sent in sends {
@@ -39,8 +39,11 @@ pub(super) fn check<'a>(
         if let (Some((None, offset)), Some(place)) = (sent.reported, table.by_mid.get(sent.mid))
             && place.0.1 != offset
         {
-            let text =
-                format!("{} was confirmed at offset {offset} and lies at {}", sent.mid, shown(place.0));
+            let text = format!(
+                "{} was acknowledged at offset {offset} and is stored at {}",
+                sent.mid,
+                shown(place.0)
+            );
             findings.push(Anomaly::new("duplicate-offset", text, [sent.call.invoked, place.1]));
         }
     }
@@ -61,7 +64,7 @@ impl<'a> Table<'a> {
     fn add(&mut self, place: Place, mid: &'a str, store_time: Option<u64>, record: u64) {
         let (before, first) = *self.by_mid.entry(mid).or_insert((place, record));
         if before != place {
-            let text = format!("{mid} lies at {} and at {}", shown(before), shown(place));
+            let text = format!("{mid} is stored at {} and at {}", shown(before), shown(place));
             self.find("duplicate-offset", mid, text, [first, record]);
         }
         let held = match self.by_position.entry(place) {
@@ -111,9 +114,9 @@ impl<'a> Table<'a> {
     }
 }
 
-fn unexpected_messages<'a>(calls: &'a [Call], responses: &[PullResponse<'a>]) -> Vec<Anomaly> {
-    let sends: BTreeMap<&str, &Call> =
-        calls.iter().filter_map(|call| Some((call.values.sent()?, call))).collect();
+fn unexpected_messages<'a>(operations: &'a [Operation], responses: &[PullResponse<'a>]) -> Vec<Anomaly> {
+    let sends: BTreeMap<&str, &Operation> =
+        operations.iter().filter_map(|call| Some((call.values.sent()?, call))).collect();
     let mut reported = BTreeSet::new();
     let mut findings = Vec::new();
     for answer in responses {
@@ -130,7 +133,7 @@ fn unexpected_messages<'a>(calls: &'a [Call], responses: &[PullResponse<'a>]) ->
 }
 
 fn unexpected_message(
-    sends: &BTreeMap<&str, &Call>,
+    sends: &BTreeMap<&str, &Operation>,
     answer: &PullResponse<'_>,
     place: Place,
     seen: &Seen,
@@ -144,14 +147,14 @@ fn unexpected_message(
         ));
     }
     let Some(send) = sends.get(mid) else {
-        return Some(("phantom", format!("{mid} lies at {}, but was never sent", shown(place)), None));
+        return Some(("phantom", format!("{mid} is stored at {}, but was never sent", shown(place)), None));
     };
     if answer.call.ended_before(send) {
         let text = format!("{mid} was read from {} before its send began", shown(place));
         return Some(("phantom", text, Some(send.invoked)));
     }
     if send.outcome == Outcome::Fail {
-        let text = format!("{mid} lies at {}, but its send had certainly failed", shown(place));
+        let text = format!("{mid} is stored at {}, but its send definitely failed", shown(place));
         return Some(("aborted-read", text, Some(send.invoked)));
     }
     None

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::{Place, Sent, responses};
 use crate::checker::Anomaly;
-use crate::history::record::Call as Values;
-use crate::history::{Call, Outcome};
+use crate::history::record::Operation as Values;
+use crate::history::{Operation, Outcome};
 
 /// A send and the place that is known for it, by the answer or by a pull.
 struct Placed<'a> {
-    call: &'a Call,
+    call: &'a Operation,
     mid: &'a str,
     offset: u64,
     confirmed: bool,
@@ -32,7 +32,7 @@ pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<A
             }
             if let Some(most) = largest.filter(|most| sent.offset < most.offset) {
                 let text = format!(
-                    "queue {queue}: {} got offset {}, but {}, confirmed before it began, has {}",
+                    "queue {queue}: {} got offset {}, but {}, acknowledged before it began, has {}",
                     sent.mid, sent.offset, most.mid, most.offset
                 );
                 findings.push(Anomaly::new("order", text, [most.call.invoked, sent.call.invoked]));
@@ -65,15 +65,15 @@ fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<
 
 /// The least that a read of a queue's end must show, with the record that proves it.
 struct Floor<'a> {
-    call: &'a Call,
+    call: &'a Operation,
     queue: u32,
     end: u64,
 }
 
-/// The leader's max offset is above every send confirmed before the question, and never falls. Final scans are
+/// The leader's max offset is above every send acknowledged before the question, and never falls. Final scans are
 /// left to `scan`: what they lack is lost.
-pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Anomaly> {
-    let reads = reads(calls);
+pub(super) fn bounds(operations: &[Operation], sends: &[Sent<'_>]) -> Vec<Anomaly> {
+    let reads = reads(operations);
     let reported = sends.iter().filter_map(|sent| match sent.reported {
         Some((Some(queue), offset)) => Some(Floor { call: sent.call, queue, end: offset.saturating_add(1) }),
         _ => None,
@@ -101,13 +101,13 @@ pub(super) fn bounds(calls: &[Call], sends: &[Sent<'_>]) -> Vec<Anomaly> {
 }
 
 /// Reads of the end through the leader, in the order of their begins.
-fn reads(calls: &[Call]) -> Vec<Floor<'_>> {
-    let pulls = responses(calls);
+fn reads(operations: &[Operation]) -> Vec<Floor<'_>> {
+    let pulls = responses(operations);
     let pulls = pulls.iter().filter(|answer| answer.pull.replica.is_none() && answer.pull.scan.is_none());
     let mut reads: Vec<Floor<'_>> = pulls
         .map(|answer| Floor { call: answer.call, queue: answer.pull.queue, end: answer.pulled.max })
         .collect();
-    for call in calls.iter().filter(|call| call.outcome == Outcome::Ok) {
+    for call in operations.iter().filter(|call| call.outcome == Outcome::Ok) {
         if let Values::Bounds(bounds) = &call.values
             && bounds.replica.is_none()
             && let Some(range) = bounds.range

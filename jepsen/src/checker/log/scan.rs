@@ -74,15 +74,17 @@ pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<An
             *of == queue && due && reached && !scan.mids.contains(sent.mid)
         });
         if let Some(((node, _), scan)) = lacking {
-            let text =
-                format!("{} was confirmed at queue {queue} offset {offset} and is not on {node}", sent.mid);
+            let text = format!(
+                "{} was acknowledged at queue {queue} offset {offset} and is not on {node}",
+                sent.mid
+            );
             findings.push(Anomaly::new("lost", text, [sent.call.invoked, scan.record]));
         }
     }
     findings
 }
 
-/// Every queue that holds a confirmed send must be read to its end through every node of the list.
+/// Every queue that holds a acknowledged send must be read to its end through every node of the list.
 pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
     let scans = scans(responses);
     let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.reported?.0).collect();
@@ -103,10 +105,10 @@ pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes:
             }
         }
     }
-    // A send that was confirmed without its queue is in no scan's account.
+    // A send that was acknowledged without its queue is in no scan's account.
     let nowhere = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
     if nowhere > 0 {
-        missing.push(format!("{nowhere} confirmed sends do not say in which queue"));
+        missing.push(format!("{nowhere} acknowledged sends do not say in which queue"));
     }
     missing
 }

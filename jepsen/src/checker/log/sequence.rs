@@ -29,11 +29,11 @@ fn inside(answer: &PullResponse<'_>, due: u64, before: u64) -> Option<Anomaly> {
     let mut due = due;
     for seen in &answer.pulled.records {
         if seen.offset > due {
-            let text = format!("queue {queue}: offset {} came where {due} was due", seen.offset);
+            let text = format!("queue {queue}: offset {} returned, expected {due}", seen.offset);
             return Some(Anomaly::new("hole", text, records));
         }
         if seen.offset < due {
-            let text = format!("queue {queue}: offset {} came again where {due} was due", seen.offset);
+            let text = format!("queue {queue}: offset {} returned again, expected {due}", seen.offset);
             return Some(Anomaly::new("order", text, records));
         }
         if seen.offset >= max {

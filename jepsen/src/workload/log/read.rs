@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::Shared;
-use crate::history::record::{Bounds, Call, Kind, Pull};
+use crate::history::record::{Bounds, Kind, Operation, Pull};
 use crate::wire_queue::QueueReader;
 use crate::workload::caller::Caller;
 
@@ -58,8 +58,9 @@ impl Reader {
         let known = self.next.get(&queue).copied();
         let (from, seek) = (known.unwrap_or(0), known.is_none());
         let replica = replicas.then(|| node.clone());
-        let call =
-            |answer| Call::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, answer });
+        let call = |answer| {
+            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, answer })
+        };
         let process = self.caller.begin(call(None), &node);
         match self.members[at].pull(queue, from, BATCH, replicas).await {
             Ok(page) => {
@@ -91,7 +92,7 @@ impl Reader {
         let node = self.shared.plan.members[at].node.clone();
         let queue = self.caller.random.random_range(0..self.shared.plan.queues);
         let replica = self.caller.random.random_bool(0.2).then(|| node.clone());
-        let call = |range| Call::Bounds(Bounds { queue, replica: replica.clone(), range });
+        let call = |range| Operation::Bounds(Bounds { queue, replica: replica.clone(), range });
         let process = self.caller.begin(call(None), &node);
         match self.members[at].bounds(queue, replica.is_some()).await {
             Ok(range) => self.caller.end(process, Kind::Ok, call(Some(range)), &node, None),

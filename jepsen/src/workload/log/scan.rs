@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Member, Plan};
 use crate::generator::ProcessNumber;
 use crate::history::Recorder;
-use crate::history::record::{Call, Kind, Pull, Pulled};
+use crate::history::record::{Kind, Operation, Pull, Pulled};
 use crate::wire_queue::{QueueReader, lead};
 use crate::workload::caller::Caller;
 
@@ -90,7 +90,7 @@ impl<'a> Scan<'a> {
     async fn page(&mut self, queue: u32, from: u64, seek: bool, leader: Option<u64>) -> Option<Pulled> {
         let node = &self.member.node;
         let call = |scan: bool, seek, answer| {
-            Call::Pull(Pull {
+            Operation::Pull(Pull {
                 queue,
                 from,
                 replica: (!self.as_leader).then(|| node.clone()),

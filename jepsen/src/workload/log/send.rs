@@ -10,7 +10,7 @@ use rand::Rng;
 use super::Shared;
 use crate::body;
 use crate::generator::Pace;
-use crate::history::record::{Call, Kind, Place, Send};
+use crate::history::record::{Kind, Operation, Place, Send};
 use crate::workload::caller::Caller;
 
 /// One sender; about every 30 s it starts again as a new client.
@@ -52,7 +52,7 @@ impl Sender {
         let large = self.caller.random.random_bool(0.05);
         let filling = if large { 60_000 } else { self.caller.random.random_range(0..1_500) };
         let (body, numbers) = (body::encode(&mid, filling), self.numbers());
-        let call = |place| Call::Send(Send { mid: mid.clone(), place });
+        let call = |place| Operation::Send(Send { mid: mid.clone(), place });
         let process = self.caller.begin(call(None), &node);
         let plan = &self.shared.plan;
         let sent = match self.caller.session(at, &plan.members[at].client, &plan.target).await {

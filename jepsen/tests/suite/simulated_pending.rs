@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Call, Cause, Check, End, Hold, Kind, Phase, Process, Pull, Pulled, Recall, Record, Role, Seen,
+    Cause, Check, End, Hold, Kind, Operation, Phase, Process, Pull, Pulled, Recall, Record, Role, Seen,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -38,21 +38,21 @@ impl Simulation {
         Self { random, now: 1_000, process: 0, shown: vec![], waiting: vec![], records: vec![] }
     }
 
-    fn add(&mut self, ms: u64, p: Process, ty: Kind, call: Call) {
+    fn add(&mut self, ms: u64, p: Process, ty: Kind, call: Operation) {
         let err = (ty == Kind::Fail).then(|| Cause { code: "40401".into(), msg: String::new() });
         let w = (WALL_MS + ms) * MS;
         self.records.push(Record { i: 0, t: ms * MS, w, p, ty, call, n: vec![], err });
     }
 
     /// A call that takes effect now.
-    fn call(&mut self, begin: Call, ty: Kind, end: Call) {
+    fn call(&mut self, begin: Operation, ty: Kind, end: Operation) {
         self.process += 1;
         let (before, after) = (self.random.random_range(1..20), self.random.random_range(1..20));
         self.add(self.now - before, Process::Worker(self.process), Kind::Invoke, begin);
         self.add(self.now + after, Process::Worker(self.process), ty, end);
     }
 
-    fn simple(&mut self, call: &Call, ty: Kind) {
+    fn simple(&mut self, call: &Operation, ty: Kind) {
         self.call(call.clone(), ty, call.clone());
     }
 
@@ -70,7 +70,7 @@ impl Simulation {
 
     fn pull(&mut self, scan: Option<&str>) {
         let pull = |answer| {
-            Call::Pull(Pull {
+            Operation::Pull(Pull {
                 queue: 0,
                 from: 0,
                 replica: None,
@@ -94,7 +94,7 @@ impl Simulation {
             self.now,
             Process::Role(Role::Harness),
             Kind::Info,
-            Call::Phase(Phase { name: name.into() }),
+            Operation::Phase(Phase { name: name.into() }),
         );
     }
 
@@ -116,7 +116,7 @@ impl Simulation {
             1 => Kind::Fail,
             _ => Kind::Ok,
         };
-        self.simple(&Call::Hold(Hold { mid: mid.clone(), due_ms }), ty);
+        self.simple(&Operation::Hold(Hold { mid: mid.clone(), due_ms }), ty);
         (mid, ty)
     }
 }
@@ -135,7 +135,7 @@ fn delay(seed: u64) -> History {
         if ty == Kind::Ok && simulation.random.random_bool(0.3) {
             let at = simulation.waiting.iter().position(|(_, waiting)| *waiting == mid);
             let known = simulation.random.random_bool(0.8);
-            let recall = Call::Recall(Recall { mid });
+            let recall = Operation::Recall(Recall { mid });
             match at {
                 Some(at) => {
                     simulation.waiting.remove(at);
@@ -159,10 +159,10 @@ fn transactions(seed: u64) -> History {
         if !stored {
             continue;
         }
-        let end = |commit| Call::End(End { mid: mid.clone(), commit });
+        let end = |commit| Operation::End(End { mid: mid.clone(), commit });
         let asked = ty == Kind::Info || simulation.random.random_bool(0.3);
         if asked {
-            let call = Call::Check(Check { mid: mid.clone() });
+            let call = Operation::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
             simulation.pass(50);
             // Nobody knows.
@@ -182,7 +182,7 @@ fn transactions(seed: u64) -> History {
         }
         if !known && simulation.random.random_bool(0.5) {
             // Asked shortly before: whether it took effect, nobody knows.
-            let call = Call::Check(Check { mid: mid.clone() });
+            let call = Operation::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
         }
         simulation.pass(40);
@@ -204,7 +204,7 @@ fn promises_kept_are_valid_whatever_is_unknown() {
 fn scanned(history: &History) -> BTreeMap<String, u64> {
     let mut seen = BTreeMap::new();
     for record in &history.records {
-        if let Call::Pull(Pull { answer: Some(pulled), .. }) = &record.call {
+        if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &record.call {
             for found in &pulled.records {
                 seen.entry(found.mid.clone()).or_insert(record.i);
             }
@@ -224,7 +224,7 @@ fn shown_before_its_time_is_early() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Call::Hold(hold) = &mut record.call
+            if let Operation::Hold(hold) = &mut record.call
                 && seen.contains_key(&hold.mid)
             {
                 hold.due_ms = Some(WALL_MS + 3_600_000);
@@ -240,7 +240,7 @@ fn shown_much_later_without_any_fault_is_late() {
     mutated("late", SEEDS, delay, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if let Call::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call {
+            if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call {
                 pulled.records.iter_mut().for_each(|seen| seen.store_time += 60_000);
                 changed |= !pulled.records.is_empty();
             }
@@ -252,7 +252,7 @@ fn shown_much_later_without_any_fault_is_late() {
 /// Takes the message away from every answer; what follows moves up.
 fn vanish(history: &mut History, mid: &str) {
     for record in &mut history.records {
-        if let Call::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call
+        if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call
             && let Some(at) = pulled.records.iter().position(|seen| seen.mid == mid)
         {
             pulled.records.remove(at);
@@ -268,18 +268,22 @@ fn confirmed_and_not_there_at_the_end_is_lost() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.call, Call::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Call::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else { return false };
+        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else {
+            return false;
+        };
         vanish(history, &hold.mid);
         true
     });
     mutated("lost", SEEDS, transactions, |history| {
         let found = find(
             history,
-            |record| matches!(&record.call, Call::End(end) if record.ty == Kind::Ok && end.commit),
+            |record| matches!(&record.call, Operation::End(end) if record.ty == Kind::Ok && end.commit),
         );
-        let Some(Call::End(end)) = found.map(|at| history.records[at].call.clone()) else { return false };
+        let Some(Operation::End(end)) = found.map(|at| history.records[at].call.clone()) else {
+            return false;
+        };
         vanish(history, &end.mid);
         true
     });
@@ -291,12 +295,14 @@ fn taken_back_and_shown_is_resurrected() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.call, Call::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Call::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else { return false };
+        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else {
+            return false;
+        };
         let last = history.records[history.records.len() - 1].clone();
         for ty in [Kind::Invoke, Kind::Ok] {
-            let (p, call) = (Process::Worker(999), Call::Recall(Recall { mid: hold.mid.clone() }));
+            let (p, call) = (Process::Worker(999), Operation::Recall(Recall { mid: hold.mid.clone() }));
             history.records.push(Record { p, ty, call, err: None, ..last.clone() });
         }
         true
@@ -309,7 +315,7 @@ fn seen_without_a_commit_is_visible_early_and_after_a_rollback_too() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Call::End(end) = &mut record.call
+            if let Operation::End(end) = &mut record.call
                 && seen.contains_key(&end.mid)
             {
                 end.commit = false;
@@ -327,7 +333,7 @@ fn two_ends_that_contradict_each_other_with_ok_are_a_double_resolution() {
     mutated("double-resolution", SEEDS, transactions, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if matches!(record.call, Call::End(_)) && record.ty != Kind::Invoke {
+            if matches!(record.call, Operation::End(_)) && record.ty != Kind::Invoke {
                 changed |= record.ty == Kind::Fail;
                 (record.ty, record.err) = (Kind::Ok, None);
             }
@@ -339,11 +345,14 @@ fn two_ends_that_contradict_each_other_with_ok_are_a_double_resolution() {
 #[test]
 fn asked_long_after_the_end_or_never_is_found() {
     mutated("checked-after-end", SEEDS, transactions, |history| {
-        let found = find(history, |record| matches!(&record.call, Call::End(_)) && record.ty == Kind::Ok);
-        let Some(Call::End(end)) = found.map(|at| history.records[at].call.clone()) else { return false };
+        let found =
+            find(history, |record| matches!(&record.call, Operation::End(_)) && record.ty == Kind::Ok);
+        let Some(Operation::End(end)) = found.map(|at| history.records[at].call.clone()) else {
+            return false;
+        };
         let last = history.records[history.records.len() - 1].clone();
         let (p, ty) = (Process::Role(Role::Harness), Kind::Info);
-        history.records.push(Record { p, ty, call: Call::Check(Check { mid: end.mid }), ..last });
+        history.records.push(Record { p, ty, call: Operation::Check(Check { mid: end.mid }), ..last });
         true
     });
     mutated("unchecked", 2 * SEEDS, transactions, |history| {
@@ -352,14 +361,14 @@ fn asked_long_after_the_end_or_never_is_found() {
             .iter()
             .filter(|record| matches!(record.ty, Kind::Ok | Kind::Info))
             .filter_map(|record| match &record.call {
-                Call::End(end) => Some(end.mid.clone()),
+                Operation::End(end) => Some(end.mid.clone()),
                 _ => None,
             })
             .collect();
         let open = history.records.iter().any(|record| {
-            matches!(&record.call, Call::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
+            matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
         });
-        history.records.retain(|record| !matches!(record.call, Call::Check(_)));
+        history.records.retain(|record| !matches!(record.call, Operation::Check(_)));
         open
     });
 }
