@@ -20,11 +20,11 @@ const TOPIC: &str = "gaps";
 const QUEUES: u32 = 8;
 const CONSUMER_GROUP: &str = "gaps-readers";
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Sends before the signal, and of a whole round.
+/// Seconds of sending before the signal, and per round.
 const BEFORE_S: u32 = 1;
 const ROUND_S: u32 = 5;
 
-/// What happens to the leader.
+/// The signal sent to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL.
@@ -35,35 +35,35 @@ pub enum Fault {
     Terminate,
 }
 
-/// What to measure.
+/// Measurement settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// How to start the cluster.
+    /// Cluster options.
     pub cluster: Options,
-    /// What happens to the leader.
+    /// The signal sent to the leader.
     pub fault: Fault,
-    /// Rounds.
+    /// Number of rounds.
     pub count: u32,
     /// Sends per second.
     pub rate: u32,
-    /// Exit 1 when the median is longer.
+    /// Limit for the median gap.
     pub median_max: Option<Duration>,
-    /// Exit 1 when one round is longer.
+    /// Limit for the longest gap.
     pub longest_max: Option<Duration>,
-    /// Sends as fast as they are confirmed for this long before each signal; then the first receive is measured, too.
+    /// Duration of unthrottled load before each signal. If set, the first receive is timed too.
     pub full_load: Option<Duration>,
-    /// Exit 1 when the first receive takes longer.
+    /// Limit for the first receive.
     pub receive_max: Option<Duration>,
 }
 
-/// What one round saw.
+/// Measurements of one round.
 #[derive(Debug, Clone, Copy)]
 struct Round {
     gap: Duration,
     receive: Option<Duration>,
 }
 
-/// Runs all rounds and prints a line for each; 1 when something exceeds its limit.
+/// Runs all rounds, printing a line for each. Returns exit code 1 if a limit is exceeded.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let cluster = Cluster::up(&settings.cluster).await?;
     let measured = measure(&settings, &cluster).await;
@@ -86,7 +86,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(u8::from(failed)))
 }
 
-/// Of an even number the upper one: never better than what was seen.
+/// Returns the upper median.
 fn median(sorted: &[Duration]) -> Option<Duration> {
     sorted.get(sorted.len() / 2).copied()
 }
@@ -130,8 +130,8 @@ async fn round(
         ensure!(Instant::now() < end, "only {} % are sent after {HEALTHY_TIMEOUT:?}", sender.percent());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let leader = observer.broker_leader().await.context("no leader to hit")?;
-    hit(settings.fault, cluster, &leader.node).await?;
+    let leader = observer.broker_leader().await.context("no leader to signal")?;
+    inject(settings.fault, cluster, &leader.node).await?;
     let receive = match load {
         Some(load) => {
             let took = first_receive(client, TOPIC, CONSUMER_GROUP).await?;
@@ -142,12 +142,12 @@ async fn round(
     };
     let outcome = sending.outcome().await;
     let next = observer.broker_leader().await;
-    undo(settings.fault, cluster, &leader.node).await?;
+    heal(settings.fault, cluster, &leader.node).await?;
     observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     let (sent, _) = outcome?;
     let next = next.context("no new leader at the end of the round")?;
-    // A round that did not move the leadership has measured nothing.
-    ensure!(next.group.term > leader.group.term, "{} did not lead when it was hit", leader.node);
+    // The measurement is meaningless without a leader change.
+    ensure!(next.group.term > leader.group.term, "{} was not the leader when signalled", leader.node);
     let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Confirmed { .. })).count();
     let (gap, _) = longest_gap(&sent).context("fewer than two confirmed sends")?;
     let gap = Duration::from_nanos(gap);
@@ -162,7 +162,7 @@ async fn round(
     Ok(Round { gap, receive })
 }
 
-async fn hit(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
+async fn inject(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     match fault {
         Fault::Kill => drop(cluster.kill(node).await?),
         Fault::Stop => ensure!(cluster.signal(node, Signal::STOP), "{node} is gone"),
@@ -171,7 +171,7 @@ async fn hit(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-async fn undo(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
+async fn heal(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     match fault {
         Fault::Stop => ensure!(cluster.signal(node, Signal::CONT), "{node} is gone"),
         Fault::Kill | Fault::Terminate => {
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_never_better_than_what_was_seen() {
+    fn median_of_an_even_count_is_the_upper_value() {
         let ms = |values: &[u64]| values.iter().copied().map(Duration::from_millis).collect::<Vec<_>>();
         assert_eq!(median(&ms(&[])), None);
         assert_eq!(median(&ms(&[3, 5, 9])), Some(Duration::from_millis(5)));

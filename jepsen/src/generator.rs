@@ -1,4 +1,4 @@
-//! Seeded streams: content and schedule repeat for a seed, timing does not.
+//! Seeded randomness and pacing. A seed reproduces content and schedule, but not timing.
 
 use std::time::{Duration, Instant};
 
@@ -8,18 +8,18 @@ use sha2::{Digest, Sha256};
 
 use crate::wire::REQUEST_TIMEOUT;
 
-/// A stream of random numbers of one part of a run.
+/// Returns the random stream for one named part of a run.
 pub fn stream(seed: u64, name: &str) -> ChaCha8Rng {
     ChaCha8Rng::from_seed(Sha256::new().chain_update(seed.to_le_bytes()).chain_update(name).finalize().into())
 }
 
-/// A pause of an open loop: exponential around a mean, at most ten times it.
+/// Returns an exponentially distributed delay, capped at ten times `mean`.
 pub fn pause(random: &mut ChaCha8Rng, mean: Duration) -> Duration {
     let uniform: f64 = random.random_range(0.000_05..1.0);
     mean.mul_f64((-uniform.ln()).min(10.0))
 }
 
-/// Turns of one sender of an open loop.
+/// Paces one sender of an open-loop workload.
 #[derive(Debug)]
 pub struct Pace {
     mean: Duration,
@@ -27,10 +27,10 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// What an outage of some hanging calls keeps back is sent after it; a longer one is not made up for.
+    /// Sends missed during an outage are made up afterwards, up to this backlog.
     const CATCH_UP: Duration = REQUEST_TIMEOUT.saturating_mul(5);
 
-    /// One sender of `senders` that together send `rate` messages a second; 0: as fast as answers come.
+    /// Creates the pacer for one of `senders` that share `rate` messages per second; 0 means unthrottled.
     pub fn new(rate: u32, senders: u64) -> Self {
         let mean = match rate {
             0 => Duration::ZERO,
@@ -39,7 +39,7 @@ impl Pace {
         Self { mean, due: Instant::now() }
     }
 
-    /// Waits for the next turn.
+    /// Waits until the next send is due.
     pub async fn turn(&mut self, random: &mut ChaCha8Rng) {
         self.due = self.next(pause(random, self.mean), Instant::now());
         tokio::time::sleep_until(self.due.into()).await;
@@ -50,7 +50,7 @@ impl Pace {
     }
 }
 
-/// Process number of worker k: goes on as k + concurrency × m after an unknown outcome.
+/// A Jepsen process number, which advances by the concurrency after an indeterminate operation.
 #[derive(Debug, Clone)]
 pub struct ProcessNumber {
     current: u64,
@@ -58,17 +58,17 @@ pub struct ProcessNumber {
 }
 
 impl ProcessNumber {
-    /// For worker `worker` of `concurrency`.
+    /// Creates the process number of `worker`, one of `concurrency` workers.
     pub fn new(worker: u64, concurrency: u64) -> Self {
         Self { current: worker, step: concurrency }
     }
 
-    /// The present number.
+    /// Returns the current number.
     pub fn get(&self) -> u64 {
         self.current
     }
 
-    /// Gives the present number up.
+    /// Retires the current number.
     pub fn retire(&mut self) {
         self.current += self.step;
     }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_that_one_call_held_up_come_after_it_and_older_ones_do_not() {
+    fn missed_sends_are_made_up_within_the_catch_up_limit() {
         let pace = Pace::new(100, 4);
         assert_eq!(pace.mean, Duration::from_millis(40));
         let (pause, born) = (Duration::from_millis(40), pace.due);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn retired_numbers_of_different_workers_never_meet() {
+    fn process_numbers_of_different_workers_never_collide() {
         let mut seen = std::collections::BTreeSet::new();
         for worker in 0..5 {
             let mut number = ProcessNumber::new(worker, 5);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::tool;
 
-/// The ledger of this user, and the commit that is worked on.
+/// The current user's ledger, bound to the checked-out commit.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     path: PathBuf,
@@ -27,8 +27,9 @@ pub struct Ledger {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     commit: String,
+    #[serde(rename = "cell")]
     cell: String,
-    /// Of the first choice, when the run has a seed.
+    /// Random seed, if the run has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seed: Option<u64>,
     count: u32,
@@ -36,23 +37,23 @@ struct Entry {
     exit: i32,
 }
 
-/// A run that has ended.
+/// A finished run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunRecord<'a> {
-    /// What was run.
+    /// Test case name.
     pub cell: &'a str,
-    /// With which seed, if it has one.
+    /// Random seed, if the run has one.
     pub seed: Option<u64>,
-    /// How often; power cuts come by the dozen.
+    /// Number of repetitions, such as power cuts.
     pub count: u32,
-    /// How long it took.
+    /// Duration.
     pub seconds: u64,
-    /// Its exit code.
+    /// Exit code.
     pub exit: i32,
 }
 
 impl Ledger {
-    /// For the checkout of the working directory.
+    /// Opens the ledger for the checkout in the working directory.
     pub fn open() -> anyhow::Result<Self> {
         let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
         let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".local/state"));
@@ -62,12 +63,12 @@ impl Ledger {
         Ok(Self { path: folder.join("ledger.jsonl"), commit: commit()? })
     }
 
-    /// Where it lies.
+    /// Returns the path of the ledger file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The commit of the checkout; with `+` when files differ from it.
+    /// Returns the commit hash, with a trailing `+` if there are uncommitted changes.
     pub fn commit(&self) -> &str {
         &self.commit
     }
@@ -104,8 +105,8 @@ impl Ledger {
     }
 
     /// Records a run.
-    pub fn add(&self, ran: &RunRecord<'_>) -> anyhow::Result<()> {
-        let RunRecord { cell, seed, count, seconds, exit } = *ran;
+    pub fn add(&self, run: &RunRecord<'_>) -> anyhow::Result<()> {
+        let RunRecord { cell, seed, count, seconds, exit } = *run;
         let entry = Entry { commit: self.commit.clone(), cell: cell.to_owned(), seed, count, seconds, exit };
         let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let line = format!("{}\n", serde_json::to_string(&entry)?);
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ledger_counts_runs_of_the_commit_that_ended_well() {
+    fn counts_only_passing_runs_of_the_commit() {
         let folder = tempfile::tempdir().expect("temporary folder");
         assert_eq!(ledger(folder.path(), "a").count("cuts").expect("no ledger yet"), 0);
         for (commit, cell, count, exit) in [
@@ -138,8 +139,8 @@ mod tests {
             ("a", "cuts", 3, 0),
             ("a", "x", 1, 0),
         ] {
-            let ran = RunRecord { cell, seed: None, count, seconds: 1, exit };
-            ledger(folder.path(), commit).add(&ran).expect("written");
+            let run = RunRecord { cell, seed: None, count, seconds: 1, exit };
+            ledger(folder.path(), commit).add(&run).expect("written");
         }
         ledger(folder.path(), "a+")
             .add(&RunRecord { cell: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_none_is_named() {
+    fn a_malformed_line_is_reported_with_its_number() {
         let folder = tempfile::tempdir().expect("temporary folder");
         let ledger = ledger(folder.path(), "a");
         crate::setup::write_new(ledger.path(), b"{}\n").expect("written");

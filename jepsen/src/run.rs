@@ -31,27 +31,28 @@ const GROUPS: [&str; 2] = ["jepsen-queue-g", "jepsen-queue-h"];
 const QUEUES: u32 = 4;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
-const FINAL_CALLS: u64 = 25;
-/// First process numbers of the phases behind the main one; main never gets there.
+const FINAL_OPERATIONS: u64 = 25;
+/// First process numbers of the later phases, beyond those that the main phase reaches.
 const DRAIN_PROCESS: u64 = 1_000_000;
 const PROBE_PROCESS: u64 = 2_000_000;
 const SCAN_PROCESS: u64 = 3_000_000;
 
-/// What clients do.
+/// The client workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
-    /// Send, receive, ack; two subscription groups
+    /// Send, receive and ack, with two consumer groups
     Queue,
     /// Send to chosen queues, pull by offset from leader and replicas; read everything through every node
     Log,
-    /// Send delayed messages and take some back; read everything through every node
+    /// Send delayed messages and recall some; read everything through every node
     Delay,
-    /// Send half messages, end most, answer for the others; read everything through every node
+    /// Send half messages, end most, resolve the rest by transaction checks; read everything through every
+    /// node
     Txn,
 }
 
 impl Workload {
-    /// As on the command line and in the history.
+    /// Returns the name used on the command line and in the history.
     pub fn name(self) -> &'static str {
         match self {
             Self::Queue => "queue",
@@ -80,7 +81,8 @@ impl Workload {
         }
     }
 
-    /// Settings of the brokers: producers are asked so often that a run has many questions, and transactions end.
+    /// Returns broker setting overrides. Frequent transaction checks give coverage and let transactions
+    /// expire.
     pub fn settings(self) -> &'static [&'static str] {
         match self {
             Self::Queue | Self::Log | Self::Delay => &[],
@@ -93,14 +95,14 @@ impl Workload {
     }
 }
 
-/// What to run.
+/// Settings of a test run.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// What clients do.
+    /// The client workload.
     pub workload: Workload,
-    /// How to start the cluster.
+    /// Cluster options.
     pub cluster: Options,
-    /// Folder of history and results.
+    /// Output directory for the history and results.
     pub out: PathBuf,
     /// Fault classes; may be empty.
     pub faults: Vec<Class>,
@@ -112,15 +114,15 @@ pub struct Settings {
     pub seed: u64,
     /// Mean pause between faults.
     pub interval: Duration,
-    /// Invisible time of receives.
+    /// Invisible duration of receives.
     pub invisible: Duration,
-    /// The command that repeats this run.
+    /// Command line that reproduces this run.
     pub command: String,
-    /// Keep the cluster's folder also when valid.
+    /// Whether to keep the cluster directory after a valid run.
     pub keep_data: bool,
 }
 
-/// Runs and judges. An error is a failure of the suite; the history is kept.
+/// Runs a test and checks its history. An error is a harness failure; the history is kept.
 pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     std::fs::create_dir_all(&settings.out)
@@ -162,18 +164,18 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
         cluster: &cluster,
         observer: &observer,
     };
-    let ran = phases.run().await;
-    let history = recorder.finish(match &ran {
+    let result = phases.run().await;
+    let history = recorder.finish(match &result {
         Ok(()) => "complete",
         Err(_) => "failed",
     })?;
-    judge(&settings, history, ran, cluster).await
+    check_and_report(&settings, history, result, cluster).await
 }
 
-async fn judge(
+async fn check_and_report(
     settings: &Settings,
     history: History,
-    ran: anyhow::Result<()>,
+    result: anyhow::Result<()>,
     cluster: Arc<Cluster>,
 ) -> anyhow::Result<ExitCode> {
     let report = checker::check(&history)?;
@@ -183,17 +185,17 @@ async fn judge(
     results.push(b'\n');
     setup::write_new(&settings.out.join("results.json"), &results)?;
     setup::write_new(&settings.out.join("summary.txt"), format!("{summary}\n").as_bytes())?;
-    let keep = settings.keep_data || report.verdict != checker::Verdict::Valid || ran.is_err();
+    let keep = settings.keep_data || report.verdict != checker::Verdict::Valid || result.is_err();
     let sandbox = settings.cluster.sandbox;
     if keep && sandbox {
         cluster.copy_to(&settings.out.join("cluster"))?;
     }
     if let Ok(cluster) = Arc::try_unwrap(cluster) {
-        // A sandbox goes with this program.
+        // A sandbox is removed when this process exits.
         cluster.down(!keep && !sandbox).await?;
     }
     if report.verdict != checker::Verdict::Invalid {
-        ran?;
+        result?;
     }
     Ok(verdict::exit_code(report.verdict))
 }
@@ -202,20 +204,20 @@ async fn judge(
 enum Plan {
     Queue(queue::Plan),
     Log(log::Plan),
-    Held(held::Plan),
+    Pending(held::Plan),
 }
 
 enum Load {
     Queue(queue::Load),
     Log(log::Load),
-    Held(held::Load),
+    Pending(held::Load),
 }
 
 impl Plan {
     fn new(settings: &Settings, run: String, cluster: &Cluster) -> Self {
         let Settings { seed, rate, invisible, workload, .. } = *settings;
         let target = Target { topic: workload.topic(), broker_group: setup::BROKER_GROUP.into() };
-        let of_log = |readers| log::Plan {
+        let log_plan = |readers| log::Plan {
             run: run.clone(),
             seed,
             members: log::Member::of(&cluster.clients, &cluster.brokers),
@@ -237,9 +239,9 @@ impl Plan {
                 consumers: 3,
                 invisible,
             }),
-            Workload::Log => Self::Log(of_log(6)),
-            Workload::Delay => Self::Held(held::Plan { log: of_log(3), what: held::What::Delay }),
-            Workload::Txn => Self::Held(held::Plan { log: of_log(3), what: held::What::Transaction }),
+            Workload::Log => Self::Log(log_plan(6)),
+            Workload::Delay => Self::Pending(held::Plan { log: log_plan(3), what: held::What::Delay }),
+            Workload::Txn => Self::Pending(held::Plan { log: log_plan(3), what: held::What::Transaction }),
         }
     }
 
@@ -247,7 +249,7 @@ impl Plan {
         match self {
             Self::Queue(plan) => Load::Queue(queue::Load::main(plan, recorder)),
             Self::Log(plan) => Load::Log(log::Load::start(plan, recorder, 0)),
-            Self::Held(plan) => Load::Held(held::Load::main(plan, recorder)),
+            Self::Pending(plan) => Load::Pending(held::Load::main(plan, recorder)),
         }
     }
 }
@@ -257,7 +259,7 @@ impl Load {
         match self {
             Self::Queue(load) => load.stop().await,
             Self::Log(load) => load.stop().await,
-            Self::Held(load) => load.stop().await,
+            Self::Pending(load) => load.stop().await,
         }
     }
 }
@@ -300,19 +302,19 @@ impl Phases<'_> {
         self.phase("main");
         let until = Instant::now() + self.settings.time_limit;
         let load = self.plan.start(self.recorder);
-        let disturbed = if nemesis.classes.is_empty() {
+        let injected = if nemesis.classes.is_empty() {
             Ok(())
         } else {
             nemesis.run(&AtomicBool::new(false), until).await
         };
         tokio::time::sleep_until(until.into()).await;
-        let disturbed = match disturbed {
-            Ok(()) => self.prolong(&nemesis).await,
+        let injected = match injected {
+            Ok(()) => self.extend_main_phase(&nemesis).await,
             failed => failed,
         };
         self.phase("heal");
         load.stop().await?;
-        disturbed?;
+        injected?;
         nemesis.heal().await?;
         self.phase("recovery");
         let began = Instant::now();
@@ -325,41 +327,40 @@ impl Phases<'_> {
             Target { topic: self.settings.workload.topic(), broker_group: setup::BROKER_GROUP.into() };
         wire_queue::await_forwarding(&members, &target).await;
         println!("recovery {:.1} s", began.elapsed().as_secs_f64());
-        self.last().await
+        self.final_phase().await
     }
 
-    /// Goes on, with faults, until the sends that a verdict needs are issued: how many fit into a second is the
-    /// machine's affair.
-    async fn prolong(&self, nemesis: &Nemesis) -> anyhow::Result<()> {
-        let lacking = || {
+    /// Extends the main phase, with faults, until a slow host has issued enough sends for a verdict.
+    async fn extend_main_phase(&self, nemesis: &Nemesis) -> anyhow::Result<()> {
+        let shortfall = || {
             let (issued, planned) = self.recorder.sends();
             checker::coverage::missing_sends(issued, planned)
         };
-        let Some(why) = lacking() else { return Ok(()) };
-        println!("longer   {why}");
+        let Some(reason) = shortfall() else { return Ok(()) };
+        println!("longer   {reason}");
         let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.settings.time_limit);
         let sent = async {
-            while lacking().is_some() && Instant::now() < end {
+            while shortfall().is_some() && Instant::now() < end {
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
             stop.store(true, Ordering::Relaxed);
         };
         let faults =
             async { if nemesis.classes.is_empty() { Ok(()) } else { nemesis.run(&stop, end).await } };
-        let ((), disturbed) = tokio::join!(sent, faults);
-        disturbed
+        let ((), injected) = tokio::join!(sent, faults);
+        injected
     }
 
-    /// Reads everything back with fresh clients, and makes some calls that must all succeed.
-    async fn last(&self) -> anyhow::Result<()> {
+    /// Reads everything back with new clients and runs operations that must all succeed.
+    async fn final_phase(&self) -> anyhow::Result<()> {
         self.phase("final");
         let confirmed = match &self.plan {
             Plan::Queue(plan) => self.drain(plan).await?,
             Plan::Log(plan) => self.scan(plan).await,
-            Plan::Held(plan) => self.wait_and_scan(plan).await?,
+            Plan::Pending(plan) => self.wait_and_scan(plan).await?,
         };
-        if confirmed < FINAL_CALLS {
-            self.phase(&format!("failed: {confirmed} of {FINAL_CALLS} sends confirmed after the recovery"));
+        if confirmed < FINAL_OPERATIONS {
+            self.phase(&format!("failed: {confirmed} of {FINAL_OPERATIONS} sends confirmed after the recovery"));
         }
         let digest = self.observer.digest(setup::BROKER_GROUP, RECOVERY_LIMIT).await?;
         ensure!(digest.members as usize == self.cluster.brokers.len(), "a member's digest is missing");
@@ -373,7 +374,7 @@ impl Phases<'_> {
         let quiet = self.settings.invisible + Duration::from_secs(3);
         let drained = drain.await_quiet(quiet, DRAIN_LIMIT).await;
         self.phase("probe");
-        let confirmed = drain.send(FINAL_CALLS, PROBE_PROCESS).await;
+        let confirmed = drain.send(FINAL_OPERATIONS, PROBE_PROCESS).await;
         let settled = drain.await_quiet(quiet, DRAIN_LIMIT).await;
         drain.stop().await?;
         if drained && settled {
@@ -382,10 +383,10 @@ impl Phases<'_> {
         Ok(confirmed)
     }
 
-    /// Sends, waits until nothing waits any more and nobody is asked, and reads everything.
+    /// Sends, waits until no message is pending and checks have stopped, then scans.
     async fn wait_and_scan(&self, plan: &held::Plan) -> anyhow::Result<u64> {
         let rest = held::Load::rest(plan, self.recorder, DRAIN_PROCESS);
-        let confirmed = rest.probe(FINAL_CALLS, PROBE_PROCESS).await;
+        let confirmed = rest.probe(FINAL_OPERATIONS, PROBE_PROCESS).await;
         let quiet = rest.await_quiet(DRAIN_LIMIT).await;
         rest.stop().await?;
         if quiet {
@@ -398,9 +399,9 @@ impl Phases<'_> {
         Ok(confirmed)
     }
 
-    /// The sends come first: the scans must show them, too.
+    /// Sends first, so that the scans must include those messages too.
     async fn scan(&self, plan: &log::Plan) -> u64 {
-        let confirmed = log::probe(plan, self.recorder, PROBE_PROCESS, FINAL_CALLS).await;
+        let confirmed = log::probe(plan, self.recorder, PROBE_PROCESS, FINAL_OPERATIONS).await;
         self.phase("scan");
         for problem in log::scan_all(plan, self.recorder, DRAIN_PROCESS).await {
             println!("scan     {problem}");
@@ -409,7 +410,7 @@ impl Phases<'_> {
     }
 }
 
-/// Takes down the status of all nodes, about every 200 ms, when it changed.
+/// Polls all nodes about every 200 ms and records status changes.
 pub async fn watch(observer: Arc<Observer>, recorder: Recorder, stop: Arc<AtomicBool>) {
     let mut known = std::collections::BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {

@@ -15,51 +15,51 @@ use tonic::{Request, Status};
 use crate::body;
 use crate::history::record::{Cause, Delivery};
 
-/// A call must be answered within this time.
+/// Timeout of a request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// A receive waits this long for a message.
+/// Long-polling timeout of a receive.
 pub const POLL: Duration = Duration::from_millis(1_000);
-/// An empty poll may end that much before its time.
+/// An empty poll may return this much early.
 const POLL_SLACK: Duration = Duration::from_millis(100);
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 const OK: i32 = 20_000;
 const MESSAGE_NOT_FOUND: i32 = 40_401;
 
-/// Why a call is not OK.
+/// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Miss {
-    /// Certainly nothing happened.
+    /// The request definitely had no effect.
     Fail(Cause),
-    /// Unknown.
+    /// The request may have taken effect.
     Unknown(Cause),
 }
 
 impl Miss {
-    /// A read changes nothing: whatever became of it, nothing happened.
+    /// Marks the failure as definite, for requests without side effects.
     pub(crate) fn without_effect(self) -> Self {
         match self {
             Self::Unknown(cause) | Self::Fail(cause) => Self::Fail(cause),
         }
     }
 
-    /// Nothing was sent.
+    /// Creates an error for a request that was never sent.
     pub fn connect(problem: impl ToString) -> Self {
         Self::Fail(Cause { code: "connect".into(), msg: problem.to_string() })
     }
 
-    /// Connect errors happen before the call begins, so whatever breaks here is unknown.
+    /// Wraps a transport error. It is indeterminate, because the connection was established earlier.
     pub(crate) fn broken(status: &Status) -> Self {
         let code = format!("grpc-{}", i32::from(status.code()));
         Self::Unknown(Cause { code, msg: status.message().to_owned() })
     }
 
-    fn late() -> Self {
-        let msg = format!("no answer within {} ms", REQUEST_TIMEOUT.as_millis());
+    fn timed_out() -> Self {
+        let msg = format!("no response within {} ms", REQUEST_TIMEOUT.as_millis());
         Self::Unknown(Cause { code: "deadline".into(), msg })
     }
 
-    /// The protocol's table of certainty: 50002, 501xx, 505xx, and 4xxxx but 40800.
-    pub(crate) fn refused(status: Option<&v2::Status>) -> Self {
+    /// Classifies a status. Only 50002, 501xx, 505xx and 4xxxx other than 40800 are definite failures.
+    pub(crate) fn from_status(status: Option<&v2::Status>) -> Self {
         let (code, msg) = status.map_or((0, String::new()), |status| (status.code, status.message.clone()));
         let cause = Cause { code: code.to_string(), msg };
         match code {
@@ -70,7 +70,7 @@ impl Miss {
     }
 }
 
-/// What a client works on.
+/// The topic that a client uses.
 #[derive(Debug, Clone)]
 pub struct Target {
     /// Topic.
@@ -79,23 +79,23 @@ pub struct Target {
     pub broker_group: String,
 }
 
-/// A message that came, with what settles it.
+/// A delivered message and its receipt handle.
 #[derive(Debug, Clone)]
 pub struct Handed {
-    /// For the history.
+    /// The delivery as recorded in the history.
     pub delivery: Delivery,
-    /// Opaque handle of this delivery.
+    /// Receipt handle.
     pub handle: String,
-    /// Message id, which an ack repeats.
+    /// Message id, required by the ack.
     pub message_id: String,
 }
 
-/// The answer to a receive.
+/// The response to a receive.
 #[derive(Debug, Clone, Default)]
 pub struct Answer {
-    /// What came.
+    /// Delivered messages.
     pub messages: Vec<Handed>,
-    /// More may have been taken than was seen: a node answers so when the leader went away meanwhile.
+    /// Whether the response may omit leased messages, as happens when the leader fails mid-request.
     pub cut: bool,
 }
 
@@ -131,13 +131,13 @@ impl Session {
         resource(&self.target.topic)
     }
 
-    /// Sends one message to whichever queue the broker takes and returns its queue offset.
+    /// Sends a message to a queue chosen by the broker and returns its queue offset.
     pub async fn send(&mut self, mid: &str, body: Vec<u8>) -> Result<u64, Miss> {
         let request = self.send_request(mid, body, 0);
-        self.sent(request).await
+        self.submit_send(request).await
     }
 
-    /// Sends one message to a queue of the caller's choice, as native producers do, and returns its queue offset.
+    /// Sends a message to `queue`, as native producers do, and returns its queue offset.
     pub async fn send_to(
         &mut self,
         queue: u32,
@@ -148,7 +148,7 @@ impl Session {
         let mut request = self.send_request(mid, body, i32::try_from(queue).unwrap_or(i32::MAX));
         let numbers = numbers.to_string().parse().map_err(|_| Miss::connect("numbers are not ASCII"))?;
         request.metadata_mut().insert(mq_protocol::headers::PRODUCER, numbers);
-        self.sent(request).await
+        self.submit_send(request).await
     }
 
     pub(crate) fn send_request(
@@ -173,7 +173,7 @@ impl Session {
         self.request(SendMessageRequest { messages: vec![message] })
     }
 
-    async fn sent(&mut self, request: Request<SendMessageRequest>) -> Result<u64, Miss> {
+    async fn submit_send(&mut self, request: Request<SendMessageRequest>) -> Result<u64, Miss> {
         let answer = in_time(self.client.send_message(request)).await?;
         check(answer.status.as_ref())?;
         let [entry] = answer.entries.as_slice() else {
@@ -186,7 +186,7 @@ impl Session {
         })
     }
 
-    /// Asks for messages; none within the poll is OK.
+    /// Receives messages. An empty poll is a success.
     pub async fn receive(&mut self, group: &str, batch: u32, invisible: Duration) -> Result<Answer, Miss> {
         let queue = v2::MessageQueue {
             topic: Some(self.topic()),
@@ -207,7 +207,7 @@ impl Session {
         });
         match tokio::time::timeout(REQUEST_TIMEOUT, self.read_stream(request)).await {
             Ok(result) => result,
-            Err(_) => Err(Miss::late()),
+            Err(_) => Err(Miss::timed_out()),
         }
     }
 
@@ -216,25 +216,25 @@ impl Session {
         let began = Instant::now();
         let answer = self.client.receive_message(request).await.map_err(|status| Miss::broken(&status))?;
         let mut stream = answer.into_inner();
-        let (mut messages, mut status, mut whole) = (Vec::new(), None, false);
+        let (mut messages, mut status, mut complete) = (Vec::new(), None, false);
         while let Some(item) = stream.message().await.map_err(|status| Miss::broken(&status))? {
             match item.content {
-                Some(Content::Status(verdict)) => status = Some(verdict),
-                Some(Content::Message(message)) => messages.push(handed(message)),
-                Some(Content::DeliveryTimestamp(_)) => whole = true,
+                Some(Content::Status(status)) => status = Some(status),
+                Some(Content::Message(message)) => messages.push(parse_delivery(message)),
+                Some(Content::DeliveryTimestamp(_)) => complete = true,
                 None => {}
             }
         }
         match status {
-            Some(verdict) if verdict.code == OK || verdict.code == MESSAGE_NOT_FOUND => {
+            Some(status) if status.code == OK || status.code == MESSAGE_NOT_FOUND => {
                 let early = messages.is_empty() && began.elapsed() + POLL_SLACK < POLL;
-                Ok(Answer { messages, cut: early || !whole })
+                Ok(Answer { messages, cut: early || !complete })
             }
-            other => Err(Miss::refused(other.as_ref())),
+            other => Err(Miss::from_status(other.as_ref())),
         }
     }
 
-    /// Settles one delivery.
+    /// Acknowledges a delivery.
     pub async fn ack(&mut self, group: &str, message: &Handed) -> Result<(), Miss> {
         let entry = AckMessageEntry {
             message_id: message.message_id.clone(),
@@ -258,22 +258,22 @@ pub(crate) async fn in_time<T>(
     match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(Miss::broken(&status)),
-        Err(_) => Err(Miss::late()),
+        Err(_) => Err(Miss::timed_out()),
     }
 }
 
 pub(crate) fn check(status: Option<&v2::Status>) -> Result<(), Miss> {
     match status {
         Some(status) if status.code == OK => Ok(()),
-        other => Err(Miss::refused(other)),
+        other => Err(Miss::from_status(other)),
     }
 }
 
-fn handed(message: v2::Message) -> Handed {
+fn parse_delivery(message: v2::Message) -> Handed {
     let system = message.system_properties.unwrap_or_default();
     let (mid, intact) = body::parse(&message.body);
     let delivery = Delivery {
-        // The id beside the body must be the one inside it.
+        // The id in the properties must match the id in the body.
         intact: intact && system.message_id == mid,
         mid,
         queue: u32::try_from(system.queue_id).unwrap_or(u32::MAX),
@@ -309,14 +309,14 @@ mod tests {
     use super::*;
 
     fn class(code: i32) -> &'static str {
-        match Miss::refused(Some(&v2::Status { code, message: String::new() })) {
+        match Miss::from_status(Some(&v2::Status { code, message: String::new() })) {
             Miss::Fail(_) => "fail",
             Miss::Unknown(_) => "unknown",
         }
     }
 
     #[test]
-    fn only_refusals_before_proposing_are_certain() {
+    fn only_rejections_before_proposing_are_definite() {
         for code in [40_000, 40_013, 40_402, 42_900, 50_002, 50_100, 50_500] {
             assert_eq!(class(code), "fail", "{code}");
         }

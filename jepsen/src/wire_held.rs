@@ -13,37 +13,37 @@ use crate::body;
 use crate::history::record::Cause;
 use crate::wire::{Miss, Session, check, in_time};
 
-/// A producer's stream that says nothing for so long is looked at by its owner.
-const LISTEN: Duration = Duration::from_millis(300);
+/// Maximum time that one poll of the stream blocks.
+const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What a message waits for.
+/// The condition under which a message becomes visible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// A time, Unix ms.
+    /// A due time, in Unix ms.
     Due(u64),
-    /// The end of its transaction.
+    /// The commit of its transaction.
     End,
 }
 
-/// A producer asks to be asked.
+/// A producer's telemetry stream, which carries transaction checks.
 #[derive(Debug)]
 pub struct Questions {
     commands: Streaming<v2::TelemetryCommand>,
-    /// The stream stays open as long as these.
+    /// Keeps the stream open.
     _open: (mpsc::Sender<v2::TelemetryCommand>, Session),
 }
 
-/// The server asks for the outcome of a transaction.
+/// A transaction check from the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
-    /// Message.
+    /// Message id.
     pub mid: String,
-    /// By which it is ended.
+    /// Id for ending the transaction.
     pub transaction_id: String,
 }
 
 impl Session {
-    /// Sends one message that waits; gives its recall handle or transaction id.
+    /// Sends a delayed or half message and returns its recall handle or transaction id.
     pub async fn hold(&mut self, mid: &str, body: Vec<u8>, until: Until) -> Result<String, Miss> {
         let mut request = self.send_request(mid, body, 0);
         let message = request.get_mut().messages.first_mut();
@@ -72,7 +72,7 @@ impl Session {
         })
     }
 
-    /// Takes a delayed message back.
+    /// Recalls a delayed message.
     pub async fn recall(&mut self, handle: &str) -> Result<(), Miss> {
         let recall_handle = handle.to_owned();
         let request = self.request(RecallMessageRequest { topic: Some(self.topic()), recall_handle });
@@ -95,7 +95,7 @@ impl Session {
         check(in_time(self.client.end_transaction(request)).await?.status.as_ref())
     }
 
-    /// Opens a producer's stream of the topic.
+    /// Opens a producer telemetry stream for the topic.
     pub async fn questions(&mut self) -> Result<Questions, Miss> {
         let (open, out) = mpsc::channel(4);
         let mut request = self.request(ReceiverStream::new(out));
@@ -114,17 +114,17 @@ impl Session {
 }
 
 impl Questions {
-    /// The next question; `None` = none within a moment. An error ends the stream.
+    /// Returns the next check, or `None` if none arrives shortly. An error ends the stream.
     pub async fn next(&mut self) -> Result<Option<Question>, Miss> {
-        let Ok(command) = tokio::time::timeout(LISTEN, self.commands.message()).await else {
+        let Ok(command) = tokio::time::timeout(POLL_TIMEOUT, self.commands.message()).await else {
             return Ok(None);
         };
         let ended = || Miss::connect("the stream has ended");
         let command = command.map_err(|status| Miss::broken(&status))?.ok_or_else(ended)?;
-        let Some(Command::RecoverOrphanedTransactionCommand(asked)) = command.command else {
+        let Some(Command::RecoverOrphanedTransactionCommand(check)) = command.command else {
             return Ok(None);
         };
-        let (mid, _) = body::parse(&asked.message.unwrap_or_default().body);
-        Ok(Some(Question { mid, transaction_id: asked.transaction_id }))
+        let (mid, _) = body::parse(&check.message.unwrap_or_default().body);
+        Ok(Some(Question { mid, transaction_id: check.transaction_id }))
     }
 }

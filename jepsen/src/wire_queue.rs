@@ -20,21 +20,21 @@ use crate::workload::log::Member;
 
 const OK: i32 = 20_000;
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// A broker's keep-alive gives a silent connection up after 4 s.
+/// Longer than the 4 s after which a broker's keep-alive closes a dead connection.
 const FORWARDING_LIMIT: Duration = Duration::from_secs(5);
-/// Longest answer: the broker keeps to 3 MiB unless one record alone is longer.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// Maximum response size. The broker stays within 3 MiB unless a single record is larger.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// One page of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// The member that answered.
+    /// The member that served the read.
     pub node_id: u64,
-    /// What it has.
+    /// Offset bounds and records.
     pub pulled: Pulled,
 }
 
-/// A way to one member; connects at the first call.
+/// Reads queues through one member, connecting lazily.
 #[derive(Debug, Clone)]
 pub struct QueueReader {
     client: Result<BrokerAdminClient<Channel>, Miss>,
@@ -42,14 +42,14 @@ pub struct QueueReader {
 }
 
 impl QueueReader {
-    /// For the member at an API address.
+    /// Creates a reader for the member at an API address.
     pub fn new(address: &str, target: &Target) -> Self {
         Self { client: client(address), target: target.clone() }
     }
 
-    /// Records from an offset on, at most so many (0: as many as one answer holds).
+    /// Pulls up to `max` records starting at `from`; 0 means as many as fit in a response.
     pub async fn pull(&mut self, queue: u32, from: u64, max: u32, local: bool) -> Result<Page, Miss> {
-        let request = timed(ReadQueueRequest {
+        let request = with_deadline(ReadQueueRequest {
             group: self.target.broker_group.clone(),
             topic: self.target.topic.clone(),
             queue,
@@ -61,13 +61,13 @@ impl QueueReader {
         let answer = in_time(self.client.as_mut().map_err(|miss| miss.clone())?.read_queue(request)).await?;
         check(answer.result.as_ref())?;
         let (min, max) = (answer.min_offset, answer.max_offset);
-        let records = answer.records.iter().map(seen).collect();
+        let records = answer.records.iter().map(parse_record).collect();
         Ok(Page { node_id: answer.node_id, pulled: Pulled { min, max, records } })
     }
 
-    /// Least and next offset of a queue.
+    /// Returns the min and max offsets of a queue.
     pub async fn bounds(&mut self, queue: u32, local: bool) -> Result<Range, Miss> {
-        let request = timed(QueueOffsetsRequest {
+        let request = with_deadline(QueueOffsetsRequest {
             group: self.target.broker_group.clone(),
             topic: self.target.topic.clone(),
             local,
@@ -80,12 +80,12 @@ impl QueueReader {
         let found = topic.queue_info.iter().find(|info| info.queue == queue);
         found
             .map(|info| Range { min: info.min_offset, max: info.max_offset })
-            .ok_or_else(|| Miss::connect(format!("the answer lacks queue {queue}")))
+            .ok_or_else(|| Miss::connect(format!("queue {queue} is missing from the response")))
     }
 }
 
-/// Waits until each member reaches the leader: after a cut its connection there may still wait for TCP's next
-/// retransmission. One that does not in time is left to the calls that follow, which must succeed.
+/// Waits until each member can reach the leader: after a partition, its connection may be waiting for a TCP
+/// retransmission. A timeout is ignored, because the operations that follow must succeed anyway.
 pub async fn await_forwarding(members: &[Member], target: &Target) {
     let end = Instant::now() + FORWARDING_LIMIT;
     for member in members {
@@ -97,17 +97,17 @@ pub async fn await_forwarding(members: &[Member], target: &Target) {
     }
 }
 
-/// Sees to it that a member leads, ready to serve; returns its node id.
+/// Transfers leadership to `member` and waits until it is ready. Returns its node id.
 pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant) -> anyhow::Result<u64> {
-    let mut problem = anyhow::anyhow!("not asked");
+    let mut problem = anyhow::anyhow!("no attempt was made");
     for attempt in 0usize.. {
         if Instant::now() > end {
-            return Err(problem.context("in time"));
+            return Err(problem.context("timed out"));
         }
         match status(&member.api, group).await {
             Ok(status) if status.state == "leader" && status.leader_ready => return Ok(status.node_id),
             Ok(status) => {
-                // Any member passes the command on to the leader; a dead one does not.
+                // Any live member forwards the request to the leader, so rotate through them.
                 let via = &members[attempt % members.len()].api;
                 if let Err(error) = transfer(via, group, status.node_id).await {
                     problem = error;
@@ -122,12 +122,12 @@ pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant
 
 async fn status(address: &str, group: &str) -> anyhow::Result<GroupStatus> {
     let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
-    let request = timed(GetStatusRequest { group: group.to_owned() });
+    let request = with_deadline(GetStatusRequest { group: group.to_owned() });
     let answer = client.get_status(request).await.context(address.to_owned())?.into_inner();
     answer.groups.into_iter().next().with_context(|| format!("{address} is no member of {group}"))
 }
 
-/// Asks a member for a change of the leader.
+/// Requests a leadership transfer through the member at `address`.
 pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result<()> {
     let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
     let mut request = Request::new(TransferLeadershipRequest { group: group.to_owned(), target });
@@ -146,10 +146,10 @@ fn client(address: &str) -> Result<BrokerAdminClient<Channel>, Miss> {
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2));
     let client = BrokerAdminClient::new(endpoint.connect_lazy());
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-fn timed<T>(message: T) -> Request<T> {
+fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(REQUEST_TIMEOUT);
     request
@@ -161,14 +161,14 @@ fn check(result: Option<&AdminResult>) -> Result<(), Miss> {
         other => {
             let status =
                 other.map(|result| v2::Status { code: result.code, message: result.message.clone() });
-            Err(Miss::refused(status.as_ref()))
+            Err(Miss::from_status(status.as_ref()))
         }
     }
 }
 
-fn seen(record: &QueueRecord) -> Seen {
+fn parse_record(record: &QueueRecord) -> Seen {
     let (mid, intact) = body::parse(&record.body);
-    // The id beside the body must be the one inside it.
+    // The id in the record must match the id in the body.
     let intact = intact && record.message_id == mid;
     Seen { offset: record.offset, mid, store_time: record.store_time, intact }
 }

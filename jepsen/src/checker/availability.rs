@@ -6,7 +6,7 @@ use super::coverage::{leader_changes, time_of};
 use crate::history::record::{Operation as Values, Record};
 use crate::history::{Operation, Outcome};
 
-/// Lines for people: the longest pause per function in the main phase with the faults inside it, fault counts.
+/// Describes each function's longest outage in the main phase, with nearby faults, and counts the faults.
 pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let from = time_of(records, "main").unwrap_or(0);
     let to = time_of(records, "heal").unwrap_or(u64::MAX);
@@ -45,7 +45,7 @@ pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -
     lines
 }
 
-/// The longest pause between two neighbours of a sorted list.
+/// Returns the adjacent pair of `sorted` with the largest difference.
 pub fn longest_gap(sorted: &[u64]) -> Option<(u64, u64)> {
     sorted.windows(2).map(|pair| (pair[0], pair[1])).max_by_key(|(begin, end)| end - begin)
 }

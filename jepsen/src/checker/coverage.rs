@@ -7,23 +7,23 @@ use crate::history::{History, Operation, Outcome};
 
 const OK_IN_MAIN: u64 = 50;
 const OK_IN_FINAL: u64 = 20;
-/// Faults of each class that must have bitten.
+/// Minimum number of effective faults per class.
 pub const FAULTS_PER_CLASS: u64 = 2;
-/// Changes of the leader when leaders are aimed at.
+/// Minimum number of leader changes if any fault targets the leader.
 pub const LEADER_CHANGES: usize = 2;
 const PLANNED_SHARE: f64 = 0.6;
 
-/// True when the run read everything back.
+/// Returns whether the final drain finished.
 pub fn drained(history: &History) -> bool {
     time_of(&history.records, "drained").is_some()
 }
 
-/// When a phase began.
+/// Returns the start time of a phase.
 pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
     records.iter().find(|r| matches!(&r.call, Values::Phase(p) if p.name == phase)).map(|r| r.t)
 }
 
-/// Everything that is missing, in words.
+/// Describes each unmet coverage requirement.
 pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let records = &history.records;
     let mut missing = Vec::new();
@@ -49,7 +49,7 @@ pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) 
     missing
 }
 
-/// Says so when too few of the planned sends were issued.
+/// Describes the shortfall if too few of the planned sends were issued.
 pub fn missing_sends(issued: usize, planned: u64) -> Option<String> {
     #[expect(clippy::cast_precision_loss, reason = "counts of one run are far below 2^52")]
     let share = issued as f64 / planned.max(1) as f64;
@@ -89,7 +89,7 @@ fn missing_faults(history: &History) -> Vec<String> {
     missing
 }
 
-/// Leaders of broker groups that were seen after the first of their group.
+/// Counts the observed leader changes of all broker groups.
 pub fn leader_changes(records: &[Record]) -> usize {
     let mut leaders: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for record in records {
@@ -130,10 +130,10 @@ mod tests {
         Operation::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
     }
 
-    fn run(main: u64, last: u64, bits: u64, terms: u64) -> (Verdict, Vec<String>) {
+    fn run(main: u64, last: u64, effective_faults: u64, terms: u64) -> (Verdict, Vec<String>) {
         let mut script = Script::new(&["g"]);
         script.remark(Role::Harness, phase("main"));
-        for _ in 0..bits {
+        for _ in 0..effective_faults {
             script.remark(Role::Nemesis, fault("probe", Some(true)));
         }
         for term in 1..=terms {
@@ -159,19 +159,19 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_did_enough_is_valid() {
+    fn sufficient_coverage_is_valid() {
         assert_eq!(run(60, 20, 2, 3), (Verdict::Valid, Vec::new()));
     }
 
     #[test]
-    fn a_run_that_never_hit_its_fault_is_no_pass() {
+    fn too_few_effective_faults_is_unknown() {
         let (verdict, missing) = run(60, 20, 1, 3);
         assert_eq!(verdict, Verdict::Unknown);
         assert_eq!(missing, ["fault kill took effect 1 times, at least 2 are needed"]);
     }
 
     #[test]
-    fn too_few_calls_or_leader_changes_are_no_pass() {
+    fn too_few_operations_or_leader_changes_is_unknown() {
         let (verdict, missing) = run(30, 19, 2, 2);
         assert_eq!(verdict, Verdict::Unknown);
         let expected = ["OK of send in phase main", "OK of send in phase final", "50 %", "1 leader changes"];

@@ -23,7 +23,7 @@ const IN_FLIGHT_NS: u64 = 2_000_000_000;
 /// Maximum lateness of a delayed message without faults.
 const LATE_MS_MAX: u64 = 1_000;
 
-/// All that is known of one message.
+/// The operations on one message.
 #[derive(Default)]
 struct MessageHistory<'a> {
     send: Option<&'a Operation>,
@@ -31,9 +31,9 @@ struct MessageHistory<'a> {
     recalls: Vec<&'a Operation>,
     commits: Vec<&'a Operation>,
     rollbacks: Vec<&'a Operation>,
-    /// (time, record) of each question.
+    /// (time, record index) of each transaction check.
     checks: Vec<(u64, u64)>,
-    /// End of the call that saw it first, its record, store time.
+    /// (completion time, record index, store time) of the first read that returned it.
     seen: Option<(u64, u64, u64)>,
 }
 
@@ -103,10 +103,10 @@ fn check_delayed(
 ) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     let Some((end, record, store_time)) = message.seen else { return findings };
-    // Both by the broker's clock and by the one that looked.
-    let looked = end.saturating_add(wall) / 1_000_000;
-    if store_time < due_ms || looked < due_ms {
-        let text = format!("{mid} is due at {due_ms}, was shown at {store_time} and seen until {looked}");
+    // Check against both the broker's clock and the reader's.
+    let read_ms = end.saturating_add(wall) / 1_000_000;
+    if store_time < due_ms || read_ms < due_ms {
+        let text = format!("{mid} is due at {due_ms}, but was stored at {store_time} and read by {looked}");
         findings.push(Anomaly::new("early", text, [send.invoked, record]));
     }
     if let Some(recall) = ok(&message.recalls) {
@@ -142,17 +142,17 @@ fn check_transaction(
         && let Some((_, record)) = message
             .checks
             .iter()
-            .find(|(time, _)| *time > end + IN_FLIGHT_NS && !disturbed(records, (end, *time)))
+            .find(|(time, _)| *time > end + IN_FLIGHT_NS && !fault_nearby(records, (end, *time)))
     {
         let text = format!("transaction {mid} was checked after it ended");
         findings.push(Anomaly::new("checked-after-end", text, [call.invoked, *record]));
     }
     let over =
         records.iter().any(|record| matches!(&record.call, Values::Phase(phase) if phase.name == "drained"));
-    // An end of unknown outcome may have done it; a commit shows whether it did.
+    // An indeterminate request may have ended the transaction; a commit did only if the message is visible.
     let unknown = |ends: &[&Operation]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
-    let perhaps = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
-    let open = ended.is_none() && !perhaps;
+    let maybe_ended = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
+    let open = ended.is_none() && !maybe_ended;
     if over && send.outcome == Outcome::Ok && open && message.checks.is_empty() {
         let text = format!("transaction {mid} was neither ended nor checked");
         findings.push(Anomaly::new("unchecked", text, [send.invoked]));
@@ -161,7 +161,7 @@ fn check_transaction(
 }
 
 /// Returns whether a fault was active in or shortly before the interval, which may have delayed a check.
-fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
+fn fault_nearby(records: &[Record], (from, to): (u64, u64)) -> bool {
     let mut active: BTreeSet<(&str, &str)> = BTreeSet::new();
     for record in records.iter().take_while(|record| record.t <= to) {
         if let Values::Fault(fault) = &record.call {
@@ -182,29 +182,29 @@ fn disturbed(records: &[Record], (from, to): (u64, u64)) -> bool {
     !active.is_empty()
 }
 
-/// (begin of a scan, one of its records, the messages it saw) by node.
+/// (start time, a record index, message ids) of each node's complete scan.
 type Scans<'a> = BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)>;
 
 fn lost((mid, send): (&str, &Operation), message: &MessageHistory<'_>, scans: &Scans<'_>) -> Option<Anomaly> {
-    // By when it is certain that it has to be there.
-    let certain = match message.due_ms {
+    // The operation after which the message must be present.
+    let required_by = match message.due_ms {
         Some(_) if send.outcome == Outcome::Ok => {
-            // A recall that failed for certain changed nothing.
-            let left = message.recalls.iter().all(|recall| recall.outcome == Outcome::Fail);
-            left.then_some(send)?
+            // A definitely failed recall has no effect.
+            let not_recalled = message.recalls.iter().all(|recall| recall.outcome == Outcome::Fail);
+            not_recalled.then_some(send)?
         }
         Some(_) => return None,
         None => ok(&message.commits)?,
     };
     let lacking = scans
         .iter()
-        .find(|(_, (start, _, mids))| certain.end.is_some_and(|end| end < *start) && !mids.contains(mid));
+        .find(|(_, (start, _, mids))| required_by.end.is_some_and(|end| end < *start) && !mids.contains(mid));
     lacking.map(|(node, (_, record, _))| {
-        Anomaly::new("lost", format!("{mid} is missing on {node}"), [certain.invoked, *record])
+        Anomaly::new("lost", format!("{mid} is missing on {node}"), [required_by.invoked, *record])
     })
 }
 
-/// What was not covered: the scans of these nodes, and calls of each kind.
+/// Describes missing coverage: incomplete scans and too few operations of a kind.
 pub fn missing(history: &History, operations: &[Operation], transactions: bool) -> Vec<String> {
     let scans = log::complete_scans(operations);
     let nodes = history.header.scanners.iter().filter(|node| !scans.contains_key(node.as_str()));
@@ -214,12 +214,12 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
     let count = |wanted: fn(&Values) -> bool| {
         operations.iter().filter(|call| call.outcome == Outcome::Ok && wanted(&call.values)).count()
     };
-    let asked = history.records.iter().filter(|record| matches!(record.call, Values::Check(_))).count();
+    let checks = history.records.iter().filter(|record| matches!(record.call, Values::Check(_))).count();
     let kinds = if transactions {
         vec![
             ("commits", count(|values| matches!(values, Values::End(end) if end.commit))),
             ("rollbacks", count(|values| matches!(values, Values::End(end) if !end.commit))),
-            ("questions", asked),
+            ("transaction checks", asked),
         ]
     } else {
         vec![("recalls", count(|values| matches!(values, Values::Recall(_))))]
@@ -229,11 +229,11 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
     missing
 }
 
-/// Counts for people.
+/// Returns statistics for the summary.
 pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
     let messages = group_by_message(history, operations);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
-    let shown = messages.values().filter(|message| message.seen.is_some()).count();
+    let visible = messages.values().filter(|message| message.seen.is_some()).count();
     let mut late: Vec<u64> = messages
         .values()
         .filter_map(|message| {
@@ -243,16 +243,16 @@ pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
         })
         .collect();
     late.sort_unstable();
-    let mut notes = vec![format!("messages that waited: {}, of these shown: {shown}", messages.len())];
-    if let (Some(half), Some(most)) = (late.get(late.len() / 2), late.last()) {
+    let mut notes = vec![format!("messages sent as pending: {}, of these visible: {shown}", messages.len())];
+    if let (Some(median), Some(max)) = (late.get(late.len() / 2), late.last()) {
         let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
         notes.push(format!(
-            "shown within {half} ms (half) and {most} ms (all) of their time; {over} over a second"
+            "visible after due time: median {half} ms, max {most} ms; {over} over a second"
         ));
     }
-    let asked: usize = messages.values().map(|message| message.checks.len()).sum();
-    if asked > 0 {
-        notes.push(format!("transaction checks: {asked}"));
+    let checks: usize = messages.values().map(|message| message.checks.len()).sum();
+    if checks > 0 {
+        notes.push(format!("transaction checks: {checks}"));
     }
     notes
 }

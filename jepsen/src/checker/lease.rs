@@ -1,8 +1,8 @@
-//! Deliveries of one message to one group: exclusive in time, counted without gaps or repeats.
+//! Checks that a message's deliveries to a group do not overlap and have consecutive attempt numbers.
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `lease-overlap` | a message is not delivered again before its invisible time has passed |
+//! | `lease-overlap` | a message is not redelivered before its invisible duration expires |
 //! | `attempt` | a delivery's attempt number is one more than the deliveries before it |
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::history::{Operation, Outcome};
 /// Clocks of different machines run at slightly different speeds.
 const SLACK_NS: u64 = 100_000_000;
 
-/// Conservative: only what no interleaving can explain is a finding.
+/// Returns only anomalies that no interleaving of the operations can explain.
 pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let unseen = unseen_receives(operations);
     let mut findings = Vec::new();
@@ -28,8 +28,8 @@ pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anom
     findings
 }
 
-/// Begins of the receives of each group that may have taken messages that nobody saw: the answer is unknown, or it
-/// was cut short.
+/// Returns, per group, the start times of indeterminate or truncated receives, which may have leased
+/// messages.
 fn unseen_receives(operations: &[Operation]) -> BTreeMap<&str, Vec<u64>> {
     let mut map: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for call in operations {
@@ -49,7 +49,7 @@ fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) 
     }
     let early = (free - second.end()) / 1_000_000;
     let text =
-        format!("{mid} was delivered to {group} again {early} ms before its invisible time could be over");
+        format!("{mid} was redelivered to {group} {early} ms before its invisible duration could expire");
     Some(Anomaly::new("lease-overlap", text, [first.call.invoked, second.call.invoked]))
 }
 
@@ -60,13 +60,13 @@ fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> V
         let index = delivered.call.invoked;
         let earlier = list[..at].iter().filter(|d| d.call.ended_before(delivered.call));
         let least = 1 + earlier.map(|d| u64::from(d.message.attempt)).max().unwrap_or(0);
-        // Anything else known of this message may have come first, and any receive nobody saw the answer of.
+        // Any other delivery of this message may have come first, as may any receive with a lost response.
         let others = list.len() as u64 - 1;
         let unseen = unseen.iter().filter(|start| **start < delivered.end()).count() as u64;
         let most = 1 + others + unseen;
         if attempt < least || attempt > most {
             let text = format!(
-                "{mid} was delivered to {group} as attempt {attempt}; possible were {least} to {most}"
+                "{mid} was delivered to {group} as attempt {attempt}, expected {least} to {most}"
             );
             findings.push(Anomaly::new("attempt", text, [index]));
         }
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_invisible_time_counts_from_the_begin_of_the_call() {
+    fn invisible_duration_counts_from_the_invocation() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0);
         let open = script.begin_receive("g");
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_cut_short_may_have_used_an_attempt() {
+    fn a_truncated_response_may_have_used_an_attempt() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).receive_cut("g").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
         assert_eq!(names(&script), [""; 0]);

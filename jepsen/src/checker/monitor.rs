@@ -6,15 +6,15 @@
 //! | `term-falls` | the term of a node never falls, also across restarts |
 //! | `applied-ahead` | a node applies what is committed, never more |
 //! | `divergence` | digests of all members are equal after the heal |
-//! | `recovery` | the cluster is whole again within the limit after the heal |
-//! | `crash` | no process ends that was not killed |
+//! | `recovery` | the cluster becomes healthy within the timeout after faults are healed |
+//! | `crash` | no process exits unless it was killed |
 
 use std::collections::BTreeMap;
 
 use super::{Anomaly, is_role};
 use crate::history::record::{Operation, Record};
 
-/// One walk over the remarks.
+/// Checks the records of the monitor, nemesis and harness in one pass.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     let mut leaders: BTreeMap<(&str, u64), (&str, u64)> = BTreeMap::new();
@@ -36,7 +36,7 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
                     let text = format!("{group}: the term of {node} falls from {term} to {}", status.term);
                     findings.push(Anomaly::new("term-falls", text, [at, record.i]));
                 }
-                // An answer is not one instant: what was applied must be committed in the next one.
+                // A status is not an atomic snapshot, so compare applied with the next status's committed.
                 let (applied, at) =
                     ahead.insert((group, node), (status.applied, record.i)).unwrap_or_default();
                 if applied > status.committed && status.applied >= applied {

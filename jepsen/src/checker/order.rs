@@ -1,10 +1,10 @@
-//! Places and their order.
+//! Checks the queue offsets and ordering of deliveries.
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `divergence` | a place (queue, offset) names one message, for every group and for ever |
-//! | `duplicate-offset` | a message that was sent once lies at one place, the one that the sender was told |
-//! | `order` | a send that begins after another was acknowledged gets the larger offset of a queue; the first deliveries of a queue rise |
+//! | `divergence` | a (queue, offset) always holds the same message, for every group |
+//! | `duplicate-offset` | a message is stored once, at the offset returned to its producer |
+//! | `order` | offsets in a queue respect the real-time order of sends; first deliveries are in offset order |
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::history::{Operation, Outcome};
 /// (queue, offset)
 type Place = (u32, u64);
 
-/// Checks places, then the order of sends per queue, then the order of first deliveries per group and queue.
+/// Checks positions, the order of sends per queue, and the order of first deliveries per group and queue.
 pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let (places, mut findings) = places(deliveries);
     findings.extend(check_send_results(operations, &places));
@@ -34,23 +34,23 @@ fn places<'a>(deliveries: &[Delivered<'a>]) -> (BTreeMap<&'a str, Place>, Vec<An
         let index = delivered.call.invoked;
         let (before, first) = *by_mid.entry(mid).or_insert((place, index));
         if before != place {
-            let text = format!("{mid} was delivered from {} and from {}", shown(before), shown(place));
+            let text = format!("{mid} was delivered from {} and from {}", describe(before), describe(place));
             findings.push(Anomaly::new("duplicate-offset", text, [first, index]));
         }
         let (other, first) = *by_position.entry(place).or_insert((mid, index));
         if other != mid {
-            let text = format!("{} held {other} and then {mid}", shown(place));
+            let text = format!("{} held {other} and then {mid}", describe(place));
             findings.push(Anomaly::new("divergence", text, [first, index]));
         }
     }
     (by_mid.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
 }
 
-fn shown((queue, offset): Place) -> String {
+fn describe((queue, offset): Place) -> String {
     format!("queue {queue} offset {offset}")
 }
 
-/// The place told to the sender is the place it was delivered from.
+/// Checks that each message was delivered from the position returned to its producer.
 fn check_send_results(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     for (call, mid, reported) in confirmed(operations) {
@@ -59,7 +59,7 @@ fn check_send_results(operations: &[Operation], places: &BTreeMap<&str, Place>) 
             let text = format!(
                 "{mid} was acknowledged at offset {} and delivered from {}",
                 reported.1,
-                shown(*place)
+                describe(*place)
             );
             findings.push(Anomaly::new("duplicate-offset", text, [call.invoked]));
         }
@@ -74,7 +74,7 @@ fn confirmed(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &str
     })
 }
 
-/// Per queue, walk the sends by begin and keep the largest offset among those that had ended before.
+/// Checks each send's offset against the largest one acknowledged in its queue before it was invoked.
 fn send_order(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut queues: BTreeMap<u32, Vec<(&Operation, &str, u64)>> = BTreeMap::new();
     for (call, mid, reported) in confirmed(operations) {
@@ -107,7 +107,7 @@ fn send_order(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<A
     findings
 }
 
-/// The same walk over first deliveries. Messages of one answer are compared in their order.
+/// Checks the order of first deliveries, both across and within responses.
 fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut queues: BTreeMap<(&str, u32), Vec<Delivered<'_>>> = BTreeMap::new();
     for delivered in deliveries.iter().filter(|d| d.message.attempt == 1) {
@@ -115,7 +115,7 @@ fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     }
     let mut findings = Vec::new();
     for ((group, queue), list) in queues {
-        for (earlier, later) in falling(&list) {
+        for (earlier, later) in inversions(&list) {
             let text = format!(
                 "queue {queue}, {group}: offset {} was first delivered after offset {}",
                 later.message.offset, earlier.message.offset
@@ -126,8 +126,9 @@ fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     findings
 }
 
-/// Pairs of which the second certainly came later and has the smaller offset; the list is in order of begins.
-fn falling<'a>(list: &[Delivered<'a>]) -> Vec<(Delivered<'a>, Delivered<'a>)> {
+/// Returns pairs whose second delivery is definitely later but has no larger offset. `list` is in invocation
+/// order.
+fn inversions<'a>(list: &[Delivered<'a>]) -> Vec<(Delivered<'a>, Delivered<'a>)> {
     let mut pairs = Vec::new();
     let mut ended: Vec<_> = list.to_vec();
     ended.sort_by_key(Delivered::end);
@@ -142,7 +143,7 @@ fn falling<'a>(list: &[Delivered<'a>]) -> Vec<(Delivered<'a>, Delivered<'a>)> {
         let before =
             at.checked_sub(1).map(|at| list[at]).filter(|d| d.call.invoked == delivered.call.invoked);
         for earlier in largest.into_iter().chain(before) {
-            // The same message again as attempt 1 is a matter of attempts, not of order.
+            // A repeated attempt 1 of the same message is reported by the lease checker.
             if delivered.message.offset <= earlier.message.offset
                 && delivered.message.mid != earlier.message.mid
             {
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_of_an_answer_without_one_comes_from_the_delivery() {
+    fn queue_is_inferred_from_the_delivery() {
         let mut script = Script::new(&["g"]);
         script.sent_somewhere("a", 5).sent_somewhere("b", 4);
         script.delivered("g", "b", 0, 4, 1).delivered("g", "a", 0, 5, 1);
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn two_messages_at_one_place_diverge() {
+    fn two_messages_at_one_offset_diverge() {
         let mut script = Script::new(&["g", "h"]);
         script.sent("a", 0, 0).send_unknown("b").delivered("g", "a", 0, 0, 1).delivered("h", "a", 0, 0, 1);
         script.delivered("h", "b", 0, 0, 1);
@@ -201,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn one_message_at_two_places_was_stored_twice() {
+    fn one_message_at_two_offsets_is_a_duplicate() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(20_000).delivered("g", "a", 0, 1, 2);
         assert_eq!(names(&script), ["duplicate-offset"]);
     }
 
     #[test]
-    fn a_sender_that_was_told_another_offset_is_found() {
+    fn delivery_from_another_offset_than_acknowledged_is_found() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 7, 1);
         assert_eq!(names(&script), ["duplicate-offset"]);

@@ -14,7 +14,7 @@ use super::{Anomaly, Delivered};
 use crate::history::record::Operation as Values;
 use crate::history::{Operation, Outcome};
 
-/// One finding per broken promise and message. `drained`: the run read everything back, so absence means loss.
+/// Returns one anomaly per violated guarantee and message. Losses are reported only if the run `drained`.
 pub fn check(
     operations: &[Operation],
     deliveries: &[Delivered<'_>],
@@ -81,25 +81,25 @@ fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group:
         .iter()
         .filter(|(mid, _)| !seen.contains(**mid))
         .map(|(mid, send)| {
-            let place = if first_seen.is_none_or(|first| send.end < first) {
-                "before everything that was"
+            let when = if first_seen.is_none_or(|first| send.end < first) {
+                "before all"
             } else if last_seen.is_some_and(|last| send.end > last) {
-                "after everything that was"
+                "after all"
             } else {
-                "among others that were"
+                "between"
             };
             let text =
-                format!("{mid} was acknowledged and never delivered to {group} (sent {place} delivered)");
+                format!("{mid} was acknowledged and never delivered to {group} (sent {when} delivered messages)");
             Anomaly::new("lost", text, [send.invoked])
         })
         .collect()
 }
 
 fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let mut settled: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
+    let mut acked: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
     for call in operations.iter().filter(|call| call.outcome == Outcome::Ok) {
         if let Values::Ack(ack) = &call.values {
-            let first = settled.entry((&ack.group, &ack.mid)).or_insert(call);
+            let first = acked.entry((&ack.group, &ack.mid)).or_insert(call);
             if call.end < first.end {
                 *first = call;
             }
@@ -108,7 +108,7 @@ fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<An
     let mut findings = Vec::new();
     for delivered in deliveries {
         let (group, mid) = delivered.key();
-        if let Some(ack) = settled.get(&(group, mid))
+        if let Some(ack) = acked.get(&(group, mid))
             && ack.ended_before(delivered.call)
         {
             let text = format!("{mid} was delivered to {group} again after a successful ack");
@@ -118,7 +118,7 @@ fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<An
     findings
 }
 
-/// Counts for people: unknown sends that appeared, deliveries that were not the first.
+/// Returns statistics on indeterminate sends and redeliveries.
 pub fn notes(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<String> {
     let seen: BTreeSet<&str> = deliveries.iter().map(|d| d.message.mid.as_str()).collect();
     let unknown: Vec<_> =
@@ -137,14 +137,14 @@ mod tests {
     use crate::checker::testing::{Script, names};
 
     #[test]
-    fn sent_delivered_and_settled_is_valid() {
+    fn sent_delivered_and_acked_is_valid() {
         let mut script = Script::new(&["g", "h"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
         assert_eq!(names(&script), [""; 0]);
     }
 
     #[test]
-    fn a_confirmed_send_missing_in_one_group_is_lost() {
+    fn an_acknowledged_send_missing_in_one_group_is_lost() {
         let mut script = Script::new(&["g", "h"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1);
         assert_eq!(names(&script), ["lost"]);
@@ -152,16 +152,16 @@ mod tests {
     }
 
     #[test]
-    fn losses_say_where_they_lie() {
+    fn losses_report_their_position_in_time() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).sent("b", 0, 1).sent("c", 0, 2).delivered("g", "b", 0, 1, 1);
         let texts: Vec<_> = script.findings().into_iter().map(|finding| finding.text).collect();
-        assert!(texts[0].contains("before everything"), "{texts:?}");
-        assert!(texts[1].contains("after everything"), "{texts:?}");
+        assert!(texts[0].contains("before all"), "{texts:?}");
+        assert!(texts[1].contains("after all"), "{texts:?}");
     }
 
     #[test]
-    fn without_a_drain_nothing_is_called_lost() {
+    fn losses_are_not_reported_without_a_drain() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).not_drained();
         assert_eq!(names(&script), [""; 0]);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_nobody_sent_is_a_phantom() {
+    fn an_unsent_message_is_a_phantom() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).delivered("g", "zzz", 0, 1, 1);
         assert_eq!(names(&script), ["phantom"]);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_of_one_group_says_nothing_about_another() {
+    fn an_ack_does_not_affect_another_group() {
         let mut script = Script::new(&["g", "h"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
         assert_eq!(names(&script), [""; 0]);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_or_unknown_ack_settles_nothing() {
+    fn a_failed_or_unknown_ack_allows_redelivery() {
         let mut script = Script::new(&["g"]);
         script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).ack_unknown("g", "a").ack_failed("g", "a");
         script.pause_ms(60_000).delivered("g", "a", 0, 0, 2);

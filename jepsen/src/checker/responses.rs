@@ -1,9 +1,9 @@
-//! Every answer carries a documented code (`unexpected-response`).
+//! Checks that every response has a documented status code (`unexpected-response`).
 
 use super::Anomaly;
 use crate::history::Operation;
 
-/// Codes are numbers of the RocketMQ protocol, or the suite's own names for what broke below it.
+/// Checks numeric RocketMQ codes. Other codes are the harness's names for transport errors.
 pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     operations
         .iter()
@@ -16,7 +16,7 @@ pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
         .collect()
 }
 
-/// What `Code` of the protocol names, without 0 and without what only clients use.
+/// Returns whether the protocol defines `code`, excluding 0 and client-only codes.
 pub fn documented(code: i32) -> bool {
     use mq_protocol::v2::Code;
     code != 0 && code < 60_000 && Code::try_from(code).is_ok()

@@ -2,13 +2,13 @@
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `served-cut-off` | a node without a majority confirms nothing, hands out nothing, answers no read |
-//! | `hang` | a node that cannot serve says so in time |
-//! | `phantom` | what only a node without a majority was given is never seen |
-//! | `elected` | who lacks the voters of a majority is not elected |
-//! | `unavailable` | with a majority there, sends are confirmed within the time of the step |
-//! | `recovery` | a majority finds a leader, and everybody catches up |
-//! | `crash`, `no-exit` | a process ends when it must, with the code that says why, and never else |
+//! | `served-cut-off` | a node without a quorum acknowledges no writes and serves no receives or reads |
+//! | `hang` | a node that cannot serve a request rejects it before the timeout |
+//! | `phantom` | a message sent only to a node without a quorum never becomes visible |
+//! | `elected` | no leader is elected without a quorum of voters |
+//! | `unavailable` | with a quorum, sends are acknowledged within the step's timeout |
+//! | `recovery` | a quorum elects a leader, and all members catch up |
+//! | `crash`, `no-exit` | a process exits exactly when expected, with the expected code |
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
     })
 }
 
-/// Promises that a step saw broken: phases `broken NAME: TEXT`.
+/// Returns failed assertions, recorded as `broken NAME: TEXT` phases, and phantoms.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let broken = phases(records).filter_map(|(phase, at)| Some((phase.strip_prefix("broken ")?, at)));
     let findings = broken.map(|(text, at)| {
@@ -37,7 +37,7 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
     findings.chain(phantoms(records)).collect()
 }
 
-/// Messages of phases `never MID` that somebody saw all the same: one finding each.
+/// Returns one anomaly per message that was read despite a `never MID` phase.
 fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut never: BTreeSet<&str> =
         phases(records).filter_map(|(phase, _)| phase.strip_prefix("never ")).collect();
@@ -54,7 +54,7 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
         };
         for mid in mids {
             if never.remove(mid) {
-                let text = format!("{mid} was given to a node without a majority only, and is there");
+                let text = format!("{mid} is visible although it was only sent to a node without a quorum");
                 findings.push(Anomaly::new("phantom", text, [record.i]));
             }
         }
@@ -62,14 +62,14 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     findings
 }
 
-/// The nodes that everything must have been read through: those that did not drop out, phases `gone NODE`.
+/// Returns the nodes that must be scanned, excluding those with a `gone NODE` phase.
 pub fn scanners(history: &History) -> Vec<String> {
     let gone: BTreeSet<&str> =
         phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("gone ")).collect();
     history.header.scanners.iter().filter(|node| !gone.contains(node.as_str())).cloned().collect()
 }
 
-/// What was not done: phases `unmet: TEXT`, or no end.
+/// Describes unmet preconditions (`unmet: TEXT` phases) and an unfinished run.
 pub fn missing(history: &History) -> Vec<String> {
     let unmet = phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("unmet: "));
     let mut missing: Vec<String> = unmet.map(str::to_owned).collect();
@@ -98,14 +98,14 @@ mod tests {
     }
 
     #[test]
-    fn broken_steps_are_findings_with_their_names() {
+    fn failed_assertions_become_named_anomalies() {
         let found = check(&history(&["main", "broken hang: b1 did not answer", "broken new: x"]).records);
         let found: Vec<_> = found.iter().map(|f| (f.name, f.text.as_str())).collect();
         assert_eq!(found, [("hang", "b1 did not answer"), ("broken", "x")]);
     }
 
     #[test]
-    fn what_must_never_be_seen_is_found_once() {
+    fn a_forbidden_message_is_reported_once() {
         let mut script = Script::new(&["g"]);
         script.remark(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
         script.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn unmet_steps_and_a_missing_end_are_no_pass() {
+    fn unmet_steps_and_a_missing_end_are_reported() {
         let unmet = missing(&history(&["main", "unmet: no sync of b1 failed"]));
         assert_eq!(unmet.len(), 3, "{unmet:?}");
         assert_eq!(unmet[0], "no sync of b1 failed");

@@ -1,4 +1,4 @@
-//! Hand-made histories: a script of calls one after the other, each a millisecond long.
+//! Builds test histories from sequential operations of one millisecond each.
 
 use super::{Anomaly, check};
 use crate::history::History;
@@ -6,7 +6,7 @@ use crate::history::record::{
     Ack, Cause, Delivery, Header, Kind, Operation, Phase, Place, Process, Receive, Record, Role, SCHEMA, Send,
 };
 
-/// Builds a history call by call; every call uses a process number of its own.
+/// A history builder. Every operation gets a new process number.
 pub(crate) struct Script {
     history: History,
     time: u64,
@@ -14,11 +14,11 @@ pub(crate) struct Script {
     drained: bool,
 }
 
-/// A call that began and has not ended.
+/// An operation that has been invoked but not completed.
 #[derive(Clone, Copy)]
 pub(crate) struct Open(u64);
 
-/// Names of all findings, in order.
+/// Returns the names of all anomalies, in order.
 pub(crate) fn names(script: &Script) -> Vec<&'static str> {
     script.findings().into_iter().map(|finding| finding.name).collect()
 }
@@ -79,7 +79,7 @@ impl Script {
         Open(self.process)
     }
 
-    fn whole(&mut self, begin: Operation, ty: Kind, end: Operation) -> &mut Self {
+    fn completed(&mut self, begin: Operation, ty: Kind, end: Operation) -> &mut Self {
         let Open(process) = self.begin(begin);
         self.add(Process::Worker(process), ty, end);
         self
@@ -106,19 +106,19 @@ impl Script {
     }
 
     pub(crate) fn sent(&mut self, mid: &str, queue: u32, offset: u64) -> &mut Self {
-        self.whole(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: Some(queue), offset })))
+        self.completed(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: Some(queue), offset })))
     }
 
     pub(crate) fn sent_somewhere(&mut self, mid: &str, offset: u64) -> &mut Self {
-        self.whole(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: None, offset })))
+        self.completed(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: None, offset })))
     }
 
     pub(crate) fn send_failed(&mut self, mid: &str) -> &mut Self {
-        self.whole(send(mid, None), Kind::Fail, send(mid, None))
+        self.completed(send(mid, None), Kind::Fail, send(mid, None))
     }
 
     pub(crate) fn send_unknown(&mut self, mid: &str) -> &mut Self {
-        self.whole(send(mid, None), Kind::Info, send(mid, None))
+        self.completed(send(mid, None), Kind::Info, send(mid, None))
     }
 
     pub(crate) fn begin_receive(&mut self, group: &str) -> Open {
@@ -151,7 +151,7 @@ impl Script {
         self.end_receive(open, group, mid, queue, offset, attempt)
     }
 
-    /// Damages the body of the last delivery.
+    /// Corrupts the body of the last delivery.
     pub(crate) fn broken_body(&mut self) -> &mut Self {
         if let Some(Record { call: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
             receive.messages[0].intact = false;
@@ -160,10 +160,10 @@ impl Script {
     }
 
     pub(crate) fn receive_unknown(&mut self, group: &str) -> &mut Self {
-        self.whole(receive(group, Vec::new()), Kind::Info, receive(group, Vec::new()))
+        self.completed(receive(group, Vec::new()), Kind::Info, receive(group, Vec::new()))
     }
 
-    /// An empty answer from a node whose leader went away meanwhile.
+    /// Adds an empty receive that was truncated by a leader failure.
     pub(crate) fn receive_cut(&mut self, group: &str) -> &mut Self {
         let invisible_ms = 10_000;
         let end = Operation::Receive(Receive {
@@ -172,19 +172,19 @@ impl Script {
             messages: Vec::new(),
             cut: true,
         });
-        self.whole(receive(group, Vec::new()), Kind::Ok, end)
+        self.completed(receive(group, Vec::new()), Kind::Ok, end)
     }
 
     pub(crate) fn acked(&mut self, group: &str, mid: &str) -> &mut Self {
-        self.whole(ack(group, mid), Kind::Ok, ack(group, mid))
+        self.completed(ack(group, mid), Kind::Ok, ack(group, mid))
     }
 
     pub(crate) fn ack_failed(&mut self, group: &str, mid: &str) -> &mut Self {
-        self.whole(ack(group, mid), Kind::Fail, ack(group, mid))
+        self.completed(ack(group, mid), Kind::Fail, ack(group, mid))
     }
 
     pub(crate) fn ack_unknown(&mut self, group: &str, mid: &str) -> &mut Self {
-        self.whole(ack(group, mid), Kind::Info, ack(group, mid))
+        self.completed(ack(group, mid), Kind::Info, ack(group, mid))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The machines of a sandbox: site i is a network namespace that carries name server `n<i>` and broker `b<i>`, each on a
-//! disk of its own. The suite itself stands beside them on the bridge and is never cut off.
+//! Sandbox machines. Site `i` is a network namespace with name server `n<i>` and broker `b<i>`, each on its
+//! own disk. The harness is on the same bridge and is never partitioned.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -15,25 +15,25 @@ use crate::sys::disk::{Disk, lost_below, lost_bytes};
 use crate::sys::sandbox::RUN;
 use crate::sys::switch::Switch;
 
-/// Sites of a sandbox: three of the first cluster, and one for a member that joins later.
+/// Number of sites: three for the initial cluster and one for a member that joins later.
 pub const SITES: u8 = 4;
-/// Where a group's log lies in its folder.
+/// Log directory within a group's data directory.
 const LOG_DIR: &str = "commitlog";
-/// Size of a disk of which nothing else is said.
+/// Default disk size.
 const DISK_MIB: u64 = 512;
-/// Runs a program in the network of the site that a node's name ends with.
+/// Wrapper script that runs a program in the network namespace of a node's site.
 const ENTER: &str = "#!/bin/sh\nsite=${1#?}\nshift\nexec nsenter --net=/run/netns/site$site -- \"$@\"\n";
 
-/// What a power cut took from one disk.
+/// The effect of a power cut on one disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PowerCut {
-    /// Whose disk.
+    /// The node that owns the disk.
     pub node: String,
-    /// Bytes that were written and are not there any more.
+    /// Written bytes that were lost.
     pub lost: u64,
-    /// How many of them belong to the log.
+    /// Lost bytes that belong to the log.
     pub lost_log: u64,
-    /// Sectors of these that were written all the same.
+    /// Unsynced sectors restored to simulate torn writes.
     pub restored: usize,
 }
 
@@ -52,7 +52,7 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Makes the network; disks come one by one.
+    /// Creates the network. Disks are added separately.
     pub fn make() -> anyhow::Result<Self> {
         let mut script = OpenOptions::new();
         let mut script = script.write(true).create_new(true).mode(0o755).open(Self::enter())?;
@@ -61,12 +61,12 @@ impl Machines {
         Ok(Self { switch: Switch::make(SITES)?, disks: Mutex::default() })
     }
 
-    /// The program that starts a node at its site.
+    /// Returns the path of the wrapper that starts a node at its site.
     pub fn enter() -> PathBuf {
         Path::new(RUN).join("enter")
     }
 
-    /// Gives a node a disk, mounted where its data will be.
+    /// Creates a disk for `node` and mounts it at `mount`.
     pub fn add_disk(&self, node: &str, mount: &Path, mib: Option<u64>) -> anyhow::Result<()> {
         let image = Path::new(RUN).join("images").join(node);
         let disk = Arc::new(Disk::make(&image, mount, mib.unwrap_or(DISK_MIB))?);
@@ -74,7 +74,7 @@ impl Machines {
         Ok(())
     }
 
-    /// The network.
+    /// Returns the network.
     pub fn switch(&self) -> &Switch {
         &self.switch
     }
@@ -83,17 +83,17 @@ impl Machines {
         self.disks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk of a node.
+    /// Returns the disk of a node.
     pub fn disk(&self, node: &str) -> anyhow::Result<Arc<Disk>> {
         self.lock().get(node).cloned().with_context(|| format!("{node} has no disk of its own"))
     }
 
-    /// All disks.
+    /// Returns all disks.
     pub fn disks(&self) -> Vec<Arc<Disk>> {
         self.lock().values().cloned().collect()
     }
 
-    /// The site of a node: the number in its name.
+    /// Returns the site of a node, which is the number in its name.
     pub fn site(node: &str) -> anyhow::Result<u8> {
         let site = node.get(1..).and_then(|number| number.parse().ok());
         let site = site.with_context(|| format!("`{node}` is no node"))?;
@@ -101,8 +101,8 @@ impl Machines {
         Ok(site)
     }
 
-    /// The second half of a power cut: shuts all the disks down at once, lets `kill` end the (stopped) processes, and
-    /// mounts the disks again. With `torn` a random part of what was lost is written after all.
+    /// Completes a power cut of paused nodes: shuts their disks down, runs `kill` and remounts the disks.
+    /// With `torn`, a random part of the unsynced data survives.
     pub async fn lose_power(
         &self,
         nodes: &[&str],

@@ -20,7 +20,7 @@ pub use observer::{NodeView, Observer};
 pub use process::NodeProcess;
 pub use rustix::process::Signal;
 
-/// How to start a cluster.
+/// Options for starting a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// `deploy/cluster.sh`.
@@ -35,7 +35,7 @@ pub struct Options {
     pub timers: Option<String>,
     /// Further settings of the brokers, `key=value`.
     pub settings: Vec<String>,
-    /// Sizes of disks by node, where they are not the usual one; in a sandbox.
+    /// Disk size overrides by node, for a sandbox.
     pub disks_mib: BTreeMap<String, u64>,
     /// Whether to use sandbox machines; this process must then be the sandbox's PID 1.
     pub sandbox: bool,
@@ -44,11 +44,11 @@ pub struct Options {
 /// Addresses of a broker that waits to be added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joining {
-    /// For clients.
+    /// Client address.
     pub client: String,
-    /// API.
+    /// API address.
     pub api: String,
-    /// For other members.
+    /// Raft address.
     pub raft: String,
 }
 
@@ -69,19 +69,19 @@ pub struct Cluster {
     stopped: bool,
 }
 
-/// The nodes that `deploy/cluster.sh` makes.
+/// The nodes that `deploy/cluster.sh` creates.
 const NODES: [&str; 6] = ["n1", "n2", "n3", "b1", "b2", "b3"];
-/// First of the ports in a sandbox, where nobody else listens.
+/// First port in a sandbox, where all ports are free.
 const SANDBOX_PORTS: &str = "20000";
-/// A command of the administration ends within this time.
+/// Timeout of an `mqadmin` command.
 const ADMIN_LIMIT: Duration = Duration::from_secs(60);
-/// A process that was told to stop or to die does so within this time.
+/// Time for a process to stop or exit after a signal.
 const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Starts all nodes and waits until both Raft groups have leaders and are registered.
     pub async fn up(options: &Options) -> anyhow::Result<Self> {
-        let mut cluster = Self::of(options);
+        let mut cluster = Self::from_options(options);
         let mut arguments = vec![if options.sandbox { "prepare" } else { "up" }.to_owned()];
         let mut option = |name: &str, value: Option<String>| {
             arguments.extend(value.into_iter().flat_map(|value| [name.to_owned(), value]));
@@ -115,7 +115,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn of(options: &Options) -> Self {
+    fn from_options(options: &Options) -> Self {
         Self {
             script: options.script.clone(),
             dir: options.dir.clone(),
@@ -128,7 +128,7 @@ impl Cluster {
         }
     }
 
-    /// Networks and disks; an error outside of a sandbox.
+    /// Returns the networks and disks, or an error outside a sandbox.
     pub fn machines(&self) -> anyhow::Result<&Machines> {
         self.machines.as_ref().context("this needs a sandbox (--sandbox)")
     }
@@ -148,17 +148,17 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// All node names, name servers first.
+    /// Returns all node names, name servers first.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.names.iter().chain(&self.brokers).map(|(node, _)| node.as_str())
     }
 
-    /// The process of a node as recorded at its start.
+    /// Returns the process recorded when the node started.
     pub fn process(&self, node: &str) -> Option<NodeProcess> {
         NodeProcess::read(&self.dir.join(node).join("pid"))
     }
 
-    /// Log of a node.
+    /// Returns the path of a node's log file.
     pub fn log(&self, node: &str) -> PathBuf {
         self.dir.join(node).join("log")
     }
@@ -168,7 +168,7 @@ impl Cluster {
         &self.dir
     }
 
-    /// Sends a signal to a node; false when it does not run.
+    /// Sends a signal to a node. Returns `false` if it is not running.
     pub fn signal(&self, node: &str, signal: Signal) -> bool {
         self.process(node).is_some_and(|process| process.signal(signal))
     }
@@ -185,22 +185,23 @@ impl Cluster {
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
         let end = Instant::now() + SIGNAL_LIMIT;
         while Instant::now() < end {
-            // The first process of a sandbox inherits the nodes; as long as one has a thread, its files are open.
+            // PID 1 of a sandbox must reap the nodes; their files stay open until the last thread exits.
             if !self.process(node).is_some_and(|process| process.alive() || process.reap().is_none()) {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        bail!("{node} is still there {SIGNAL_LIMIT:?} after its end was due");
+        bail!("{node} did not exit within {SIGNAL_LIMIT:?}");
     }
 
-    /// `None` while a node runs, then once its exit code, when it ended by itself in a sandbox.
+    /// Returns `None` while a node runs. In a sandbox, the first call after it exits on its own returns its
+    /// exit code.
     pub fn exit_code(&self, node: &str) -> Option<Option<i32>> {
         let process = self.process(node)?;
         if process.alive() { None } else { process.reap() }
     }
 
-    /// Stops processes with SIGSTOP, all at once, and waits until they stand still. Those that do not run are left.
+    /// Sends SIGSTOP to those of `nodes` that are running and waits until they have stopped.
     pub async fn pause(&self, nodes: &[&str]) -> anyhow::Result<()> {
         let running: Vec<&str> =
             nodes.iter().copied().filter(|node| self.signal(node, Signal::STOP)).collect();
@@ -214,7 +215,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Cuts the power of some nodes at one instant: they lose what they did not sync. They are not started again.
+    /// Cuts power to `nodes` simultaneously, losing their unsynced data. Does not restart them.
     pub async fn power_cut(
         &self,
         nodes: &[&str],
@@ -249,13 +250,12 @@ impl Cluster {
         self.script(&["start".into(), node.into(), "--wait".into(), "0".into()]).await.map(drop)
     }
 
-    /// Starts a fresh broker that waits to be added to the group, on a machine of its own; returns where clients and
-    /// other nodes reach it.
+    /// Starts a new broker on its own machine, without adding it to the group. Returns its addresses.
     pub async fn start_joining(&self, node: &str) -> anyhow::Result<Joining> {
         self.machines()?.add_disk(node, &self.dir.join(node).join("data"), None)?;
         self.script(&["add-node".into(), node.into(), "--wait".into(), "0".into()]).await?;
         let site = Machines::site(node)?;
-        // As deploy/cluster.sh numbers them: 20 ports for each node.
+        // deploy/cluster.sh assigns 20 ports to each node.
         let first = SANDBOX_PORTS.parse::<u16>().context("a number")? + 20 * (u16::from(site) - 1);
         let address = |port| format!("{NETWORK}.{site}:{}", first + port);
         Ok(Joining { client: address(0), api: address(2), raft: address(3) })
@@ -266,7 +266,7 @@ impl Cluster {
         self.script(&["replace-node".into(), node.into(), "--wait".into(), "60".into()]).await.map(drop)
     }
 
-    /// Runs `mqadmin`; what it prints to its error output goes into the error.
+    /// Runs `mqadmin` and returns its stdout. Errors include its stderr.
     pub async fn mqadmin(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let names: Vec<&str> = self.names.iter().map(|(_, address)| address.as_str()).collect();
         let mut command = Command::new(self.bin.join("mqadmin"));
@@ -282,7 +282,7 @@ impl Cluster {
 
     /// Stops an earlier cluster and deletes its directory.
     pub async fn purge(options: &Options) -> anyhow::Result<()> {
-        let old = Self::of(options);
+        let old = Self::from_options(options);
         old.down(true).await
     }
 

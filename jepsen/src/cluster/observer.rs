@@ -28,18 +28,18 @@ pub const NAME_GROUP: &str = "name";
 pub struct NodeView {
     /// The node.
     pub node: String,
-    /// Its answer.
+    /// The status it reported.
     pub group: GroupStatus,
 }
 
 impl NodeView {
-    /// It leads and has applied its own term's first entry.
+    /// Returns whether the node is leader and has applied the first entry of its term.
     pub fn leads(&self) -> bool {
         self.group.state == "leader" && self.group.leader_ready
     }
 }
 
-/// Asks nodes; keeps a connection per node.
+/// Queries node status, with one connection per node.
 #[derive(Debug)]
 pub struct Observer {
     brokers: Vec<(String, String)>,
@@ -48,14 +48,14 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// For all nodes of a cluster.
+    /// Creates an observer for all nodes of a cluster.
     pub fn new(cluster: &Cluster) -> Self {
         let (brokers, names) = (cluster.brokers.clone(), cluster.names.clone());
         Self { brokers, names, channels: Mutex::new(BTreeMap::new()) }
     }
 
-    /// For all nodes, with brokers that joined later, without those that have left: these are no members any more.
-    pub fn of(cluster: &Cluster, joined: &[(String, String)], gone: &BTreeSet<String>) -> Self {
+    /// Creates an observer that includes the `joined` brokers and excludes the `gone` ones.
+    pub fn with_members(cluster: &Cluster, joined: &[(String, String)], gone: &BTreeSet<String>) -> Self {
         let mut observer = Self::new(cluster);
         observer.brokers.extend_from_slice(joined);
         observer.brokers.retain(|(node, _)| !gone.contains(node));
@@ -77,26 +77,26 @@ impl Observer {
         Ok(channel)
     }
 
-    /// Broker groups as the broker sees them; `None` when it is silent.
+    /// Returns a broker's view of its groups, or `None` if it does not respond.
     pub async fn broker(&self, node: &str) -> Option<Vec<NodeView>> {
         let (node, address) = self.brokers.iter().find(|(name, _)| name == node)?;
         let mut client = BrokerAdminClient::new(self.channel(address).ok()?);
-        let call = client.get_status(GetStatusRequest::default());
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+        let request = client.get_status(GetStatusRequest::default());
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
         Some(answer.groups.into_iter().map(|group| NodeView { node: node.clone(), group }).collect())
     }
 
-    /// The name group as the name server sees it; `None` when it is silent.
+    /// Returns a name server's view of its group, or `None` if it does not respond.
     pub async fn name_server(&self, node: &str) -> Option<NodeView> {
         let (node, address) = self.names.iter().find(|(name, _)| name == node)?;
         let mut client = RegistryClient::new(self.channel(address).ok()?);
-        let call = client.get_name_status(GetNameStatusRequest {});
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+        let request = client.get_name_status(GetNameStatusRequest {});
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
         answer.group.map(|group| NodeView { node: node.clone(), group })
     }
 
-    /// True when the node answers.
-    pub async fn answers(&self, node: &str) -> bool {
+    /// Returns whether the node responds.
+    pub async fn is_responsive(&self, node: &str) -> bool {
         if node.starts_with('n') {
             self.name_server(node).await.is_some()
         } else {
@@ -104,37 +104,37 @@ impl Observer {
         }
     }
 
-    /// Views of all brokers that answer.
+    /// Returns the views of all brokers that respond.
     pub async fn brokers(&self) -> Vec<NodeView> {
-        let asked = join_all(self.brokers.iter().map(|(node, _)| self.broker(node))).await;
-        asked.into_iter().flatten().flatten().collect()
+        let views = join_all(self.brokers.iter().map(|(node, _)| self.broker(node))).await;
+        views.into_iter().flatten().flatten().collect()
     }
 
-    /// Views of all name servers that answer.
+    /// Returns the views of all name servers that respond.
     pub async fn name_servers(&self) -> Vec<NodeView> {
-        let asked = join_all(self.names.iter().map(|(node, _)| self.name_server(node))).await;
-        asked.into_iter().flatten().collect()
+        let views = join_all(self.names.iter().map(|(node, _)| self.name_server(node))).await;
+        views.into_iter().flatten().collect()
     }
 
-    /// The ready leader of the highest term, when a majority of all members sees it as such.
+    /// Returns the ready broker leader with the highest term, if a majority recognizes it.
     pub async fn broker_leader(&self) -> Option<NodeView> {
         leader_of(&self.brokers().await, self.brokers.len())
     }
 
-    /// The same for the name group.
+    /// Like [`Self::broker_leader`], for the name servers.
     pub async fn name_leader(&self) -> Option<NodeView> {
         leader_of(&self.name_servers().await, self.names.len())
     }
 
-    /// Waits until every node answers, both groups have a ready leader and every member has applied what the
-    /// leader had committed when it was asked.
+    /// Waits until every node responds, both groups have a ready leader, and every member has applied up to
+    /// the leader's reported commit index.
     pub async fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + limit;
         loop {
             let (brokers, names) = (self.brokers().await, self.name_servers().await);
             let problem = [
-                incomplete("broker group", &brokers, self.brokers.len()),
-                incomplete("name group", &names, self.names.len()),
+                health_problem("broker group", &brokers, self.brokers.len()),
+                health_problem("name group", &names, self.names.len()),
             ];
             let Some(problem) = problem.into_iter().flatten().next() else { return Ok(()) };
             if Instant::now() > end {
@@ -221,7 +221,7 @@ impl Observer {
     }
 }
 
-/// Records of what a view says.
+/// Converts a view to a history record.
 pub fn status_of(view: &NodeView, group: &str) -> Status {
     Status {
         node: view.node.clone(),
@@ -241,17 +241,17 @@ fn leader_of(views: &[NodeView], members: usize) -> Option<NodeView> {
     (agreeing.count() * 2 > members).then(|| leader.clone())
 }
 
-fn incomplete(what: &str, views: &[NodeView], members: usize) -> Option<String> {
+fn health_problem(group: &str, views: &[NodeView], members: usize) -> Option<String> {
     if views.len() < members {
-        return Some(format!("{what}: {} of {members} members respond", views.len()));
+        return Some(format!("{group}: {} of {members} members respond", views.len()));
     }
-    let Some(leader) = leader_of(views, members) else { return Some(format!("{what}: no ready leader")) };
+    let Some(leader) = leader_of(views, members) else { return Some(format!("{group}: no ready leader")) };
     let behind = views.iter().find(|view| view.group.applied_index < leader.group.committed_index)?;
     let (applied, committed) = (behind.group.applied_index, leader.group.committed_index);
-    Some(format!("{what}: {} has applied {applied} of {committed}", behind.node))
+    Some(format!("{group}: {} has applied {applied} of {committed}", behind.node))
 }
 
-/// The first part that is not the same everywhere, in words; empty when all are equal.
+/// Describes the first differing digest part, or returns an empty string if all are equal.
 fn difference(answers: &[(String, ReadDigestResponse)]) -> String {
     let Some(((first, expected), others)) = answers.split_first() else {
         return "no member responded".into();
@@ -261,7 +261,7 @@ fn difference(answers: &[(String, ReadDigestResponse)]) -> String {
     let Some((expected_parts, other_parts)) = all.split_first() else { return "no member responded".into() };
     for ((node, answer), parts) in others.iter().zip(other_parts) {
         if answer.index != expected.index {
-            return format!("{first} answers for index {}, {node} for {}", expected.index, answer.index);
+            return format!("{first} reports index {}, {node} reports {}", expected.index, answer.index);
         }
         if parts.len() != expected_parts.len() {
             return format!("{first} has {} parts, {node} {}", expected_parts.len(), parts.len());

@@ -1,4 +1,4 @@
-//! Processes of a cluster, known by pid and start time: a reused pid is never mistaken for a node.
+//! Node processes, identified by pid and start time so that a reused pid is never mistaken for a node.
 
 use std::path::Path;
 
@@ -14,26 +14,26 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Reads `PID STARTTIME` from a node's file; `None` when there is none.
+    /// Reads `PID STARTTIME` from a pid file.
     pub fn read(file: &Path) -> Option<Self> {
         let text = std::fs::read_to_string(file).ok()?;
         let (pid, started) = text.trim().split_once(' ')?;
         Some(Self { pid: pid.parse().ok()?, started: started.parse().ok()? })
     }
 
-    /// True while this very process exists and has not ended.
+    /// Returns whether this process is still running.
     pub fn alive(self) -> bool {
         state_of(self.pid).is_some_and(|(state, started)| started == self.started && state != 'Z')
     }
 
-    /// True while it is stopped by a signal, also under a tracer.
+    /// Returns whether it is stopped by a signal, including under a tracer.
     pub fn paused(self) -> bool {
         state_of(self.pid)
             .is_some_and(|(state, started)| started == self.started && matches!(state, 'T' | 't'))
     }
 
-    /// Takes a dead child off the system's list. `None` while it is ours and not completely gone; its exit code when
-    /// it ended by itself. Whoever is not our child is somebody else's matter.
+    /// Reaps the process. Returns `None` until it has fully exited, then its exit code, which is absent if it
+    /// was killed or is not our child.
     pub fn reap(self) -> Option<Option<i32>> {
         let pid = rustix::process::Pid::from_raw(self.pid);
         match waitpid(pid, WaitOptions::NOHANG) {
@@ -43,8 +43,8 @@ impl NodeProcess {
         }
     }
 
-    /// Sends a signal; false when the process is gone. The descriptor is opened before the start time is compared,
-    /// so the signal cannot hit a later owner of the pid.
+    /// Sends a signal, or returns `false` if the process has exited. The pidfd is opened before the start
+    /// time is compared, so the signal cannot reach a process that reused the pid.
     pub fn signal(self, signal: Signal) -> bool {
         let Some(pid) = rustix::process::Pid::from_raw(self.pid) else { return false };
         let Ok(descriptor) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
@@ -52,7 +52,7 @@ impl NodeProcess {
     }
 }
 
-/// State letter and start time; the name in field 2 may contain blanks and brackets.
+/// Returns the state letter and start time. The name in field 2 may contain spaces and parentheses.
 fn state_of(pid: i32) -> Option<(char, u64)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = text.rsplit_once(") ")?.1.split(' ');

@@ -8,14 +8,14 @@ use anyhow::bail;
 use mq_client::{Client, FilterExpression, Message};
 use tokio::task::JoinSet;
 
-/// Sends on their way at the same time.
+/// Number of concurrent sends.
 const SENDERS: usize = 64;
 const BODY: usize = 1_024;
 const SEND_LIMIT: Duration = Duration::from_secs(15);
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_secs(1);
-/// Nothing came for so long: there is nothing to measure any more.
+/// Timeout of the first receive.
 const RECEIVE_LIMIT: Duration = Duration::from_secs(60);
 
 /// A running load.
@@ -28,7 +28,7 @@ pub(super) struct FullLoad {
 }
 
 impl FullLoad {
-    /// Begins.
+    /// Starts the senders.
     pub(super) fn start(client: &Client, topic: &str) -> anyhow::Result<Self> {
         let (stop, confirmed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let producer = client.producer().timeout(SEND_LIMIT).build()?;
@@ -43,7 +43,7 @@ impl FullLoad {
                         Ok(_) => {
                             confirmed.fetch_add(1, Ordering::Relaxed);
                         }
-                        // Busy, or no leader for the moment: the paced sender measures that.
+                        // Overloaded or leaderless; the paced sender measures the outage.
                         Err(error) => {
                             problem = Some(error.to_string());
                             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -56,7 +56,7 @@ impl FullLoad {
         Ok(Self { stop, confirmed, tasks, began: Instant::now() })
     }
 
-    /// Ends; what it sent, in words.
+    /// Stops the senders and returns a summary.
     pub(super) async fn stop(mut self) -> anyhow::Result<String> {
         let time = self.began.elapsed();
         self.stop.store(true, Ordering::Relaxed);
@@ -72,12 +72,12 @@ impl FullLoad {
     }
 }
 
-/// Time until a consumer of the group gets a message that nobody got before.
+/// Measures the time until a new consumer of `group` receives a message.
 pub(super) async fn first_receive(client: &Client, topic: &str, group: &str) -> anyhow::Result<Duration> {
     let began = Instant::now();
     let consumer = client.simple_consumer(group).subscribe(topic, FilterExpression::all()).build()?;
     while began.elapsed() < RECEIVE_LIMIT {
-        // An error is an outage like any other: it is repeated until something comes.
+        // Errors count as unavailability, so retry.
         if let Ok(messages) = consumer.receive(BATCH, INVISIBLE, POLL).await
             && !messages.is_empty()
         {

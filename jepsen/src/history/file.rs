@@ -19,9 +19,9 @@ pub enum HistoryError {
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// File path.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         source: std::io::Error,
     },
     /// A line is malformed.
@@ -37,7 +37,7 @@ pub enum HistoryError {
     Rule {
         /// Index of the record.
         index: u64,
-        /// Which rule.
+        /// The violated rule.
         problem: String,
     },
 }
@@ -61,7 +61,7 @@ enum Line {
 pub struct History {
     /// First line.
     pub header: Header,
-    /// Everything between.
+    /// The records, in order.
     pub records: Vec<Record>,
     /// Last line; absent if the run was interrupted.
     pub footer: Option<Footer>,
@@ -78,9 +78,9 @@ impl History {
             let text = text.map_err(io)?;
             let wrong = |problem: String| HistoryError::Line { line: number, problem };
             if footer.is_some() {
-                return Err(wrong("a line behind the footer".into()));
+                return Err(wrong("unexpected line after the footer".into()));
             }
-            match serde_json::from_str(&text).map_err(|e| wrong(format!("no line of a history: {e}")))? {
+            match serde_json::from_str(&text).map_err(|e| wrong(format!("invalid history line: {e}")))? {
                 Line::Header { header: first } if number == 1 => header = Some(first),
                 Line::Header { .. } => return Err(wrong("a second header".into())),
                 Line::Footer { footer: last } => footer = Some(last),
@@ -114,7 +114,7 @@ fn check_footer(footer: Option<&Footer>, records: usize, sha256: &str) -> Result
         return Err(HistoryError::Line { line, problem });
     }
     if footer.sha256 != sha256 {
-        let problem = format!("SHA-256 of the records is {sha256}, the footer says {}", footer.sha256);
+        let problem = format!("SHA-256 of the records is {sha256}, the footer has {}", footer.sha256);
         return Err(HistoryError::Line { line, problem });
     }
     Ok(())
@@ -195,7 +195,7 @@ impl Recorder {
         (begun.count(), inner.header.planned_sends)
     }
 
-    /// Nanoseconds since the start.
+    /// Returns the nanoseconds since the start.
     pub fn now(&self) -> u64 {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_recorded_is_read_back() {
+    fn history_round_trips() {
         let folder = tempfile::tempdir().expect("temporary folder");
         let (path, history) = written(folder.path());
         assert_eq!(History::read(&path).expect("readable"), history);

@@ -8,9 +8,9 @@ use super::record::{self, Cause, Kind, Process, Record};
 /// Outcome of an operation, as known to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened.
+    /// It took effect.
     Ok,
-    /// It certainly did not.
+    /// It definitely had no effect.
     Fail,
     /// Indeterminate, which includes operations without a completion.
     Unknown,
@@ -31,7 +31,7 @@ pub struct Operation {
     pub outcome: Outcome,
     /// Values of the completion, or of the invocation if there is none.
     pub values: record::Operation,
-    /// Why it is not OK.
+    /// The error, unless it succeeded.
     pub cause: Option<Cause>,
 }
 
@@ -65,12 +65,12 @@ pub fn operations(records: &[Record]) -> Result<Vec<Operation>, HistoryError> {
         if retired.contains(&process) {
             return Err(HistoryError::rule(
                 at,
-                format!("process {process} goes on after an unknown outcome"),
+                format!("process {process} is reused after an unknown outcome"),
             ));
         }
         if record.ty == Kind::Invoke {
             if open.insert(process, found.len()).is_some() {
-                return Err(HistoryError::rule(at, format!("process {process} has two open calls")));
+                return Err(HistoryError::rule(at, format!("process {process} has two pending operations")));
             }
             found.push(begun(process, record));
             continue;
@@ -78,7 +78,7 @@ pub fn operations(records: &[Record]) -> Result<Vec<Operation>, HistoryError> {
         let Some(call) = open.remove(&process).map(|at| &mut found[at]) else {
             return Err(HistoryError::rule(
                 at,
-                format!("process {process} ends a call that it did not begin"),
+                format!("process {process} completes an operation that it did not invoke"),
             ));
         };
         if call.values.function() != record.call.function() {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_calls_and_keeps_open_ones_unknown() {
+    fn pairs_operations_and_leaves_pending_ones_unknown() {
         let records =
             [record(0, 5, 1, Kind::Invoke), record(1, 6, 2, Kind::Invoke), record(2, 9, 1, Kind::Ok)];
         let operations = operations(&records).expect("keeps all rules");
@@ -140,15 +140,15 @@ mod tests {
     fn a_process_number_is_never_used_after_info() {
         let records =
             [record(0, 1, 1, Kind::Invoke), record(1, 2, 1, Kind::Info), record(2, 3, 1, Kind::Invoke)];
-        assert!(broken(&records).contains("goes on after an unknown outcome"));
+        assert!(broken(&records).contains("reused after an unknown outcome"));
     }
 
     #[test]
     fn each_rule_is_checked() {
         assert!(broken(&[record(1, 1, 1, Kind::Invoke)]).contains("index 1 where 0"));
         assert!(broken(&[record(0, 4, 1, Kind::Invoke), record(1, 3, 1, Kind::Ok)]).contains("time falls"));
-        assert!(broken(&[record(0, 1, 1, Kind::Ok)]).contains("did not begin"));
+        assert!(broken(&[record(0, 1, 1, Kind::Ok)]).contains("did not invoke"));
         let twice = [record(0, 1, 1, Kind::Invoke), record(1, 2, 1, Kind::Invoke)];
-        assert!(broken(&twice).contains("two open calls"));
+        assert!(broken(&twice).contains("two pending operations"));
     }
 }

@@ -32,7 +32,7 @@ pub struct Record {
     /// Nodes contacted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub n: Vec<String>,
-    /// Why it is `fail` or `info`.
+    /// The error of a `fail` or `info` completion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub err: Option<Cause>,
 }
@@ -43,11 +43,11 @@ pub struct Record {
 pub enum Process {
     /// A logical client: worker k continues as k + concurrency × m after an unknown outcome.
     Worker(u64),
-    /// Not a client; the rules of one open call do not apply.
+    /// A part of the harness, exempt from the rule of one pending operation.
     Role(Role),
 }
 
-/// The parts of the suite that write remarks.
+/// A part of the harness that records events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -65,20 +65,20 @@ pub enum Role {
 pub enum Kind {
     /// Invocation.
     Invoke,
-    /// It happened.
+    /// The operation took effect.
     Ok,
-    /// It certainly did not happen.
+    /// The operation definitely had no effect.
     Fail,
     /// Indeterminate completion, or any event of a [`Role`].
     Info,
 }
 
-/// Why a call is `fail` or `info`.
+/// The error of a `fail` or `info` completion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
-    /// RocketMQ code, or the name of what broke (`connect`, `deadline`, `grpc-14`).
+    /// RocketMQ code, or a transport error (`connect`, `deadline`, `grpc-14`).
     pub code: String,
-    /// Text for people.
+    /// Human-readable message.
     pub msg: String,
 }
 
@@ -86,23 +86,23 @@ pub struct Cause {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "v", rename_all = "lowercase")]
 pub enum Operation {
-    /// A message is sent.
+    /// Sends a message.
     Send(Send),
     /// Sends a delayed or half message.
     Hold(Hold),
     /// Recalls a delayed message.
     Recall(Recall),
-    /// A transaction is ended.
+    /// Ends a transaction.
     End(End),
     /// A producer receives a transaction check.
     Check(Check),
-    /// A group asks for messages.
+    /// Receives messages for a consumer group.
     Receive(Receive),
     /// Acknowledges a delivery.
     Ack(Ack),
-    /// Records of a queue are read by offset.
+    /// Reads a queue by offset.
     Pull(Pull),
-    /// The least and the next offset of a queue are asked for.
+    /// Queries the min and max offsets of a queue.
     Bounds(Bounds),
     /// A fault begins, is probed, or ends.
     Fault(Fault),
@@ -115,7 +115,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The message that a send is about, of whatever kind.
+    /// Returns the message id if this is a send of any kind.
     pub fn sent(&self) -> Option<&str> {
         match self {
             Operation::Send(send) => Some(&send.mid),
@@ -124,7 +124,7 @@ impl Operation {
         }
     }
 
-    /// Name of the function, as in `f`.
+    /// Returns the function name, as in `f`.
     pub fn function(&self) -> &'static str {
         match self {
             Operation::Send(_) => "send",
@@ -147,7 +147,7 @@ impl Operation {
 /// Queue and offset of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
-    /// Queue number; not known from an answer to a send over the RocketMQ protocol.
+    /// Queue number, which RocketMQ send responses do not include.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<u32>,
     /// Queue offset.
@@ -157,19 +157,19 @@ pub struct Place {
 /// Arguments and result of a send.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Send {
-    /// Identity of the message: run, process, counter.
+    /// Message id: run, process and counter.
     pub mid: String,
-    /// Where it was stored, when answered OK.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<Place>,
+    /// The stored position, if acknowledged.
+    #[serde(rename = "place", default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<Place>,
 }
 
 /// Arguments of a delayed or transactional send.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Identity of the message.
+    /// Message id.
     pub mid: String,
-    /// When it is to be shown, wall clock in ms; absent = when its transaction is committed.
+    /// Due time in Unix ms, or absent for a half message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub due_ms: Option<u64>,
 }
@@ -200,23 +200,23 @@ pub struct Check {
 /// Arguments and result of a receive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receive {
-    /// Subscription group.
+    /// Consumer group.
     pub group: String,
-    /// Invisible time asked for.
+    /// Requested invisible duration.
     pub invisible_ms: u64,
     /// Delivered messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub messages: Vec<Delivery>,
-    /// The answer was cut short (no time of delivery at its end, or empty before the poll was over): as after an
-    /// unknown outcome, more may have been taken than was seen.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub cut: bool,
+    /// Whether the response was truncated (no trailing delivery timestamp, or empty before the poll timeout),
+    /// so that more messages may have been leased than were returned.
+    #[serde(rename = "cut", default, skip_serializing_if = "std::ops::Not::not")]
+    pub truncated: bool,
 }
 
 /// One message of a receive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Identity from the body; the body's text when it is no message of ours.
+    /// Message id from the body, or the body's text if the harness did not send it.
     pub mid: String,
     /// Queue number.
     pub queue: u32,
@@ -231,7 +231,7 @@ pub struct Delivery {
 /// Arguments of an ack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack {
-    /// Subscription group.
+    /// Consumer group.
     pub group: String,
     /// Message.
     pub mid: String,
@@ -244,30 +244,30 @@ pub struct Ack {
 pub struct Pull {
     /// Queue number.
     pub queue: u32,
-    /// First offset asked for.
+    /// First offset requested.
     pub from: u64,
-    /// This replica's own view was asked for; absent = the leader, behind a read barrier.
+    /// The replica read locally, or absent for a leader read behind a read barrier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<String>,
-    /// Begins a new sequence; else it goes on behind the last pull of this process and queue.
+    /// Whether this starts a new sequence instead of continuing the process's last pull of this queue.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub seek: bool,
-    /// Part of the final scan through this node, which led then.
+    /// The leader being scanned, if this is part of a final scan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<String>,
     /// The response, if OK.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answer: Option<Pulled>,
+    #[serde(rename = "answer", default, skip_serializing_if = "Option::is_none")]
+    pub response: Option<Pulled>,
 }
 
 /// A pull response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulled {
-    /// Least offset of the queue.
+    /// Min offset of the queue.
     pub min: u64,
-    /// Its next offset.
+    /// Max offset of the queue, exclusive.
     pub max: u64,
-    /// Records in the order of the answer.
+    /// Records in response order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<Seen>,
 }
@@ -277,7 +277,7 @@ pub struct Pulled {
 pub struct Seen {
     /// Queue offset.
     pub offset: u64,
-    /// Identity from the body.
+    /// Message id from the body.
     pub mid: String,
     /// Store time in milliseconds.
     pub store_time: u64,
@@ -285,15 +285,15 @@ pub struct Seen {
     pub intact: bool,
 }
 
-/// Arguments and result of a question for the offsets of a queue.
+/// Arguments and result of an offset query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bounds {
     /// Queue number.
     pub queue: u32,
-    /// This replica's own view was asked for; absent = the leader, behind a read barrier.
+    /// The replica read locally, or absent for a leader read behind a read barrier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<String>,
-    /// The answer, when answered OK.
+    /// The response, if OK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,
 }
@@ -301,26 +301,26 @@ pub struct Bounds {
 /// Offsets of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// Least offset.
+    /// Min offset.
     pub min: u64,
-    /// Next offset.
+    /// Max offset, exclusive.
     pub max: u64,
 }
 
 /// A step of a fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// `kill` or `pause`.
+    /// Fault class, such as `kill` or `pause`.
     pub class: String,
-    /// What it aimed at: `leader`, `ns-leader`, `random`, `ns-random`, `all`.
+    /// Target: `leader`, `ns-leader`, `random`, `ns-random` or `all`.
     pub target: String,
-    /// The node that it hit.
+    /// The affected node.
     pub node: String,
     /// `start`, `probe`, `stop`, `skip` or `heal`.
     pub step: String,
     /// Whether the fault took effect (step `probe`).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bit: Option<bool>,
+    #[serde(rename = "bit", default, skip_serializing_if = "Option::is_none")]
+    pub took_effect: Option<bool>,
     /// Reason of a skip, pid, and so on.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
@@ -335,7 +335,7 @@ pub struct Status {
     pub group: String,
     /// Its term.
     pub term: u64,
-    /// It says it leads this term.
+    /// Whether it claims leadership of this term.
     pub leads: bool,
     /// Committed log index.
     pub committed: u64,
@@ -357,7 +357,7 @@ pub struct Digest {
     pub group: String,
     /// Log index of the mark.
     pub index: u64,
-    /// Members that answered.
+    /// Number of members that responded.
     pub members: u32,
     /// First difference, empty when all are equal.
     pub difference: String,
@@ -378,20 +378,20 @@ pub struct Header {
     pub faults: Vec<String>,
     /// Nodes and groups, for example `ns3-b3`.
     pub topology: String,
-    /// Subscription groups that must get everything.
+    /// Consumer groups that must receive every message.
     pub groups: Vec<String>,
-    /// Nodes through which, as leader, the final scan of the log workload must go.
+    /// Nodes that must each be scanned as leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub scanners: Vec<String>,
     /// Sends planned for the main phase.
     pub planned_sends: u64,
     /// Version of suite and product.
     pub build: String,
-    /// The command that repeats the run.
+    /// Command line that reproduces the run.
     pub command: String,
 }
 
-/// Last line of a file; a file without it is readable, its open calls are unknown.
+/// Last line of a file. A file without it is still readable; its pending operations are indeterminate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Footer {
     /// Number of records.

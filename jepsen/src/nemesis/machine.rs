@@ -14,20 +14,21 @@ use crate::setup;
 use crate::sys::rot::{self, Part};
 use crate::sys::trace::{Syncs, Trace};
 
-/// A node answers again within this time after its start.
-const BACK_LIMIT: Duration = Duration::from_secs(30);
-/// A process whose sync failed is gone within this time.
-const EXIT_LIMIT: Duration = Duration::from_secs(20);
-/// Its exit code says: disk.
+/// Time for a restarted node to respond.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for a process to exit after a failed sync.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Exit code for a disk failure.
 const DISK_EXIT: i32 = 70;
-/// What a filled disk keeps; at its size this is above the level where brokers refuse sends.
+/// Free space left on a full disk. At the default size, usage is then above the watermark for rejecting
+/// sends.
 const LEFT_MIB: u64 = 24;
-/// A write that takes longer is blocked.
+/// A write that takes longer than this counts as blocked.
 const BLOCKED: Duration = Duration::from_millis(200);
 
 impl Nemesis {
-    /// Isolates a machine; those who are together must not notice.
-    pub(super) async fn cut(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
+    /// Partitions one machine from the rest, which must be unaffected.
+    pub(super) async fn cut(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
         let (switch, site) = (self.cluster.machines()?.switch(), Machines::site(node)?);
         let form = match self.observer.broker_leader().await {
             Some(view) if view.node == node => "leader in the minority",
@@ -36,8 +37,8 @@ impl Nemesis {
         let dropped = switch.dropped()?;
         switch.isolate(site)?;
         self.note(planned, node, "start", None, form);
-        tokio::time::sleep(hold).await;
-        // Heartbeats alone are some packets per second: a cut that drops nothing is none.
+        tokio::time::sleep(duration).await;
+        // Heartbeats alone send several packets per second, so an effective partition drops some.
         let lost = switch.dropped()? - dropped;
         switch.heal(site)?;
         self.note(planned, node, "probe", Some(lost > 0), &format!("{form}, {lost} packets dropped"));
@@ -45,12 +46,12 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Cuts the power of a machine, or of all.
+    /// Cuts power to one machine or to all.
     pub(super) async fn power(
         &self,
         planned: Planned,
         node: &str,
-        hold: Duration,
+        duration: Duration,
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
         let brokers: Vec<&str> = match planned.target {
@@ -65,26 +66,26 @@ impl Nemesis {
         let torn = (planned.class == Class::Torn).then_some(random);
         let cuts = self.cluster.power_cut(&names, torn).await?;
         drop(slow);
-        tokio::time::sleep(hold / 2).await;
+        tokio::time::sleep(duration / 2).await;
         for node in &names {
             self.cluster.start(node).await?;
         }
-        let mut back = true;
+        let mut responsive = true;
         for node in &names {
-            back &= self.await_answer(node, BACK_LIMIT).await;
+            responsive &= self.await_answer(node, RESTART_TIMEOUT).await;
         }
         let bit = match planned.class {
             Class::Torn => cuts.iter().any(|cut| cut.restored > 0),
             _ => cuts.iter().any(|cut| cut.lost > 0),
         };
         let texts: Vec<_> = cuts.iter().map(ToString::to_string).collect();
-        let detail = format!("{}; all answer again: {back}", texts.join("; "));
-        self.note(planned, node, "probe", Some(bit && back), &detail);
+        let detail = format!("{}; all answer again: {responsive}", texts.join("; "));
+        self.note(planned, node, "probe", Some(bit && responsive), &detail);
         self.note(planned, node, "stop", None, "");
         Ok(())
     }
 
-    /// Every second time syncs are late for a moment before the cut: what waits for them is what is lost.
+    /// With probability 0.5, delays syncs before the power cut so that there is more unsynced data to lose.
     async fn slow_down(&self, brokers: &[&str], random: &mut ChaCha8Rng) -> anyhow::Result<Vec<Trace>> {
         let mut traces = Vec::new();
         if random.random_bool(0.5) {
@@ -97,12 +98,12 @@ impl Nemesis {
     }
 
     /// Fills a broker's disk.
-    pub(super) async fn full(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
+    pub(super) async fn fill_disk(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
         let disk = self.cluster.machines()?.disk(node)?;
         disk.fill(LEFT_MIB)?;
         let used = disk.used_percent()?;
         self.note(planned, node, "start", None, &format!("{used} % used"));
-        tokio::time::sleep(hold * 2).await;
+        tokio::time::sleep(duration * 2).await;
         let still = disk.used_percent()?;
         disk.empty()?;
         let full = used.min(still) >= 90;
@@ -111,15 +112,15 @@ impl Nemesis {
         Ok(())
     }
 
-    /// A broker's disk hangs.
-    pub(super) async fn stall(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
+    /// Freezes a broker's disk.
+    pub(super) async fn stall(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
         let disk = self.cluster.machines()?.disk(node)?;
         disk.freeze()?;
         self.note(planned, node, "start", None, "frozen");
         let blocked = disk.begin_write();
         tokio::time::sleep(BLOCKED).await;
         let bit = !blocked.done();
-        tokio::time::sleep(hold.saturating_sub(BLOCKED)).await;
+        tokio::time::sleep(duration.saturating_sub(BLOCKED)).await;
         disk.thaw()?;
         blocked.finish();
         self.note(planned, node, "probe", Some(bit), &format!("a write was blocked: {bit}"));
@@ -127,12 +128,12 @@ impl Nemesis {
         Ok(())
     }
 
-    /// One sync of a broker fails; it must end, and is started again.
+    /// Fails one sync of a broker, expects it to exit, and restarts it.
     pub(super) async fn sync_error(
         &self,
         planned: Planned,
         node: &str,
-        hold: Duration,
+        duration: Duration,
     ) -> anyhow::Result<()> {
         let Some(process) = self.cluster.process(node) else {
             self.note(planned, node, "skip", None, "the process does not run");
@@ -140,7 +141,7 @@ impl Nemesis {
         };
         let trace = Trace::attach(process.pid, Syncs::Fail).await?;
         self.note(planned, node, "start", None, "a sync fails");
-        let end = Instant::now() + EXIT_LIMIT;
+        let end = Instant::now() + EXIT_TIMEOUT;
         while !trace.bit() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -157,37 +158,38 @@ impl Nemesis {
             code = self.cluster.exit_code(node);
         }
         if code != Some(Some(DISK_EXIT)) {
-            let text = format!("its sync failed, and it ended with {code:?} instead of {DISK_EXIT}");
+            let text = format!("exited with {code:?} after a failed sync, expected {DISK_EXIT}");
             self.note(planned, node, "crash", None, &text);
             self.cluster.signal(node, Signal::KILL);
             self.cluster.wait_for_exit(node).await?;
         }
-        tokio::time::sleep(hold / 2).await;
+        tokio::time::sleep(duration / 2).await;
         self.cluster.start(node).await?;
-        let back = self.await_answer(node, BACK_LIMIT).await;
-        self.note(planned, node, "probe", Some(back), &format!("ended with {code:?}, answers again: {back}"));
+        let responsive = self.await_answer(node, RESTART_TIMEOUT).await;
+        self.note(planned, node, "probe", Some(responsive), &format!("ended with {code:?}, answers again: {responsive}"));
         self.note(planned, node, "stop", None, "");
         Ok(())
     }
 
-    /// A bit flips in a file of a stopped broker: always the same broker of a run, for a minority may be damaged.
-    pub(super) async fn file(&self, planned: Planned, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+    /// Flips a bit in a file of a stopped broker. A run always picks the same broker, since only a minority
+    /// may be corrupt.
+    pub(super) async fn corrupt_file(&self, planned: Planned, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let chosen = stream(self.seed, "damaged").random_range(0..self.cluster.brokers.len());
         let (node, _) = &self.cluster.brokers[chosen];
         const PARTS: [Part; 4] = [Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
         let part = PARTS[random.random_range(0..PARTS.len())];
         self.cluster.kill(node).await?;
         let group = self.cluster.machines()?.disk(node)?.folder().join(setup::BROKER_GROUP);
-        let place = rot::flip(&group, part, random).with_context(|| format!("{part:?} of {node}"))?;
-        self.note(planned, node, "start", None, &place);
+        let location = rot::flip(&group, part, random).with_context(|| format!("{part:?} of {node}"))?;
+        self.note(planned, node, "start", None, &location);
         self.cluster.start(node).await?;
-        let back = self.await_answer(node, BACK_LIMIT).await;
-        self.note(planned, node, "probe", Some(back), &format!("{place}; answers again: {back}"));
+        let responsive = self.await_answer(node, RESTART_TIMEOUT).await;
+        self.note(planned, node, "probe", Some(responsive), &format!("{location}; answers again: {responsive}"));
         self.note(planned, node, "stop", None, "");
         Ok(())
     }
 
-    /// Ends what machines suffer.
+    /// Heals all network and disk faults.
     pub(super) fn heal_machines(&self) -> anyhow::Result<()> {
         let Ok(machines) = self.cluster.machines() else { return Ok(()) };
         machines.switch().heal_all()?;

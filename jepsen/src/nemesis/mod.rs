@@ -20,47 +20,47 @@ use crate::history::record::{Fault, Operation, Role};
 pub use reach::Reach;
 use schedule::{Class, Planned, Target};
 
-/// A process is stopped this long after SIGSTOP at the latest.
-const STOP_LIMIT: Duration = Duration::from_millis(500);
+/// Time for a process to stop after SIGSTOP.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A slow machine gets this much longer to come to the faults that a run needs.
-const LONGER: Duration = Duration::from_secs(300);
+/// Extra time for a slow host to reach the required fault coverage.
+const MAX_EXTENSION: Duration = Duration::from_secs(300);
 
-/// Injects faults until told to stop; heals what it broke before it returns.
+/// Injects faults one at a time, healing each before the next.
 #[derive(Debug)]
 pub struct Nemesis {
     /// The cluster.
     pub cluster: Arc<Cluster>,
-    /// Finds leaders and probes.
+    /// Finds leaders and probes nodes.
     pub observer: Arc<Observer>,
-    /// Takes down what happens.
+    /// History recorder.
     pub recorder: Recorder,
-    /// Enabled classes.
+    /// Enabled fault classes.
     pub classes: Vec<Class>,
     /// Seed of the schedule.
     pub seed: u64,
     /// Mean pause between two faults.
     pub interval: Duration,
-    /// What came of them.
+    /// Coverage so far.
     pub reached: Mutex<Reach>,
 }
 
 impl Nemesis {
-    /// Works until `stop` or `until`, and on for some time when not enough of its faults bit until then: how long a
-    /// fault takes is the machine's affair. An error is an error of the suite (a node that does not start again).
+    /// Injects faults until `stop` is set or `until` passes, running longer if coverage is still
+    /// insufficient. An error is a harness failure, such as a node that does not restart.
     pub async fn run(&self, stop: &AtomicBool, until: Instant) -> anyhow::Result<()> {
         let mut random = stream(self.seed, "nemesis");
         let mut plan = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             let wait = self.interval / 4 + pause(&mut random, self.interval * 3 / 4).min(2 * self.interval);
-            let hold = Duration::from_millis(random.random_range(1_500..3_500));
-            let end = if self.reached.lock().is_enough(&self.classes) { until } else { until + LONGER };
-            if Instant::now() + wait + hold > end {
+            let duration = Duration::from_millis(random.random_range(1_500..3_500));
+            let end = if self.reached.lock().is_enough(&self.classes) { until } else { until + MAX_EXTENSION };
+            if Instant::now() + wait + duration > end {
                 return Ok(());
             }
             tokio::time::sleep(wait).await;
             if let Some(leader) = self.observer.broker_leader().await {
-                self.reached.lock().leads(leader.group.term);
+                self.reached.lock().record_term(leader.group.term);
             }
             if plan.is_empty() {
                 plan = schedule::round(&self.classes, &mut random);
@@ -72,34 +72,34 @@ impl Nemesis {
                 plan.iter().rposition(|planned| reached.lacks(*planned)).map(|at| plan.remove(at))
             };
             match next {
-                Some(planned) => self.inject(planned, hold, &mut random).await?,
-                // Nothing of this round is lacking; the next one has everything.
+                Some(planned) => self.inject(planned, duration, &mut random).await?,
+                // No remaining fault of this round adds coverage, so start a new round.
                 None => plan.clear(),
             }
         }
         Ok(())
     }
 
-    async fn inject(&self, planned: Planned, hold: Duration, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+    async fn inject(&self, planned: Planned, duration: Duration, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let Some(node) = self.resolve(planned.target, random).await else {
-            // Without a leader there is nothing to aim at; the next round tries again.
+            // No leader to target; the next round retries.
             self.note(planned, "-", "missed", None, "no leader at that moment");
             return Ok(());
         };
         match planned.class {
-            Class::Kill => self.kill(planned, &node, hold).await,
-            Class::Pause => self.pause(planned, &node, hold).await,
-            Class::KillAll => self.kill_all(planned, hold).await,
-            Class::Cut => self.cut(planned, &node, hold).await,
-            Class::Power | Class::Torn => self.power(planned, &node, hold, random).await,
-            Class::Full => self.full(planned, &node, hold).await,
-            Class::Stall => self.stall(planned, &node, hold).await,
-            Class::SyncError => self.sync_error(planned, &node, hold).await,
-            Class::File => self.file(planned, random).await,
+            Class::Kill => self.kill(planned, &node, duration).await,
+            Class::Pause => self.pause(planned, &node, duration).await,
+            Class::KillAll => self.kill_all(planned, duration).await,
+            Class::Cut => self.cut(planned, &node, duration).await,
+            Class::Power | Class::Torn => self.power(planned, &node, duration, random).await,
+            Class::Full => self.fill_disk(planned, &node, hold).await,
+            Class::Stall => self.stall(planned, &node, duration).await,
+            Class::SyncError => self.sync_error(planned, &node, duration).await,
+            Class::File => self.corrupt_file(planned, random).await,
         }
     }
 
-    /// Roles are resolved when the fault starts.
+    /// Resolves a target to a node at the time the fault starts.
     async fn resolve(&self, target: Target, random: &mut ChaCha8Rng) -> Option<String> {
         let pick = |nodes: &[(String, String)], random: &mut ChaCha8Rng| {
             nodes.get(random.random_range(0..nodes.len())).map(|(node, _)| node.clone())
@@ -113,58 +113,58 @@ impl Nemesis {
         }
     }
 
-    async fn kill(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
+    async fn kill(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
         self.note(planned, node, "start", None, "SIGKILL");
         let process = self.cluster.kill(node).await?;
-        tokio::time::sleep(hold).await;
+        tokio::time::sleep(duration).await;
         self.cluster.start(node).await?;
-        let back = self.await_answer(node, Duration::from_secs(20)).await;
-        let detail = format!("pid {} gone, answers again: {back}", process.pid);
-        self.note(planned, node, "probe", Some(back), &detail);
+        let responsive = self.await_answer(node, Duration::from_secs(20)).await;
+        let detail = format!("pid {} gone, answers again: {responsive}", process.pid);
+        self.note(planned, node, "probe", Some(responsive), &detail);
         self.note(planned, node, "stop", None, "");
         Ok(())
     }
 
-    async fn kill_all(&self, planned: Planned, hold: Duration) -> anyhow::Result<()> {
+    async fn kill_all(&self, planned: Planned, duration: Duration) -> anyhow::Result<()> {
         self.note(planned, "all", "start", None, "SIGKILL");
         let nodes: Vec<&str> = self.cluster.nodes().collect();
-        // All signals first: nobody sees another one die and lives on for long.
+        // Signal all nodes first, so that none outlives the others for long.
         let hit: Vec<&str> =
             nodes.iter().copied().filter(|node| self.cluster.signal(node, Signal::KILL)).collect();
         for node in &nodes {
             self.cluster.wait_for_exit(node).await?;
         }
-        tokio::time::sleep(hold / 2).await;
+        tokio::time::sleep(duration / 2).await;
         for node in &nodes {
             self.cluster.start(node).await?;
         }
-        let mut back = hit.len() == nodes.len();
+        let mut responsive = hit.len() == nodes.len();
         for node in &nodes {
-            back &= self.await_answer(node, Duration::from_secs(20)).await;
+            responsive &= self.await_answer(node, Duration::from_secs(20)).await;
         }
-        let detail = format!("{} of {} killed, all answer again: {back}", hit.len(), nodes.len());
-        self.note(planned, "all", "probe", Some(back), &detail);
+        let detail = format!("{} of {} killed, all answer again: {responsive}", hit.len(), nodes.len());
+        self.note(planned, "all", "probe", Some(responsive), &detail);
         self.note(planned, "all", "stop", None, "");
         Ok(())
     }
 
-    async fn pause(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
+    async fn pause(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
         self.note(planned, node, "start", None, "SIGSTOP");
         if !self.cluster.signal(node, Signal::STOP) {
             self.note(planned, node, "skip", None, "the process does not run");
             return Ok(());
         }
         let began = Instant::now();
-        // A signal takes a moment; an answer that was on its way already is no sign of life.
-        while began.elapsed() < STOP_LIMIT && !self.cluster.process(node).is_some_and(|p| p.paused()) {
+        // Signal delivery is asynchronous, so wait for the stop before probing.
+        while began.elapsed() < STOP_TIMEOUT && !self.cluster.process(node).is_some_and(|p| p.paused()) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let silent = !self.observer.answers(node).await;
-        tokio::time::sleep(hold.saturating_sub(began.elapsed())).await;
+        let unresponsive = !self.observer.answers(node).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let stopped = self.cluster.process(node).is_some_and(|process| process.paused());
         self.cluster.signal(node, Signal::CONT);
-        let detail = format!("silent: {silent}, stopped until the end: {stopped}");
-        self.note(planned, node, "probe", Some(silent && stopped), &detail);
+        let detail = format!("silent: {unresponsive}, stopped until the end: {stopped}");
+        self.note(planned, node, "probe", Some(unresponsive && stopped), &detail);
         self.note(planned, node, "stop", None, "SIGCONT");
         Ok(())
     }
@@ -195,7 +195,7 @@ impl Nemesis {
         self.recorder.remark(Role::Nemesis, Operation::Fault(fault));
     }
 
-    /// Wakes what is stopped and starts what is not there. A process that nobody killed is noted as a crash.
+    /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.
     pub async fn heal(&self) -> anyhow::Result<()> {
         self.heal_machines()?;
         for node in self.cluster.nodes() {

@@ -5,30 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::schedule::{Class, Planned, Target};
 use crate::checker::coverage::{FAULTS_PER_CLASS, LEADER_CHANGES};
 
-/// Faults that bit, and leaders that were seen.
+/// Counts effective faults and observed leader terms.
 #[derive(Debug, Default)]
 pub struct Reach {
     bit: BTreeMap<Class, u64>,
     terms: BTreeSet<u64>,
-    /// Something was aimed at a leader.
-    leader: bool,
+    /// Whether any fault targeted the leader.
+    leader_targeted: bool,
 }
 
 impl Reach {
-    /// A fault bit.
+    /// Records a fault that took effect.
     pub(super) fn bit(&mut self, planned: Planned) {
         *self.bit.entry(planned.class).or_insert(0) += 1;
-        self.leader |= planned.target == Target::Leader;
+        self.leader_targeted |= planned.target == Target::Leader;
     }
 
-    /// Somebody leads a term.
-    pub(super) fn leads(&mut self, term: u64) {
+    /// Records a term that had a leader.
+    pub(super) fn record_term(&mut self, term: u64) {
         self.terms.insert(term);
     }
 
-    /// A fault of this class, or at a leader, is still lacking.
+    /// Returns whether `planned` would add missing coverage.
     pub(super) fn lacks(&self, planned: Planned) -> bool {
-        let changes = self.leader && self.terms.len() <= LEADER_CHANGES;
+        let changes = self.leader_targeted && self.terms.len() <= LEADER_CHANGES;
         !self.has(planned.class) || (changes && planned.target == Target::Leader)
     }
 
@@ -36,9 +36,9 @@ impl Reach {
         self.bit.get(&class).is_some_and(|count| *count >= FAULTS_PER_CLASS)
     }
 
-    /// Each class bit often enough, and leaders changed often enough when they were aimed at.
+    /// Returns whether each class took effect often enough and, if targeted, the leader changed often enough.
     pub(super) fn is_enough(&self, classes: &[Class]) -> bool {
-        classes.iter().all(|class| self.has(*class)) && (!self.leader || self.terms.len() > LEADER_CHANGES)
+        classes.iter().all(|class| self.has(*class)) && (!self.leader_targeted || self.terms.len() > LEADER_CHANGES)
     }
 }
 
@@ -47,23 +47,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_goes_on_until_each_class_bit_twice_and_leaders_changed_twice() {
+    fn requires_two_faults_per_class_and_two_leader_changes() {
         let classes = [Class::Kill, Class::Cut];
-        let mut reach = Reach::default();
+        let mut coverage = Reach::default();
         for class in [Class::Kill, Class::Kill, Class::Cut] {
-            reach.bit(Planned { class, target: Target::Random });
+            coverage.bit(Planned { class, target: Target::Random });
         }
-        assert!(!reach.is_enough(&classes));
-        let lacks = |reach: &Reach, class| reach.lacks(Planned { class, target: Target::Random });
-        assert!(lacks(&reach, Class::Cut) && !lacks(&reach, Class::Kill));
-        reach.bit(Planned { class: Class::Cut, target: Target::Random });
-        assert!(reach.is_enough(&classes));
-        reach.bit(Planned { class: Class::Cut, target: Target::Leader });
-        assert!(!reach.is_enough(&classes), "a leader was aimed at");
-        assert!(reach.lacks(Planned { class: Class::Kill, target: Target::Leader }));
+        assert!(!coverage.is_enough(&classes));
+        let lacks = |coverage: &Reach, class| coverage.lacks(Planned { class, target: Target::Random });
+        assert!(lacks(&coverage, Class::Cut) && !lacks(&coverage, Class::Kill));
+        coverage.bit(Planned { class: Class::Cut, target: Target::Random });
+        assert!(coverage.is_enough(&classes));
+        coverage.bit(Planned { class: Class::Cut, target: Target::Leader });
+        assert!(!reach.is_enough(&classes), "the leader was targeted");
+        assert!(coverage.lacks(Planned { class: Class::Kill, target: Target::Leader }));
         for term in [4, 4, 5, 7] {
-            reach.leads(term);
+            coverage.record_term(term);
         }
-        assert!(reach.is_enough(&classes));
+        assert!(coverage.is_enough(&classes));
     }
 }

@@ -8,17 +8,17 @@ use rand_chacha::ChaCha8Rng;
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// SIGKILL, started again later.
+    /// SIGKILL, followed by a restart.
     Kill,
     /// SIGSTOP, later SIGCONT.
     Pause,
-    /// SIGKILL of all processes at once, started again later.
+    /// SIGKILL of all processes at once, followed by a restart.
     KillAll,
-    /// A machine is cut off from all others.
+    /// Partitions one machine from all others.
     Cut,
     /// Power cut.
     Power,
-    /// Power cut after which a part of what was not synced is there all the same.
+    /// Power cut with torn writes: some unsynced sectors survive.
     Torn,
     /// A broker's disk fills up.
     Full,
@@ -45,12 +45,12 @@ const NAMES: [(Class, &str); 10] = [
 ];
 
 impl Class {
-    /// As on the command line and in the history.
+    /// Returns the name used on the command line and in the history.
     pub fn name(self) -> &'static str {
         NAMES.iter().find(|(class, _)| *class == self).map_or("", |(_, name)| name)
     }
 
-    /// It does something to a network or a disk, which takes a sandbox.
+    /// Returns whether this is a network or disk fault, which requires a sandbox.
     pub fn needs_sandbox(self) -> bool {
         !matches!(self, Self::Kill | Self::Pause | Self::KillAll)
     }
@@ -75,12 +75,12 @@ impl FromStr for Class {
         let found = NAMES.iter().find(|(_, name)| *name == text);
         found.map(|(class, _)| *class).ok_or_else(|| {
             let names: Vec<_> = NAMES.iter().map(|(_, name)| *name).collect();
-            format!("unknown fault `{text}`; there are: {}", names.join(", "))
+            format!("unknown fault `{text}`; expected one of: {}", names.join(", "))
         })
     }
 }
 
-/// What a fault aims at.
+/// The target of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// Leader of the broker group.
@@ -96,7 +96,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// As in the history.
+    /// Returns the name used in the history.
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -108,17 +108,17 @@ impl Target {
     }
 }
 
-/// One fault to come.
+/// A scheduled fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Planned {
-    /// What.
+    /// Kind of fault.
     pub class: Class,
-    /// At whom.
+    /// Node to target.
     pub target: Target,
 }
 
-/// One round. The leader of the brokers is hit by every class before anything else comes, so that a short run
-/// has its leader changes; the order is otherwise the seed's.
+/// Returns one shuffled round. Faults on the broker leader run first, so that short runs get leader changes
+/// too.
 pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<Planned> {
     let all = classes
         .iter()
@@ -127,7 +127,7 @@ pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<Planned> {
         all.partition(|planned| planned.target == Target::Leader);
     others.shuffle(random);
     leaders.shuffle(random);
-    // Taken from the end.
+    // The caller pops from the end.
     others.extend(leaders);
     others
 }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn all_nodes_are_hit_by_kill_all_only() {
+    fn only_kill_all_targets_all_nodes() {
         let round = round(&[Class::Kill, Class::KillAll], &mut stream(3, "nemesis"));
         let all: Vec<_> = round.iter().filter(|planned| planned.target == Target::All).collect();
         assert_eq!(all, [&Planned { class: Class::KillAll, target: Target::All }]);

@@ -12,14 +12,14 @@ use crate::setup;
 use crate::sys::rot;
 use crate::wire_queue::{self, QueueReader};
 
-/// Sends of one `send` step are confirmed within this time.
-const SENDING: Duration = Duration::from_secs(60);
-/// Under load logs become so long within this time that something of them goes.
-const CLEANED: Duration = Duration::from_secs(150);
-/// Those of a `refused` step begin within this time: before a leader that is alone finds out.
-const REFUSED_SENDS: Duration = Duration::from_millis(150);
-/// Calls of one `refused` step.
-const REFUSALS: usize = 5;
+/// Timeout of a `send`, `receive` or `ack` step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for retention to purge part of every log under load.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(150);
+/// Sends that must be rejected start within this window, before an isolated leader notices the partition.
+const REJECTED_SEND_WINDOW: Duration = Duration::from_millis(150);
+/// Number of requests in a `refused` step.
+const REJECTED_REQUESTS: usize = 5;
 
 impl Play {
     pub(super) async fn await_some_leader(&self) -> Done<String> {
@@ -51,7 +51,7 @@ impl Play {
         let end = Instant::now() + time;
         while Instant::now() < end {
             if let Some(view) = self.observer.broker_leader().await {
-                let text = format!("{} leads term {}, and nobody may", view.node, view.group.term);
+                let text = format!("{} leads term {}, expected no leader", view.node, view.group.term);
                 return Err(Stop::Broken("elected", text));
             }
             tokio::time::sleep(PAUSE).await;
@@ -60,8 +60,8 @@ impl Play {
     }
 
     pub(super) async fn wait_until_healthy(&self) -> Done {
-        let whole = self.observer.wait_until_healthy(RECOVERY).await;
-        whole.map_err(|problem| Stop::Broken("recovery", format!("{problem:#}")))
+        let healthy = self.observer.wait_until_healthy(RECOVERY).await;
+        healthy.map_err(|problem| Stop::Broken("recovery", format!("{problem:#}")))
     }
 
     pub(super) async fn await_exit(&mut self, node: &str, code: i32) -> Done {
@@ -73,11 +73,11 @@ impl Play {
                     return Ok(());
                 }
                 Some(found) => {
-                    let text = format!("{node} ended with {found:?}, not with {code}");
+                    let text = format!("{node} exited with {found:?}, expected {code}");
                     return Err(Stop::Broken("crash", text));
                 }
                 None if Instant::now() > end => {
-                    let text = format!("{node} has not ended within {RECOVERY:?}, {code} was due");
+                    let text = format!("{node} did not exit with {code} within {RECOVERY:?}");
                     return Err(Stop::Broken("no-exit", text));
                 }
                 None => tokio::time::sleep(PAUSE).await,
@@ -111,7 +111,7 @@ impl Play {
     }
 
     pub(super) async fn send(&self, count: u32) -> Done {
-        let (mut client, mut confirmed, end) = (Client::new(&self.shared), 0, Instant::now() + SENDING);
+        let (mut client, mut confirmed, end) = (Client::new(&self.shared), 0, Instant::now() + STEP_TIMEOUT);
         let mut node = self.await_some_leader().await?;
         while confirmed < count {
             if client.send(&node, false).await == End::Done {
@@ -119,7 +119,7 @@ impl Play {
                 continue;
             }
             if Instant::now() > end {
-                let text = format!("{confirmed} of {count} sends confirmed within {SENDING:?}");
+                let text = format!("{confirmed} of {count} sends confirmed within {STEP_TIMEOUT:?}");
                 return Err(Stop::Broken("unavailable", text));
             }
             tokio::time::sleep(PAUSE).await;
@@ -130,13 +130,13 @@ impl Play {
 
     pub(super) async fn send_refused(&self, count: u32, node: &str) -> Done {
         let sends = (0..count).map(|n| async move {
-            // Some batches of the log, not one.
-            tokio::time::sleep(REFUSED_SENDS * n / count).await;
+            // Spread the sends over several log batches.
+            tokio::time::sleep(REJECTED_SEND_WINDOW * n / count).await;
             let mut client = Client::new(&self.shared);
             client.send(node, true).await
         });
-        let ends = join_all(sends).await;
-        let confirmed = ends.iter().filter(|end| **end == End::Done).count();
+        let outcomes = join_all(sends).await;
+        let confirmed = outcomes.iter().filter(|outcome| **outcome == End::Done).count();
         if confirmed > 0 {
             let text = format!("{node} confirmed {confirmed} of {count} sends without a majority");
             return Err(Stop::Broken("served-cut-off", text));
@@ -145,10 +145,10 @@ impl Play {
     }
 
     pub(super) async fn receive(&mut self, count: usize) -> Done {
-        let (mut client, end) = (Client::new(&self.shared), Instant::now() + SENDING);
+        let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
         while self.handed.len() < count {
             if Instant::now() > end {
-                let text = format!("{} of {count} messages received within {SENDING:?}", self.handed.len());
+                let text = format!("{} of {count} messages received within {STEP_TIMEOUT:?}", self.handed.len());
                 return Err(Stop::Broken("unavailable", text));
             }
             let node = self.await_some_leader().await?;
@@ -159,16 +159,16 @@ impl Play {
     }
 
     pub(super) async fn refused(&mut self, service: Service, node: &str) -> Done {
-        let calls = (0..REFUSALS).map(|n| self.refusal(service, node, n));
-        for end in join_all(calls).await {
-            match end? {
+        let requests = (0..REJECTED_REQUESTS).map(|n| self.request_to_reject(service, node, n));
+        for outcome in join_all(requests).await {
+            match outcome? {
                 End::Done => {
                     let text = format!("{node} served {service:?} without a majority");
                     return Err(Stop::Broken("served-cut-off", text));
                 }
                 End::Silent => {
                     let limit = crate::wire::REQUEST_TIMEOUT;
-                    let text = format!("{node} did not answer {service:?} within {limit:?}");
+                    let text = format!("{node} did not respond to {service:?} within {limit:?}");
                     return Err(Stop::Broken("hang", text));
                 }
                 End::Refused | End::Open => {}
@@ -178,22 +178,23 @@ impl Play {
     }
 
     pub(super) async fn await_purged(&self, node: &str) -> Done {
-        let had =
+        let log_end =
             self.ends.get(node).copied().ok_or_else(|| Stop::Unmet(format!("{node} was not killed")))?;
         let (end, mut start) = (Instant::now() + RECOVERY, 0);
         while Instant::now() < end {
             if let Some(view) = self.observer.broker_leader().await {
                 start = view.group.log_start;
-                if start > had {
+                if start > log_end {
                     return Ok(());
                 }
             }
             tokio::time::sleep(PAUSE * 5).await;
         }
-        Err(Stop::Unmet(format!("the leader's log begins at {start} after {RECOVERY:?}, {node} had {had}")))
+        Err(Stop::Unmet(format!("leader's log starts at {start} after {RECOVERY:?}, {node}'s ended at {had}")))
     }
 
-    /// Under load: what a start looks at lies behind the first file of the log then.
+    /// Waits until a checkpoint covers the first log segment, so that startup no longer verifies that
+    /// segment.
     pub(super) async fn await_sealed(&self, node: &str) -> Done {
         let group = self.cluster.machines()?.disk(node)?.folder().join(setup::BROKER_GROUP);
         let (end, mut beyond) = (Instant::now() + RECOVERY, None);
@@ -211,9 +212,9 @@ impl Play {
         Err(Stop::Unmet(format!("no checkpoint of {node} beyond entry {beyond:?} within {RECOVERY:?}")))
     }
 
-    /// What is left must be equal everywhere: the digests at the end say whether it is.
+    /// Waits until retention has purged part of every log. The final digests verify that the rest is equal.
     pub(super) async fn await_cleaned(&self) -> Done {
-        let (end, mut starts) = (Instant::now() + CLEANED, Vec::new());
+        let (end, mut starts) = (Instant::now() + PURGE_TIMEOUT, Vec::new());
         while Instant::now() < end {
             starts = self.observer.brokers().await.iter().map(|view| view.group.log_start).collect();
             if starts.len() == self.cluster.brokers.len() && starts.iter().all(|start| *start > 0) {
@@ -221,18 +222,18 @@ impl Play {
             }
             tokio::time::sleep(PAUSE * 5).await;
         }
-        Err(Stop::Unmet(format!("logs begin at {starts:?} after {CLEANED:?}")))
+        Err(Stop::Unmet(format!("logs begin at {starts:?} after {PURGE_TIMEOUT:?}")))
     }
 
-    /// Settles deliveries that are kept; a leader that changes meanwhile is asked again.
+    /// Acknowledges `count` stored deliveries, retrying across leader changes.
     pub(super) async fn ack(&mut self, count: usize) -> Done {
-        let (mut client, end) = (Client::new(&self.shared), Instant::now() + SENDING);
+        let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
         for _ in 0..count {
             let message = self.handed.pop().ok_or_else(|| Stop::Unmet("nothing to ack".into()))?;
             let mut node = self.await_some_leader().await?;
             while client.ack(&node, &message).await != End::Done {
                 if Instant::now() > end {
-                    return Err(Stop::Broken("unavailable", format!("an ack failed for {SENDING:?}")));
+                    return Err(Stop::Broken("unavailable", format!("an ack failed for {STEP_TIMEOUT:?}")));
                 }
                 tokio::time::sleep(PAUSE).await;
                 node = self.await_some_leader().await?;
@@ -241,15 +242,15 @@ impl Play {
         Ok(())
     }
 
-    /// The call number `n` that a node must refuse.
-    async fn refusal(&self, service: Service, node: &str, n: usize) -> Done<End> {
+    /// Issues the `n`th request that `node` must reject.
+    async fn request_to_reject(&self, service: Service, node: &str, n: usize) -> Done<End> {
         let mut client = Client::new(&self.shared);
         Ok(match service {
             Service::Send => match client.send(node, false).await {
                 End::Open => {
-                    return Err(Stop::Broken("hang", format!("{node} leaves open what became of a send")));
+                    return Err(Stop::Broken("hang", format!("{node} returned an indeterminate send result")));
                 }
-                end => end,
+                outcome => outcome,
             },
             Service::Receive => client.receive(node).await.0,
             Service::Ack => {
@@ -258,13 +259,13 @@ impl Play {
             }
             Service::End => {
                 let held = self.held.get(n).ok_or_else(|| Stop::Unmet("no transaction to end".into()))?;
-                client.end(node, held, true).await
+                client.outcome(node, held, true).await
             }
             Service::Read => self.read(node).await?,
         })
     }
 
-    /// Reads a queue behind a barrier, which only a leader with a majority can.
+    /// Reads a queue behind a read barrier, which requires a leader with a quorum.
     pub(super) async fn read(&self, node: &str) -> anyhow::Result<End> {
         let found = self.plan.members.iter().find(|member| member.node == node);
         let found = found.with_context(|| format!("{node} is no member"))?;

@@ -13,48 +13,48 @@ use crate::history::record::{Ack, Kind, Operation, Phase, Place, Process, Receiv
 use crate::wire::{Handed, Miss, Session, Target};
 use crate::workload::caller::Line;
 
-/// Queues of the topic.
+/// Number of queues in the topic.
 pub const QUEUES: u32 = 4;
-/// Process numbers of single calls begin here; the workload's are below.
+/// First process number of script clients; the workload uses lower ones.
 const FIRST_PROCESS: u64 = 100_000_000;
-/// Bytes of filling in every message: some frames per page, some pages per sync.
+/// Padding bytes per message, sized for several frames per page and several pages per sync.
 const FILLING: usize = 700;
-/// The protocol's code of a node that has too much to do.
+/// Status code of an overloaded node.
 const BUSY: &str = "42900";
 const INVISIBLE: Duration = Duration::from_secs(60);
 
-/// What all clients of a script share.
+/// State shared by all clients of a script.
 #[derive(Debug)]
 pub struct Shared {
-    /// Marks the messages of this run.
+    /// Run id, embedded in every message.
     pub run: String,
     /// Brokers and their client addresses.
     pub nodes: Vec<(String, String)>,
     /// Topic and broker group.
     pub target: Target,
-    /// Subscription group of receives.
+    /// Consumer group for receives.
     pub group: String,
-    /// Takes everything down.
+    /// History recorder.
     pub recorder: Recorder,
     processes: AtomicU64,
 }
 
-/// How a call ended.
+/// Outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// OK.
+    /// Succeeded.
     Done,
-    /// Refused, certainly without effect.
+    /// Failed without taking effect.
     Refused,
-    /// A code of the node that leaves it open.
+    /// The node returned a code that leaves the outcome unknown.
     Open,
-    /// Nobody answered in time, or the connection broke.
+    /// The request timed out or the connection broke.
     Silent,
 }
 
 impl End {
-    /// Of a call that is not OK.
-    pub fn of(miss: &Miss) -> Self {
+    /// Classifies a failed request.
+    pub fn from_error(miss: &Miss) -> Self {
         match miss {
             Miss::Fail(_) => Self::Refused,
             Miss::Unknown(cause) if cause.code.parse::<i32>().is_ok() => Self::Open,
@@ -64,7 +64,7 @@ impl End {
 }
 
 impl Shared {
-    /// For a run.
+    /// Creates the shared state for a run.
     pub fn new(
         run: String,
         nodes: Vec<(String, String)>,
@@ -76,18 +76,18 @@ impl Shared {
         Self { run, nodes, target, group, recorder, processes }
     }
 
-    /// The identity of a process as a native producer: another one in every run.
+    /// Returns the producer id of a process, which differs between runs.
     fn producer(&self, process: u64) -> u64 {
         crate::generator::stream(process, &self.run).random::<u64>().max(1)
     }
 
-    /// A new process number.
+    /// Allocates a process number.
     pub fn process(&self) -> u64 {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 }
 
-/// One client: a process number, a connection.
+/// A client with one process number and one connection.
 #[derive(Debug)]
 pub struct Client {
     pub(super) shared: Arc<Shared>,
@@ -98,24 +98,24 @@ pub struct Client {
 }
 
 impl Client {
-    /// A new one.
+    /// Creates a client with the default padding.
     pub fn new(shared: &Arc<Shared>) -> Self {
-        Self::filled(shared, FILLING)
+        Self::with_padding(shared, FILLING)
     }
 
-    /// With so many bytes of filling in every message.
-    pub fn filled(shared: &Arc<Shared>, filling: usize) -> Self {
+    /// Creates a client that adds `padding` bytes to each message.
+    pub fn with_padding(shared: &Arc<Shared>, filling: usize) -> Self {
         let line = Line::new(format!("script-{}", shared.run));
         Self { shared: Arc::clone(shared), process: shared.process(), counter: 0, filling, line }
     }
 
     pub(super) async fn session(&mut self, node: &str) -> Result<&mut Session, Miss> {
         let target = self.shared.target.clone();
-        self.session_of(node, &target).await
+        self.session_for(node, &target).await
     }
 
-    /// A connection for calls of that topic.
-    pub(super) async fn session_of(&mut self, node: &str, target: &Target) -> Result<&mut Session, Miss> {
+    /// Returns a session with `node` for `target`.
+    pub(super) async fn session_for(&mut self, node: &str, target: &Target) -> Result<&mut Session, Miss> {
         let at = self.shared.nodes.iter().position(|(name, _)| name == node);
         let at = at.ok_or_else(|| Miss::connect(format!("there is no broker {node}")))?;
         self.line.session(at, &self.shared.nodes[at].1, self.process, target).await
@@ -128,7 +128,7 @@ impl Client {
     }
 
     pub(super) fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) -> End {
-        let (end, busy) = (End::of(&miss), matches!(&miss, Miss::Fail(cause) if cause.code == BUSY));
+        let (outcome, busy) = (End::from_error(&miss), matches!(&miss, Miss::Fail(cause) if cause.code == BUSY));
         let (kind, cause) = match miss {
             Miss::Fail(cause) => (Kind::Fail, cause),
             Miss::Unknown(cause) => (Kind::Info, cause),
@@ -137,21 +137,21 @@ impl Client {
         if kind == Kind::Info {
             self.process = self.shared.process();
         }
-        // A node that has too much to do is there: to connect anew would only be more of it.
+        // Reconnecting to an overloaded node would only add load.
         if !busy {
             self.line.close();
         }
-        end
+        outcome
     }
 
-    /// The identity of a new message.
+    /// Allocates a message id.
     pub(super) fn next_mid(&mut self) -> String {
         let mid = format!("{}-{}-{}", self.shared.run, self.process, self.counter);
         self.counter += 1;
         mid
     }
 
-    /// Sends one new message to a node. `forbidden`: nobody must ever see it.
+    /// Sends a new message to `node`. A `forbidden` message must never become visible.
     pub async fn send(&mut self, node: &str, forbidden: bool) -> End {
         let mid = self.next_mid();
         if forbidden {
@@ -159,7 +159,7 @@ impl Client {
             self.shared.recorder.remark(Role::Harness, never);
         }
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
-        // A process is one producer; its calls come one after the other.
+        // Each process is one producer with one request in flight.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
         let numbers = ProducerNumbers { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
         let call = |place| Operation::Send(Send { mid: mid.clone(), place });
@@ -179,7 +179,7 @@ impl Client {
         }
     }
 
-    /// Takes up to sixteen messages.
+    /// Receives up to 16 messages.
     pub async fn receive(&mut self, node: &str) -> (End, Vec<Handed>) {
         let group = self.shared.group.clone();
         let invisible_ms = u64::try_from(INVISIBLE.as_millis()).unwrap_or(u64::MAX);
@@ -201,7 +201,7 @@ impl Client {
         }
     }
 
-    /// Settles one delivery.
+    /// Acknowledges a delivery.
     pub async fn ack(&mut self, node: &str, message: &Handed) -> End {
         let group = self.shared.group.clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);

@@ -16,11 +16,12 @@ use crate::sys::rot;
 use crate::sys::trace::{Syncs, Trace};
 use crate::workload::log::Member;
 
-/// What a filled disk keeps; at its size this is above the level where brokers refuse sends.
+/// Free space left by `fill`. At the default disk size, usage is then above the watermark for rejecting
+/// sends.
 pub(super) const LEFT_MIB: u64 = 24;
-/// Two machines of a `reboot` are started with a pause of up to this between them.
+/// Maximum delay between two machines of a `reboot`.
 const REBOOT_PAUSE: Duration = Duration::from_millis(300);
-/// Under load a broker syncs within this time.
+/// Maximum time between a broker's syncs under load.
 const SYNC_LIMIT: Duration = Duration::from_secs(5);
 
 impl Play {
@@ -64,8 +65,8 @@ impl Play {
             Step::Rot { node, part } => {
                 let node = self.broker(node)?;
                 let group = machines.disk(&node)?.folder().join(setup::BROKER_GROUP);
-                let place = rot::flip(&group, *part, &mut self.random)?;
-                self.note("file", &node, "probe", Some(true), place);
+                let location = rot::flip(&group, *part, &mut self.random)?;
+                self.note("file", &node, "probe", Some(true), location);
             }
             Step::Power { nodes, torn } => self.cut_power(&self.brokers(nodes)?, *torn).await?,
             Step::Kill { nodes } => {
@@ -97,7 +98,7 @@ impl Play {
             Step::Join { node } => self.join(node).await?,
             Step::Remove { node } => {
                 let node = self.broker(node)?;
-                self.admin_until(&["removeMember", "--brokerName", setup::BROKER_GROUP, "--member", &node])
+                self.admin_with_retry(&["removeMember", "--brokerName", setup::BROKER_GROUP, "--member", &node])
                     .await?;
             }
             Step::Replace { node } => {
@@ -110,12 +111,12 @@ impl Play {
         Ok(())
     }
 
-    /// Name server and broker of a machine.
+    /// Returns the name server and broker that run on the machine of `broker`.
     pub(super) fn machine(broker: &str) -> [String; 2] {
         [broker.replacen('b', "n", 1), broker.to_owned()]
     }
 
-    /// Cuts the power of the machines of some brokers.
+    /// Cuts power to the machines of `brokers`.
     pub(super) async fn cut_power(&mut self, brokers: &[String], torn: bool) -> anyhow::Result<()> {
         let nodes: Vec<String> = brokers.iter().flat_map(|broker| Self::machine(broker)).collect();
         let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
@@ -123,7 +124,7 @@ impl Play {
         let cuts = self.cluster.power_cut(&names, torn).await?;
         let text: Vec<_> = cuts.iter().map(ToString::to_string).collect();
         let bit = cuts.iter().any(|cut| cut.lost > 0);
-        // What was traced is gone.
+        // The traced processes have exited.
         self.traces.clear();
         self.note("power", &brokers.join(" "), "probe", Some(bit), text.join("; "));
         self.down.extend(nodes);
@@ -142,22 +143,22 @@ impl Play {
 
     pub(super) async fn bad_sync(&self, node: &str) -> Done {
         let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
-        let bad = Trace::attach(process.pid, Syncs::Fail).await?;
+        let trace = Trace::attach(process.pid, Syncs::Fail).await?;
         // Something must be written for a sync to fail.
         let mut client = Client::new(&self.shared);
         for (node, _) in self.cluster.brokers.iter().cycle().take(12) {
             client.send(node, false).await;
-            if bad.bit() {
+            if trace.bit() {
                 break;
             }
         }
-        let bit = bad.bit();
-        bad.detach().await?;
+        let bit = trace.bit();
+        trace.detach().await?;
         self.note("sync-error", node, "probe", Some(bit), String::new());
         if bit { Ok(()) } else { Err(Stop::Unmet(format!("no sync of {node} failed"))) }
     }
 
-    /// Takes effect with whatever the load writes next.
+    /// Starts losing the syncs of `node`, and waits until the background load triggers one.
     async fn lose_syncs(&mut self, node: &str) -> Done {
         let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
         let trace = Trace::attach(process.pid, Syncs::Lose).await?;
@@ -171,8 +172,8 @@ impl Play {
         if bit { Ok(()) } else { Err(Stop::Unmet(format!("no sync of {node} failed within {SYNC_LIMIT:?}"))) }
     }
 
-    /// Members are changed one safe step at a time: what is refused now may be done a moment later.
-    async fn admin_until(&self, arguments: &[&str]) -> Done {
+    /// Retries an `mqadmin` command, which is rejected while an earlier membership change is in progress.
+    async fn admin_with_retry(&self, arguments: &[&str]) -> Done {
         let end = Instant::now() + RECOVERY;
         while let Err(problem) = self.cluster.mqadmin(arguments).await {
             if Instant::now() > end {
@@ -187,8 +188,8 @@ impl Play {
         let Joining { client, api, raft } = self.cluster.start_joining(node).await?;
         let group = ["--brokerName", setup::BROKER_GROUP];
         let add = ["addMember", group[0], group[1], "--node", node, "--raftAddr", &raft];
-        self.admin_until(&add).await?;
-        self.admin_until(&["promoteMember", group[0], group[1], "--member", node]).await?;
+        self.admin_with_retry(&add).await?;
+        self.admin_with_retry(&["promoteMember", group[0], group[1], "--member", node]).await?;
         self.plan.members.push(Member { node: node.to_owned(), client, api: api.clone() });
         self.joined.push((node.to_owned(), api));
         Ok(())
@@ -202,7 +203,7 @@ impl Play {
         Ok(())
     }
 
-    /// Each machine, one after the other in a random order: its processes killed if they run, and started.
+    /// Kills and restarts the processes of each machine, one machine at a time in random order.
     async fn reboot(&mut self, brokers: &[String]) -> anyhow::Result<()> {
         let mut order = brokers.to_vec();
         order.shuffle(&mut self.random);

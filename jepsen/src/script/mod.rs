@@ -62,39 +62,39 @@ pub const SCRIPTS: &[(&str, &str)] = &[
     ("slow-disks-long", include_str!("../../scripts/slow-disks-long")),
 ];
 
-/// The text of a script; `power-cuts:COUNT` is made from the seed.
+/// Returns the text of a script; `power-cuts:COUNT` is generated from the seed.
 pub fn text(name: &str, seed: u64) -> Result<String, String> {
     if let Some(count) = name.strip_prefix("power-cuts:") {
-        let count = count.parse().map_err(|_| format!("`{count}` is no number of power cuts"))?;
+        let count = count.parse().map_err(|_| format!("invalid power cut count `{count}`"))?;
         return Ok(power_cuts::text(count, seed));
     }
     let found = SCRIPTS.iter().find(|(known, _)| *known == name);
     found.map(|(_, text)| (*text).to_owned()).ok_or_else(|| {
         let names: Vec<_> = SCRIPTS.iter().map(|(name, _)| *name).collect();
-        format!("no script `{name}`; there are: {}, power-cuts:COUNT", names.join(", "))
+        format!("unknown script `{name}`; expected one of: {}, power-cuts:COUNT", names.join(", "))
     })
 }
 
-/// What to play.
+/// Settings of a script run.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Its name.
+    /// Script name.
     pub name: String,
-    /// Its steps.
+    /// Script source.
     pub text: String,
-    /// How to start the cluster.
+    /// Cluster options.
     pub cluster: Options,
-    /// Folder of history and results.
+    /// Output directory for the history and results.
     pub out: PathBuf,
-    /// Seed of all choices.
+    /// Random seed.
     pub seed: u64,
-    /// The command that repeats this run.
+    /// Command line that reproduces this run.
     pub command: String,
-    /// Keep the cluster's folder also when valid.
+    /// Whether to keep the cluster directory after a valid run.
     pub keep_data: bool,
 }
 
-/// Plays and judges. An error is a failure of the suite; the history is kept.
+/// Runs a script and checks its history. An error is a harness failure; the history is kept.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     let steps = step::parse(&settings.text).with_context(|| format!("script {}", settings.name))?;
@@ -114,31 +114,31 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let recorder = Recorder::create(&settings.out.join("history.jsonl"), header(&settings, &cluster, &run))?;
     let target = Target { topic: TOPIC.into(), broker_group: setup::BROKER_GROUP.into() };
     let shared = Shared::new(run, cluster.clients.clone(), target, GROUP.into(), recorder.clone());
-    let mut play = Play::new(Arc::clone(&cluster), Arc::clone(&observer), Arc::new(shared), settings.seed);
+    let mut runner = Play::new(Arc::clone(&cluster), Arc::clone(&observer), Arc::new(shared), settings.seed);
 
     let stop = Arc::new(AtomicBool::new(false));
     let mut monitor = JoinSet::new();
     monitor.spawn(watch(Arc::clone(&observer), recorder.clone(), Arc::clone(&stop)));
-    let played = play.run(&steps).await;
+    let result = runner.run(&steps).await;
     stop.store(true, Ordering::Relaxed);
     while let Some(ended) = monitor.join_next().await {
         ended?;
     }
-    let history = recorder.finish(if played.is_ok() { "complete" } else { "failed" })?;
+    let history = recorder.finish(if result.is_ok() { "complete" } else { "failed" })?;
     let report = checker::check(&history)?;
-    report_to(&settings, &history, &report)?;
-    if settings.keep_data || played.is_err() || report.verdict != Verdict::Valid {
+    write_report(&settings, &history, &report)?;
+    if settings.keep_data || result.is_err() || report.verdict != Verdict::Valid {
         let target = settings.out.join("cluster");
         cluster.copy_to(&target).with_context(|| format!("cannot keep {}", target.display()))?;
     }
     println!("time     {:.1} s", began.elapsed().as_secs_f64());
     if report.verdict != Verdict::Invalid {
-        played?;
+        result?;
     }
     Ok(verdict::exit_code(report.verdict))
 }
 
-/// What the steps set takes the place of what was set before.
+/// Applies the script's `set` and `disk` steps, which override `options`.
 fn with_settings(options: &Options, steps: &[(String, Step)]) -> Options {
     let mut options = options.clone();
     for (_, step) in steps {
@@ -170,7 +170,7 @@ fn header(settings: &Settings, cluster: &Cluster, run: &str) -> Header {
     }
 }
 
-fn report_to(settings: &Settings, history: &History, report: &checker::Report) -> anyhow::Result<()> {
+fn write_report(settings: &Settings, history: &History, report: &checker::Report) -> anyhow::Result<()> {
     let summary = verdict::summary(history, report);
     println!("{summary}");
     let mut results = serde_json::to_vec_pretty(report)?;
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_script_is_in_the_language_and_says_what_it_proves() {
+    fn every_script_parses_and_starts_with_a_comment() {
         for (name, text) in SCRIPTS {
             let steps = step::parse(text).unwrap_or_else(|error| panic!("{name}: {error}"));
             assert!(!steps.is_empty() && text.starts_with("# "), "{name}");

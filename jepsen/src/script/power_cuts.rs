@@ -14,29 +14,29 @@ use crate::ledger::{Ledger, RunRecord};
 use crate::sys::sandbox;
 use crate::verdict;
 
-/// Cuts of one run.
-const RUN_CUTS: u32 = 10;
+/// Power cuts per run.
+const CUTS_PER_RUN: u32 = 10;
 /// Sends per second.
 const RATE: u32 = 200;
-/// In the ledger.
-const CELL: &str = "power-cuts";
+/// Test case name in the ledger.
+const TEST_CASE: &str = "power-cuts";
 
-/// The script of so many cuts.
+/// Generates a script with `count` power cuts.
 pub fn text(count: u32, seed: u64) -> String {
     let mut random = stream(seed, "power-cuts");
     let mut lines = vec!["# Power cuts of random machines under load".to_owned(), format!("load {RATE}")];
     for _ in 0..count {
         let mut nodes = ["b1", "b2", "b3"];
         nodes.shuffle(&mut random);
-        let hit = nodes[..random.random_range(1..=nodes.len())].join(" ");
+        let targets = nodes[..random.random_range(1..=nodes.len())].join(" ");
         lines.push("sleep 100ms..600ms".into());
         if random.random_bool(0.5) {
-            // What waits for its sync is what a cut can take.
-            lines.push(format!("slow-sync {hit}"));
+            // Slow syncs leave more unsynced data to lose.
+            lines.push(format!("slow-sync {targets}"));
             lines.push("sleep 100ms..400ms".into());
         }
         let torn = if random.random_bool(0.5) { " torn" } else { "" };
-        lines.push(format!("power {hit}{torn}"));
+        lines.push(format!("power {targets}{torn}"));
         lines.push("sleep 0ms..400ms".into());
         lines.push("reboot all".into());
         lines.push("await whole".into());
@@ -45,39 +45,39 @@ pub fn text(count: u32, seed: u64) -> String {
     lines.join("\n")
 }
 
-/// What to do.
+/// Settings of the power cut test.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// `deploy/cluster.sh`.
     pub script: PathBuf,
-    /// Folder of the binaries.
+    /// Directory of the binaries.
     pub bin: Option<PathBuf>,
-    /// Timers of the Raft groups.
+    /// Raft timer profile.
     pub timers: Option<String>,
-    /// Cuts.
+    /// Number of power cuts.
     pub count: u32,
-    /// Count those that this commit has behind it.
+    /// Whether to count power cuts already recorded for this commit.
     pub resume: bool,
-    /// Seed of the first run; the next ones follow.
+    /// Seed of the first run, incremented for each further run.
     pub seed: u64,
-    /// Folder for the runs.
+    /// Output directory.
     pub out: PathBuf,
 }
 
-/// Runs until the count is reached or a run is not valid; its exit code then.
+/// Runs until `count` is reached, or returns the exit code of the first run that is not valid.
 pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
     let ledger = Ledger::open()?;
-    let mut done = if settings.resume { ledger.count(CELL)? } else { 0 };
+    let mut done = if settings.resume { ledger.count(TEST_CASE)? } else { 0 };
     let (commit, path) = (ledger.commit(), ledger.path().display());
     println!("commit   {commit}: {done} of {} power cuts done, ledger {path}", settings.count);
     let mut seed = settings.seed;
     while done < settings.count {
-        let cuts = RUN_CUTS.min(settings.count - done);
+        let cuts = CUTS_PER_RUN.min(settings.count - done);
         let out = settings.out.join(format!("power-cuts-{seed}"));
         let began = Instant::now();
-        let exit = one(settings, cuts, seed, &out)?;
+        let exit = run_batch(settings, cuts, seed, &out)?;
         let seconds = began.elapsed().as_secs();
-        ledger.add(&RunRecord { cell: CELL, seed: Some(seed), count: cuts, seconds, exit })?;
+        ledger.add(&RunRecord { cell: TEST_CASE, seed: Some(seed), count: cuts, seconds, exit })?;
         if exit != i32::from(verdict::VALID) {
             println!("kept     {}", out.display());
             return Ok(ExitCode::from(u8::try_from(exit).unwrap_or(verdict::HARNESS_FAILURE)));
@@ -90,8 +90,8 @@ pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(verdict::VALID))
 }
 
-/// One run in a sandbox of its own.
-fn one(settings: &Settings, cuts: u32, seed: u64, out: &Path) -> anyhow::Result<i32> {
+/// Runs one batch in a new sandbox.
+fn run_batch(settings: &Settings, cuts: u32, seed: u64, out: &Path) -> anyhow::Result<i32> {
     let mut command = sandbox::command(&std::env::current_exe()?)?;
     command.args(["script", &format!("power-cuts:{cuts}"), "--seed", &seed.to_string()]);
     command.arg("--out").arg(out).arg("--script").arg(&settings.script);
@@ -111,7 +111,7 @@ mod tests {
     use crate::script::step::{Step, parse};
 
     #[test]
-    fn a_seed_makes_a_script_with_so_many_cuts() {
+    fn generated_script_is_deterministic_and_has_the_requested_cuts() {
         assert_eq!(text(5, 3), text(5, 3));
         assert_ne!(text(5, 3), text(5, 4));
         let steps = parse(&text(40, 3)).expect("a script");

@@ -15,25 +15,25 @@ use super::client::{Client, End};
 use super::runner::{Done, Play, Stop};
 use crate::sys::slow::SlowDisks;
 
-/// Bytes a second that each disk takes.
-const DISK: u64 = 2 << 20;
-/// Sends that wait for their answers, each on a connection of its own; beyond them the next one waits, too.
+/// Write rate of each disk, in bytes per second.
+const DISK_BYTES_PER_SECOND: u64 = 2 << 20;
+/// Maximum sends in flight, each on its own connection.
 const SENDERS_MAX: usize = 512;
-/// So many times what is confirmed must be offered, else there was no pressure.
-const TIMES: u64 = 10;
-/// So many times what the disks take is offered: not as many as the machine can refuse, whose processors all nodes share.
-const OFFERED: u64 = 14;
-/// One send of so many may end with an unknown outcome: a machine that runs everything stalls now and then, too.
-const UNKNOWN: u64 = 1_000;
-/// Between two looks at the processes.
-const LOOK: Duration = Duration::from_millis(250);
-/// Memory may be so much above the budget, in percent.
-const ABOVE: u64 = 20;
+/// Minimum ratio of offered to acknowledged sends for a run to count as overloaded.
+const MIN_OVERLOAD_RATIO: u64 = 10;
+/// Offered load as a multiple of the disk rate. Bounded because rejections use CPU that all nodes share.
+const OFFERED_RATIO: u64 = 14;
+/// One in this many sends may be indeterminate, since a shared host stalls occasionally.
+const SENDS_PER_UNKNOWN: u64 = 1_000;
+/// Memory sampling interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Allowed memory use above the budget, in percent.
+const MEMORY_SLACK_PERCENT: u64 = 20;
 
 #[derive(Debug, Default)]
 struct Counts {
     offered: u64,
-    /// Of `confirmed`, those that were confirmed while sends were offered.
+    /// Sends acknowledged while load was being offered.
     confirmed_meanwhile: u64,
     confirmed: u64,
     refused: u64,
@@ -41,8 +41,8 @@ struct Counts {
 }
 
 impl Counts {
-    fn ended(&mut self, end: End) {
-        match end {
+    fn record(&mut self, outcome: End) {
+        match outcome {
             End::Done => self.confirmed += 1,
             End::Refused => self.refused += 1,
             End::Open | End::Silent => self.unknown += 1,
@@ -50,41 +50,41 @@ impl Counts {
     }
 
     fn is_pressure(&self) -> bool {
-        self.confirmed_meanwhile > 0 && self.offered >= TIMES * self.confirmed_meanwhile
+        self.confirmed_meanwhile > 0 && self.offered >= MIN_OVERLOAD_RATIO * self.confirmed_meanwhile
     }
 }
 
-/// Begins a send of `filling` bytes at each turn within `time`; `send` gets a sender that is free, if there is one.
+/// Starts sends at a fixed rate for `time`, passing `send` an idle sender if there is one.
 async fn offer<S, F>(filling: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
 where
     F: Future<Output = (S, End)>,
 {
-    let mut turns = tokio::time::interval(Duration::from_secs_f64(filling as f64 / (OFFERED * DISK) as f64));
-    let (mut counts, mut free, mut under_way) = (Counts::default(), Vec::new(), FuturesUnordered::new());
+    let mut ticks = tokio::time::interval(Duration::from_secs_f64(filling as f64 / (OFFERED_RATIO * DISK_BYTES_PER_SECOND) as f64));
+    let (mut counts, mut idle, mut in_flight) = (Counts::default(), Vec::new(), FuturesUnordered::new());
     let end = Instant::now() + time;
     while Instant::now() < end {
         tokio::select! {
             biased;
-            Some((sender, end)) = under_way.next() => {
-                counts.ended(end);
-                free.push(sender);
+            Some((sender, outcome)) = in_flight.next() => {
+                counts.record(outcome);
+                idle.push(sender);
             }
-            _ = turns.tick(), if under_way.len() < SENDERS_MAX => {
+            _ = ticks.tick(), if in_flight.len() < SENDERS_MAX => {
                 counts.offered += 1;
-                under_way.push(send(free.pop()));
+                in_flight.push(send(idle.pop()));
             }
         }
     }
     counts.confirmed_meanwhile = counts.confirmed;
-    while let Some((_, end)) = under_way.next().await {
-        counts.ended(end);
+    while let Some((_, outcome)) = in_flight.next().await {
+        counts.record(outcome);
     }
     counts
 }
 
 impl Play {
-    /// For so long the disks are slow and the senders are not. Nobody needs more memory than its budget and a fifth, nobody
-    /// else leads; most of what is not confirmed is refused before it is stored.
+    /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget, the term
+    /// does not change, and nearly all failed sends are definite rejections.
     pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, filling: usize) -> Done {
         let leader = self.await_some_leader().await?;
         let term = self.view(&leader).await.map(|view| view.group.term);
@@ -97,17 +97,17 @@ impl Play {
             disks.push((pid, machines.disk(node)?));
         }
         let folders: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.folder())).collect();
-        let slow = SlowDisks::set(&folders, DISK).map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
+        let slow = SlowDisks::set(&folders, DISK_BYTES_PER_SECOND).map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
-        let senders = offer(filling, time, |free: Option<Client>| async move {
-            let mut client = free.unwrap_or_else(|| Client::filled(shared, filling));
-            let end = client.send(to, false).await;
-            (client, end)
+        let senders = offer(filling, time, |idle: Option<Client>| async move {
+            let mut client = idle.unwrap_or_else(|| Client::filled(shared, filling));
+            let outcome = client.send(to, false).await;
+            (client, outcome)
         });
         tokio::pin!(senders);
         let mut most = BTreeMap::new();
         let counts = loop {
-            if let Ok(counts) = tokio::time::timeout(LOOK, &mut senders).await {
+            if let Ok(counts) = tokio::time::timeout(SAMPLE_INTERVAL, &mut senders).await {
                 break counts;
             }
             for (node, pid) in &pids {
@@ -120,18 +120,18 @@ impl Play {
         let after = self.view(&leader).await.map(|view| view.group.term);
         let Counts { offered, confirmed_meanwhile, confirmed, refused, unknown } = counts;
         let text = format!(
-            "{offered} sends of {filling} bytes in {time:?}, {confirmed_meanwhile} confirmed meanwhile, {confirmed} in all, \
-             {refused} refused, {unknown} unknown; most memory in MiB {most:?}, budget {budget_mib}"
+            "{offered} sends of {filling} bytes in {time:?}, {confirmed_meanwhile} acknowledged under load, {confirmed} in total, \
+             {refused} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
         self.note("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
-        if most.values().any(|most| *most > budget_mib + budget_mib * ABOVE / 100) {
+        if most.values().any(|most| *most > budget_mib + budget_mib * MEMORY_SLACK_PERCENT / 100) {
             return Err(Stop::Broken("memory", text));
         }
         if after != term {
             return Err(Stop::Broken("leader", format!("term {term:?} before, {after:?} after; {text}")));
         }
-        if unknown > offered / UNKNOWN {
+        if unknown > offered / SENDS_PER_UNKNOWN {
             return Err(Stop::Broken("untyped", text));
         }
         if !counts.is_pressure() {
@@ -141,7 +141,7 @@ impl Play {
     }
 }
 
-/// Memory of a process that is in use now.
+/// Returns the resident memory of a process.
 fn resident_mib(pid: i32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
@@ -154,23 +154,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn senders_that_are_kept_waiting_offer_no_less_and_late_answers_are_no_rate() {
+    async fn load_is_open_loop_and_late_responses_do_not_count() {
         const TIME: Duration = Duration::from_secs(1);
         let first = &std::cell::Cell::new(true);
-        let keeps_waiting = |_| async move {
+        let slow_send = |_| async move {
             if !first.replace(false) {
                 tokio::time::sleep(3 * TIME).await;
             }
             ((), End::Done)
         };
-        let counts = offer(128 << 10, TIME, keeps_waiting).await;
+        let counts = offer(128 << 10, TIME, slow_send).await;
         assert!(counts.is_pressure() && counts.confirmed == counts.offered, "{counts:?}");
         let counts = offer(128 << 10, TIME, |_| async { ((), End::Done) }).await;
         assert!(!counts.is_pressure(), "everything is confirmed at once: {counts:?}");
     }
 
     #[test]
-    fn a_process_has_its_memory() {
+    fn reads_resident_memory() {
         let own = super::resident_mib(i32::try_from(std::process::id()).expect("small")).expect("readable");
         assert!((1..10_000).contains(&own), "{own}");
     }

@@ -20,67 +20,62 @@ use crate::sys::trace::Trace;
 use crate::wire::Handed;
 use crate::workload::log::{self, Load, Member};
 
-/// A cluster finds a leader, and whoever is behind catches up, within this time.
+/// Time allowed for electing a leader and catching up.
 pub(super) const RECOVERY: Duration = Duration::from_secs(60);
-/// Sends that must all be confirmed at the end.
+/// Number of sends that must succeed after recovery.
 const FINAL_SENDS: u64 = 20;
-/// Process numbers of loads, one after the other, and of the end.
+/// Process numbers reserved per load, then the first numbers of the final phase.
 const LOAD_PROCESSES: u64 = 1_000_000;
 const PROBE_PROCESS: u64 = 90_000_000;
 const SCAN_PROCESS: u64 = 95_000_000;
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a script does not go on. The first is a finding, the second makes the run unknown.
+/// The reason a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Stop {
-    /// A promise was broken.
+    /// An assertion failed, which is an anomaly. The checker parses this message.
     #[error("broken {0}: {1}")]
     Broken(&'static str, String),
-    /// A step could not be carried out; nothing can be concluded.
+    /// A precondition was not met, so the verdict is unknown.
     #[error("unmet: {0}")]
     Unmet(String),
-    /// An error of the suite.
+    /// The harness failed.
     #[error(transparent)]
     Harness(#[from] anyhow::Error),
 }
 
 pub(super) type Done<T = ()> = Result<T, Stop>;
 
-/// A script on its stage.
+/// The state of a running script.
 pub struct Play {
-    /// The cluster.
     pub(super) cluster: Arc<Cluster>,
-    /// Asks it.
     pub(super) observer: Arc<Observer>,
-    /// Its clients.
     pub(super) shared: Arc<Shared>,
-    /// Chances of this seed.
     pub(super) random: ChaCha8Rng,
     /// Names given by `let`.
     pub names: BTreeMap<String, String>,
-    /// Nodes that this script ended, or that ended as it demands.
+    /// Nodes that the script stopped or expected to exit.
     pub down: BTreeSet<String>,
-    /// What the load and the final scans work on.
+    /// Plan for the background load and the final scans.
     pub(super) plan: log::Plan,
-    /// The load in the background.
     pub(super) load: Option<Load>,
     pub(super) loads: u64,
-    /// Processes whose syncs are slow until their power is cut.
+    /// Sync faults that stay active until the next power cut.
     pub(super) traces: Vec<Trace>,
-    /// Where the logs of killed brokers ended.
+    /// Log end offset of each killed broker.
     pub(super) ends: BTreeMap<String, u64>,
     /// Brokers that joined, with their API addresses.
     pub(super) joined: Vec<(String, String)>,
-    /// Brokers that have no part in the end.
+    /// Brokers excluded from the final phase.
     pub(super) gone: BTreeSet<String>,
-    /// Deliveries whose handles are kept.
+    /// Deliveries that have not been acknowledged.
     pub(super) handed: Vec<Handed>,
-    /// Transactions that were begun and not ended.
+    /// Open transactions.
     pub(super) held: Vec<Held>,
 }
 
 impl Play {
-    /// A new one; nothing has happened yet.
+    /// Creates a runner.
     pub fn new(cluster: Arc<Cluster>, observer: Arc<Observer>, shared: Arc<Shared>, seed: u64) -> Self {
         let plan = log::Plan {
             run: shared.run.clone(),
@@ -113,39 +108,38 @@ impl Play {
         }
     }
 
-    /// A phase of the run.
+    /// Records the start of a phase.
     pub fn phase(&self, name: &str) {
         self.shared.recorder.remark(Author::Harness, Operation::Phase(Phase { name: name.into() }));
     }
 
-    /// Takes down what a fault did.
+    /// Records a fault event.
     pub fn note(&self, class: &str, node: &str, step: &str, bit: Option<bool>, detail: String) {
         let (class, target, node, step) = (class.into(), "script".into(), node.into(), step.into());
         let fault = Fault { class, target, node, step, bit, detail };
         self.shared.recorder.remark(Author::Nemesis, Operation::Fault(fault));
     }
 
-    /// All steps, then the end that every script has. A step that fails ends the steps, never the end: what is
-    /// lost shows only there.
+    /// Runs the steps until one fails, then always runs the final phase, where losses become visible.
     pub async fn run(&mut self, steps: &[(String, Step)]) -> anyhow::Result<()> {
         self.phase("main");
         for (text, step) in steps {
             println!("step     {text}");
             self.note("script", "-", "step", None, text.clone());
-            let done = self.step(step).await;
-            if !self.told(done)? {
+            let result = self.step(step).await;
+            if !self.record_result(result)? {
                 break;
             }
         }
-        let (stopped, last) = (self.stop_load().await, self.last().await);
-        self.told(stopped)?;
-        self.told(last)?;
+        let (stopped, final_phase) = (self.stop_load().await, self.final_phase().await);
+        self.record_result(stopped)?;
+        self.record_result(final_phase)?;
         Ok(())
     }
 
-    /// Takes down why something did not go as it must; the checkers read it. False when it did not.
-    fn told(&self, done: Done) -> anyhow::Result<bool> {
-        match done {
+    /// Records a failed step for the checkers. Returns whether the step succeeded.
+    fn record_result(&self, result: Done) -> anyhow::Result<bool> {
+        match result {
             Ok(()) => Ok(true),
             Err(Stop::Harness(error)) => Err(error),
             Err(stop) => {
@@ -158,9 +152,9 @@ impl Play {
 
     pub(super) async fn step(&mut self, step: &Step) -> Done {
         match step {
-            // Done before the start.
+            // Applied before the cluster starts.
             Step::Set { .. } | Step::Disk { .. } => Ok(()),
-            Step::Let { name, role } => self.give_name(name, *role).await,
+            Step::Let { name, role } => self.bind_name(name, *role).await,
             Step::Send { count } => self.send(*count).await,
             Step::SendRefused { count, node } => self.send_refused(*count, &self.broker(node)?).await,
             Step::Load { rate } => {
@@ -194,7 +188,7 @@ impl Play {
                 if self.split_vote(&l, &a, &v).await? {
                     return Ok(());
                 }
-                Err(Stop::Unmet(format!("{a} did not become leader by the vote of {v} alone")))
+                Err(Stop::Unmet(format!("{a} was not elected with only the vote of {v}")))
             }
             Step::Gone { node } => {
                 let node = self.broker(node)?;
@@ -218,12 +212,12 @@ impl Play {
         }
     }
 
-    /// The broker that a word means.
+    /// Resolves a broker name or a name bound by `let`.
     pub(super) fn broker(&self, word: &str) -> anyhow::Result<String> {
         let node = self.names.get(word).map_or(word, String::as_str);
         ensure!(
             self.cluster.brokers.iter().any(|(name, _)| name == node),
-            "`{word}` is no broker and no name"
+            "`{word}` is neither a broker nor a bound name"
         );
         Ok(node.to_owned())
     }
@@ -235,7 +229,7 @@ impl Play {
         words.iter().map(|word| self.broker(word)).collect()
     }
 
-    async fn give_name(&mut self, name: &str, role: Role) -> Done {
+    async fn bind_name(&mut self, name: &str, role: Role) -> Done {
         let leader = self.await_some_leader().await?;
         let node = match role {
             Role::Leader => leader,
@@ -253,7 +247,7 @@ impl Play {
         Ok(())
     }
 
-    /// The members that the load works on.
+    /// Returns the members that the load targets.
     pub(super) fn members(&self) -> Vec<Member> {
         self.plan.members.clone()
     }
@@ -272,8 +266,8 @@ impl Play {
         Ok(())
     }
 
-    /// Heals everything, then reads everything.
-    pub async fn last(&mut self) -> Done {
+    /// Heals all faults, then scans the topic and compares digests.
+    pub async fn final_phase(&mut self) -> Done {
         self.phase("heal");
         self.traces.clear();
         let cluster = Arc::clone(&self.cluster);
@@ -310,7 +304,7 @@ impl Play {
             let text = format!("{confirmed} of {FINAL_SENDS} sends confirmed after the recovery");
             return Err(Stop::Broken("unavailable", text));
         }
-        // Who could not be read will not answer this, either.
+        // A node that failed its scan is unlikely to return a digest.
         let limit = if problems.is_empty() { RECOVERY } else { RECOVERY / 6 };
         let digest = self.observer.digest(setup::BROKER_GROUP, limit).await;
         let digest = digest.map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;

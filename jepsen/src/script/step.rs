@@ -1,49 +1,49 @@
-//! The language of scripts: one step per line, words separated by blanks, `#` begins a comment.
+//! The script language: one step per line, whitespace-separated words, and `#` comments.
 //!
 //! | step | meaning |
 //! |---|---|
-//! | `set KEY=VALUE` | a setting of the brokers, before anything starts |
-//! | `disk NODE MIB` | the size of a node's disk (512 MiB otherwise), before anything starts |
-//! | `let NAME = leader\|follower` | gives a broker a name: the present leader, or one without a name |
-//! | `send COUNT` | one message after the other through the leader until COUNT are confirmed |
-//! | `send COUNT to NODE refused` | COUNT sends at once to a node that may confirm none and lose none later: nobody must ever see them |
-//! | `load RATE`, `load stop` | sends in the background, so many per second (0: as fast as they are answered) |
-//! | `load RATE at NODE` | the same, by clients that know this node only |
-//! | `receive COUNT` | takes messages of a group and keeps their handles |
-//! | `hold COUNT` | half messages, one after the other through the leader, until COUNT are confirmed |
-//! | `end COUNT` | rolls so many of them back; each must be confirmed, whatever a node was asked that was refused |
-//! | `ack COUNT` | settles so many of the deliveries that are kept; each must be confirmed |
-//! | `refused send\|receive\|ack\|end\|read NODE` | the node must not do it, and must say so in time |
-//! | `fill NODE...`, `empty NODE...` | the brokers' disks are full but for some MiB, and have room again |
-//! | `cut A B`, `connect A B`, `isolate A`, `heal` | links between machines |
-//! | `power NODE...`, `power NODE... torn` | power cut of machines at one instant; stays off. `torn`: some lost sectors are written all the same |
-//! | `kill NODE...`, `pause NODE...`, `resume NODE...` | signals to brokers |
-//! | `start NODE...` | starts what does not run on these machines, in a random order |
-//! | `freeze NODE`, `thaw NODE`, `die NODE` | the broker's disk hangs, goes on, fails for ever |
-//! | `bad-sync NODE` | the next sync of the broker fails, once |
-//! | `lose-syncs NODE` | syncs of the broker fail, and who tries again is told yes for nothing, until its power is cut; waits until one failed |
-//! | `mend NODE` | a disk that failed is exchanged for what it held when it failed, its broker killed if it still runs |
-//! | `slow-sync NODE...` | every sync of these brokers begins 150 ms late, until the next power cut |
-//! | `reboot NODE...` | each of these machines in a random order: its processes are killed if they run, and started |
-//! | `restart NODE` | the broker is killed if it still runs, and started |
-//! | `rot NODE PART` | one bit flips in a file of a broker that does not run: old-log, new-log, log-tail, vote, meta, state, queue |
-//! | `split-vote L A V` | A becomes leader of a new term by the vote of V alone, which loses its power at once; L, the leader before, hears nothing of it; all are cut off |
-//! | `join NODE` | a fresh broker (b4) at a machine of its own is started, added to the group and gets a vote |
-//! | `remove NODE` | the broker is removed from the group; it goes on running |
-//! | `replace NODE` | a wiped broker is taken in again, as a new member |
-//! | `gone NODE` | the broker has no part in the end of the script |
-//! | `await leader other NODE` | a ready leader, not this one |
-//! | `await purged NODE` | the leader has dropped all of the log that this broker had when it was killed |
-//! | `await sealed NODE` | the first file of the broker's log is full, and a checkpoint of its state is beyond it |
-//! | `await cleaned` | retention has taken the beginning of every broker's log |
-//! | `await none TIME` | nobody becomes a ready leader for so long |
-//! | `wipe NODE` | an empty disk for the broker, which must not run |
-//! | `await leader NODE...`, `await whole` | a ready leader among these; everybody there and current |
-//! | `await exit NODE CODE` | the broker ends by itself with this code |
-//! | `pressure TIME MIB KIB` | for so long senders bring ten times what all disks take, in bodies of KIB; no broker needs more memory than so many MiB and a fifth |
-//! | `confirmed within TIME` | a send is confirmed within this time from now |
-//! | `lead NODE` | hands the leadership to a node and waits until it leads |
-//! | `sleep TIME`, `sleep TIME..TIME` | a pause, random within the range |
+//! | `set KEY=VALUE` | overrides a broker setting before startup |
+//! | `disk NODE MIB` | sets a node's disk size before startup (default 512 MiB) |
+//! | `let NAME = leader\|follower` | binds NAME to the current leader, or to an unnamed follower |
+//! | `send COUNT` | sends sequentially through the leader until COUNT are acknowledged |
+//! | `send COUNT to NODE refused` | sends concurrently; none may be acknowledged or ever become visible |
+//! | `load RATE`, `load stop` | starts or stops background sends at RATE per second (0: unthrottled) |
+//! | `load RATE at NODE` | starts background sends from clients that know only NODE |
+//! | `receive COUNT` | receives messages and keeps their receipt handles |
+//! | `hold COUNT` | sends half messages through the leader until COUNT are acknowledged |
+//! | `end COUNT` | rolls back COUNT transactions; each must succeed despite earlier rejected commits |
+//! | `ack COUNT` | acknowledges COUNT received messages; each ack must succeed |
+//! | `refused send\|receive\|ack\|end\|read NODE` | asserts that NODE rejects the request before the timeout |
+//! | `fill NODE...`, `empty NODE...` | fills the disks except for a few MiB, or frees them again |
+//! | `cut A B`, `connect A B`, `isolate A`, `heal` | creates or heals network partitions |
+//! | `power NODE...`, `power NODE... torn` | powers machines off simultaneously; `torn` keeps some unsynced sectors |
+//! | `kill NODE...`, `pause NODE...`, `resume NODE...` | signals brokers |
+//! | `start NODE...` | starts the stopped processes of these machines in random order |
+//! | `freeze NODE`, `thaw NODE`, `die NODE` | makes the broker's disk hang, resume, or fail permanently |
+//! | `bad-sync NODE` | fails the broker's next sync |
+//! | `lose-syncs NODE` | until a power cut, syncs fail and retries falsely succeed; waits for the first failure |
+//! | `mend NODE` | kills the broker and remounts its failed disk with the contents at the time of failure |
+//! | `slow-sync NODE...` | delays every sync by 150 ms until the next power cut |
+//! | `reboot NODE...` | kills and restarts each machine's processes, in random order |
+//! | `restart NODE` | kills the broker if it is running, and starts it |
+//! | `rot NODE PART` | flips a bit in a stopped broker's old-log, new-log, log-tail, vote, meta, state or queue |
+//! | `split-vote L A V` | elects A with only V's vote, unknown to leader L, then powers V off and isolates all three |
+//! | `join NODE` | starts a new broker (b4) on its own machine, adds it and promotes it to voter |
+//! | `remove NODE` | removes the broker from the group without stopping it |
+//! | `replace NODE` | adds a wiped broker back as a new member |
+//! | `gone NODE` | excludes the broker from the final phase |
+//! | `await leader other NODE` | waits for a ready leader other than NODE |
+//! | `await purged NODE` | waits until the leader has purged the whole log that NODE had when killed |
+//! | `await sealed NODE` | waits until the first log segment is sealed and covered by a checkpoint |
+//! | `await cleaned` | waits until retention has purged the start of every broker's log |
+//! | `await none TIME` | asserts that there is no ready leader for TIME |
+//! | `wipe NODE` | erases the disk of a stopped broker |
+//! | `await leader NODE...`, `await whole` | waits for a ready leader among these, or for all nodes to catch up |
+//! | `await exit NODE CODE` | waits for the broker to exit with CODE |
+//! | `pressure TIME MIB KIB` | offers ten times the disk rate in KIB bodies; memory must stay within 120% of MIB |
+//! | `confirmed within TIME` | asserts that a send is acknowledged within TIME |
+//! | `lead NODE` | transfers leadership to NODE and waits for it |
+//! | `sleep TIME`, `sleep TIME..TIME` | sleeps, for a random time if given a range |
 //!
 //! NODE is a name bound by `let`, `b1`…, or `all`. After the last step, the runner heals all faults, starts
 //! all nodes, waits for a healthy cluster, scans the topic through each broker as leader and as replica, and
@@ -53,33 +53,33 @@ use std::time::Duration;
 
 use crate::sys::rot::Part;
 
-/// What a receiving client must be refused.
+/// The request type in a `refused` step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
-    /// Taking a message in: refused for certain, with a code.
+    /// A send, which must fail definitely.
     Send,
-    /// Taking messages.
+    /// A receive.
     Receive,
-    /// Settling deliveries taken before.
+    /// An ack of an earlier delivery.
     Ack,
-    /// Committing transactions that were begun before.
+    /// A commit of an open transaction.
     End,
-    /// Reading a queue behind a barrier.
+    /// A queue read behind a read barrier.
     Read,
 }
 
-/// Which broker a name is given to.
+/// The broker selected by `let`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The ready leader.
     Leader,
-    /// A broker that has no name yet and does not lead.
+    /// A follower that has no name yet.
     Follower,
 }
 
 /// One line of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the table of the module says it once")]
+#[expect(missing_docs, reason = "documented in the module's table")]
 pub enum Step {
     Set { key: String, value: String },
     Disk { node: String, mib: u64 },
@@ -135,19 +135,19 @@ pub enum Step {
     Sleep { least: Duration, most: Duration },
 }
 
-/// A line that is no step.
+/// A script parse error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: `{text}` is no step: {problem}")]
+#[error("line {line}: invalid step `{text}`: {problem}")]
 pub struct ScriptError {
-    /// Counted from 1.
+    /// Line number, from 1.
     pub line: usize,
-    /// The line.
+    /// Text of the line.
     pub text: String,
-    /// What is wrong with it.
+    /// Description of the error.
     pub problem: String,
 }
 
-/// All steps of a script with their texts.
+/// Parses a script into its steps and their source lines.
 pub fn parse(script: &str) -> Result<Vec<(String, Step)>, ScriptError> {
     let mut steps = Vec::new();
     for (line, text) in (1..).zip(script.lines()) {
@@ -168,7 +168,7 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["let", given, "=", "leader"] => Step::Let { name: name(given), role: Role::Leader },
         ["let", given, "=", "follower"] => Step::Let { name: name(given), role: Role::Follower },
         ["set", setting] => {
-            let (key, value) = setting.split_once('=').ok_or("a setting is KEY=VALUE")?;
+            let (key, value) = setting.split_once('=').ok_or("expected KEY=VALUE")?;
             Step::Set { key: name(key), value: name(value) }
         }
         ["disk", node, mib] => Step::Disk { node: name(node), mib: number(mib)? },
@@ -226,7 +226,7 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["confirmed", "within", time] => Step::Confirmed { within: duration(time)? },
         ["lead", node] => Step::Lead { node: name(node) },
         ["sleep", range] => sleep(range)?,
-        _ => return Err("unknown words; jepsen/src/script/step.rs lists them".into()),
+        _ => return Err("unknown step; see jepsen/src/script/step.rs".into()),
     })
 }
 
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_read_with_their_comments_left_out() {
+    fn parses_steps_and_skips_comments() {
         let text = "# head\n\nlet L = leader  # who leads\npower L b2 torn\nsleep 0ms..500ms\n";
         let steps: Vec<Step> = parse(text).expect("a script").into_iter().map(|(_, step)| step).collect();
         let expected = [
@@ -282,12 +282,12 @@ mod tests {
     }
 
     #[test]
-    fn wrong_lines_are_named_with_their_problem() {
+    fn parse_errors_name_the_line_and_problem() {
         for (text, problem) in [
             ("send many", "`many` is no number"),
             ("power", "no node is named"),
             ("sleep 2s..1s", "ends before"),
-            ("dance", "unknown words"),
+            ("dance", "unknown step"),
             ("refused sleep b1", "`sleep` is none of"),
             ("confirmed within soon", "`soon`"),
         ] {

@@ -16,17 +16,17 @@ use crate::wire_held::Until;
 use crate::wire_queue::QueueReader;
 
 const TOPIC: &str = "jepsen-script-t";
-/// All of one step are confirmed within this time.
-const ENDING: Duration = Duration::from_secs(60);
+/// Timeout of a `hold` or `end` step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A transaction that was begun.
+/// An open transaction.
 #[derive(Debug, Clone)]
-pub struct Held {
+pub struct OpenTransaction {
     mid: String,
     transaction_id: String,
 }
 
-/// Makes the topic.
+/// Creates the transaction topic.
 pub(super) async fn set_up(cluster: &Cluster) -> anyhow::Result<()> {
     setup::typed_topic_and_groups(cluster, TOPIC, (QUEUES, v2::MessageType::Transaction), &[]).await
 }
@@ -37,7 +37,7 @@ fn target() -> Target {
 
 impl Client {
     /// Begins a transaction.
-    async fn hold(&mut self, node: &str) -> (End, Option<Held>) {
+    async fn hold(&mut self, node: &str) -> (End, Option<OpenTransaction>) {
         let mid = self.next_mid();
         let call = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(call.clone(), node);
@@ -48,14 +48,14 @@ impl Client {
         match held {
             Ok(transaction_id) => {
                 self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                (End::Done, Some(Held { mid, transaction_id }))
+                (End::Done, Some(OpenTransaction { mid, transaction_id }))
             }
             Err(miss) => (self.missed(process, call, node, miss), None),
         }
     }
 
-    /// Ends it.
-    pub(super) async fn end(&mut self, node: &str, held: &Held, commit: bool) -> End {
+    /// Commits or rolls back a transaction.
+    pub(super) async fn end(&mut self, node: &str, held: &OpenTransaction, commit: bool) -> End {
         let call = Operation::End(Resolved { mid: held.mid.clone(), commit });
         let process = self.begin(call.clone(), node);
         let session: Result<&mut Session, _> = self.session_of(node, &target()).await;
@@ -75,11 +75,11 @@ impl Client {
 
 impl Play {
     pub(super) async fn hold(&mut self, count: usize) -> Done {
-        let (mut client, end) = (Client::new(&self.shared), Instant::now() + ENDING);
+        let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
         while self.held.len() < count {
             if Instant::now() > end {
                 let text =
-                    format!("{} of {count} half messages confirmed within {ENDING:?}", self.held.len());
+                    format!("{} of {count} half messages confirmed within {STEP_TIMEOUT:?}", self.held.len());
                 return Err(Stop::Broken("unavailable", text));
             }
             let node = self.await_some_leader().await?;
@@ -88,21 +88,22 @@ impl Play {
         Ok(())
     }
 
-    /// The first end counts: if a commit that was not confirmed had taken effect, it would be refused, and the message shown.
+    /// Rolls back `count` transactions. The first resolution wins, so if a rejected commit took effect, the
+    /// rollback fails and the message is visible.
     pub(super) async fn end(&mut self, count: usize) -> Done {
-        let (mut client, end) = (Client::new(&self.shared), Instant::now() + ENDING);
+        let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
         for _ in 0..count {
             let held = self.held.pop().ok_or_else(|| Stop::Unmet("no transaction to end".into()))?;
             loop {
                 let node = self.await_some_leader().await?;
                 match client.end(&node, &held, false).await {
                     End::Done => break,
-                    End::Refused if self.shows_any(&node).await? => {
-                        let text = format!("{} was committed, and nobody had confirmed that", held.mid);
+                    End::Refused if self.has_visible_message(&node).await? => {
+                        let text = format!("{} was committed although no commit was acknowledged", held.mid);
                         return Err(Stop::Broken("served-cut-off", text));
                     }
                     _ if Instant::now() > end => {
-                        let text = format!("a rollback was not confirmed for {ENDING:?}");
+                        let text = format!("a rollback was not confirmed for {STEP_TIMEOUT:?}");
                         return Err(Stop::Broken("unavailable", text));
                     }
                     _ => tokio::time::sleep(PAUSE).await,
@@ -110,21 +111,21 @@ impl Play {
             }
         }
         let node = self.await_some_leader().await?;
-        match self.shows_any(&node).await? {
-            true => Err(Stop::Broken("served-cut-off", "a transaction was committed by nobody".into())),
+        match self.has_visible_message(&node).await? {
+            true => Err(Stop::Broken("served-cut-off", "a transaction committed without an acknowledged commit".into())),
             false => Ok(()),
         }
     }
 
-    /// Whether the topic holds a message.
-    async fn shows_any(&self, node: &str) -> Done<bool> {
+    /// Returns whether the topic has a visible message.
+    async fn has_visible_message(&self, node: &str) -> Done<bool> {
         let member = self.plan.members.iter().find(|member| member.node == node);
         let member = member.ok_or_else(|| Stop::Unmet(format!("{node} is no member")))?;
         let mut reader = QueueReader::new(&member.api, &target());
         for queue in 0..QUEUES {
             let bounds = reader.bounds(queue, false).await;
             let bounds =
-                bounds.map_err(|miss| Stop::Unmet(format!("{node} does not tell its queues: {miss:?}")))?;
+                bounds.map_err(|miss| Stop::Unmet(format!("failed to query offsets on {node}: {miss:?}")))?;
             if bounds.max > 0 {
                 return Ok(true);
             }

@@ -9,13 +9,13 @@ use crate::wire_queue;
 use crate::workload::log::Member;
 
 const ATTEMPTS: u32 = 20;
-/// A candidate stands, and a voter answers, within this time; its calls do not wait longer.
-const STEP: Duration = Duration::from_millis(250);
+/// Time allowed for starting an election or granting a vote. Vote requests time out after it.
+const ELECTION_STEP_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Play {
-    /// Makes `candidate` the leader of a new term by the vote of `voter` alone, which never hears of it again and
-    /// loses its power. The old leader knows nothing of the term. All three are cut off from each other then.
-    /// `Ok(false)`: it did not come to that, at no attempt.
+    /// Elects `candidate` with only the vote of `voter`, which then loses power without hearing from it
+    /// again. The old leader never learns of the new term, and all three end up partitioned from each other.
+    /// Returns `false` if no attempt succeeded.
     pub async fn split_vote(&mut self, leader: &str, candidate: &str, voter: &str) -> anyhow::Result<bool> {
         for _ in 0..ATTEMPTS {
             if let Some(term) = self.attempt(leader, candidate, voter).await? {
@@ -37,7 +37,8 @@ impl Play {
         let machines = self.cluster.machines()?;
         let (l, c, v) = (Machines::site(leader)?, Machines::site(candidate)?, Machines::site(voter)?);
         let before = self.view(candidate).await.map_or(0, |view| view.group.term);
-        // The candidate is told to stand, but cannot ask the one who told it, and the voter cannot write its vote.
+        // The candidate receives the transfer but cannot request the leader's vote; the voter cannot persist
+        // its vote.
         machines.switch().cut_one_way(c, l)?;
         machines.switch().cut(l, v)?;
         machines.disk(voter)?.freeze()?;
@@ -47,24 +48,24 @@ impl Play {
         };
         let (via, target) =
             (address(leader).unwrap_or_default(), self.view(candidate).await.map(|view| view.group.node_id));
-        let told = wire_queue::transfer(&via, setup::BROKER_GROUP, target.unwrap_or_default());
+        let transfer = wire_queue::transfer(&via, setup::BROKER_GROUP, target.unwrap_or_default());
         let watched = async {
-            let stands = self.term_above(candidate, before).await;
-            // Its process sleeps while the answer comes to its machine and everything else is cut.
+            let campaigning = self.term_above(candidate, before).await;
+            // Pause the candidate while the vote reaches its socket and the remaining links are partitioned.
             self.cluster.signal(candidate, Signal::STOP);
             machines.disk(voter)?.thaw()?;
-            let voted = stands && self.term_above(voter, before).await;
+            let voted = campaigning && self.term_above(voter, before).await;
             machines.switch().isolate_each(&[c, l])?;
             self.cluster.signal(candidate, Signal::CONT);
             anyhow::Ok(voted)
         };
         let voted = tokio::select! {
             voted = watched => voted?,
-            // The transfer ends late, when the leader hears nothing; until then everything is done.
-            () = async { let _ = told.await; std::future::pending::<()>().await } => false,
+            // The transfer times out only after all of this has finished.
+            () = async { let _ = transfer.await; std::future::pending::<()>().await } => false,
         };
         machines.disk(voter)?.thaw()?;
-        let end = Instant::now() + STEP;
+        let end = Instant::now() + ELECTION_STEP_TIMEOUT;
         while voted && Instant::now() < end {
             if let Some(view) = self.view(candidate).await
                 && view.group.state == "leader"
@@ -78,7 +79,7 @@ impl Play {
     }
 
     async fn term_above(&self, node: &str, term: u64) -> bool {
-        let end = Instant::now() + STEP;
+        let end = Instant::now() + ELECTION_STEP_TIMEOUT;
         while Instant::now() < end {
             if self.view(node).await.is_some_and(|view| view.group.term > term) {
                 return true;

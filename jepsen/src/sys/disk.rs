@@ -1,5 +1,5 @@
-//! A file system per process: an ext4 image in memory, loop-mounted with a long commit interval, that can lose its
-//! power, freeze, die and fill up.
+//! Per-process disks that can lose power, freeze, fail and fill up. Each is an in-memory ext4 image,
+//! loop-mounted with a long commit interval.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,16 +15,16 @@ use rand_chacha::ChaCha8Rng;
 
 use super::tool;
 
-/// `_IOR('X', 125, __u32)`: shuts an ext4 down.
+/// `_IOR('X', 125, __u32)`: the ext4 shutdown ioctl.
 const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
-/// Without writing the journal first: what was not synced is lost.
+/// Shutdown flag that skips the journal flush, so unsynced data is lost.
 const NO_LOG_FLUSH: u32 = 2;
-/// A disk whose processes are gone can be unmounted within this time.
-const BUSY_LIMIT: Duration = Duration::from_secs(5);
-/// What a disk writes whole or not at all.
+/// Time for a disk to become unmountable after its processes exit.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Size of an atomic disk write.
 pub const SECTOR: usize = 512;
 
-/// A write on its way.
+/// A probe write in progress.
 #[derive(Debug)]
 pub struct Write {
     thread: std::thread::JoinHandle<()>,
@@ -32,22 +32,22 @@ pub struct Write {
 }
 
 impl Write {
-    /// True when it was done.
+    /// Returns whether the write has finished.
     pub fn done(&self) -> bool {
         self.done.load(Ordering::Acquire)
     }
 
-    /// Waits for its end.
+    /// Waits for the write to finish.
     pub fn finish(self) {
-        // Its result does not matter: the probe is whether it took its time.
+        // Only the duration matters, not the result.
         let _ = self.thread.join();
     }
 }
 
-/// Files of a disk as a process sees them.
+/// A snapshot of a disk's files and their contents.
 pub type View = BTreeMap<PathBuf, Vec<u8>>;
 
-/// One image and where it is mounted.
+/// A mounted disk image.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
@@ -56,7 +56,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes an image of so many MiB, with no reserved blocks, and mounts it at a new folder.
+    /// Creates an image of `mib` MiB without reserved blocks and mounts it at a new directory.
     pub fn make(image: &Path, mount: &Path, mib: u64) -> anyhow::Result<Self> {
         let file = File::create_new(image).with_context(|| image.display().to_string())?;
         file.set_len(mib << 20).context("size of the image")?;
@@ -70,22 +70,22 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn folder(&self) -> &Path {
         &self.mount
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        // A failed sync is the process's business, not a reason to stop the whole file system.
+        // Report sync errors to the process instead of stopping the file system.
         let options = "loop,commit=300,errors=continue";
         let (image, mount) = (self.image.display().to_string(), self.mount.display().to_string());
         tool("mount", &["-t", "ext4", "-o", options, &image, &mount]).map(drop)
     }
 
-    /// Shuts the file system down at once: every further access fails, what was not synced is gone.
+    /// Shuts the file system down immediately. Unsynced data is lost and further access fails.
     pub fn shut_down(&self) -> anyhow::Result<()> {
         let folder = File::open(&self.mount).with_context(|| self.mount.display().to_string())?;
-        #[expect(unsafe_code, reason = "the call has no safe form")]
+        #[expect(unsafe_code, reason = "this ioctl has no safe wrapper")]
         // SAFETY: this opcode reads one u32 through the pointer, which is what Setter passes.
         let done = unsafe {
             rustix::ioctl::ioctl(&folder, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH))
@@ -93,10 +93,10 @@ impl Disk {
         done.with_context(|| format!("shutdown of {}", self.mount.display()))
     }
 
-    /// Mounts it again after [`Self::shut_down`]; no process may have it open.
+    /// Remounts the disk after [`Self::shut_down`]. No process may have it open.
     pub fn revive(&self) -> anyhow::Result<()> {
         // The last thread of a killed process closes its files a moment after the process is gone.
-        let end = Instant::now() + BUSY_LIMIT;
+        let end = Instant::now() + UNMOUNT_TIMEOUT;
         while let Err(problem) = tool("umount", &[&self.mount]) {
             if Instant::now() > end {
                 return Err(problem);
@@ -106,14 +106,14 @@ impl Disk {
         self.mount()
     }
 
-    /// Stops all writes until [`Self::thaw`]. Thaw before a process that writes is killed: it cannot die before.
+    /// Blocks all writes until [`Self::thaw`]. A process blocked in a write cannot be killed until then.
     pub fn freeze(&self) -> anyhow::Result<()> {
         tool("fsfreeze", &["--freeze", &self.mount.display().to_string()])?;
         self.frozen.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Goes on after [`Self::freeze`]; nothing when it is not frozen.
+    /// Unblocks writes if the disk is frozen.
     pub fn thaw(&self) -> anyhow::Result<()> {
         if !self.frozen.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -121,14 +121,14 @@ impl Disk {
         tool("fsfreeze", &["--unfreeze", &self.mount.display().to_string()]).map(drop)
     }
 
-    /// Takes all space but so many MiB.
+    /// Allocates all free space except `leave_mib` MiB.
     pub fn fill(&self, leave_mib: u64) -> anyhow::Result<()> {
         let status = rustix::fs::statvfs(&self.mount).context("free space")?;
         let free = status.f_bavail * status.f_frsize;
         let take = free.saturating_sub(leave_mib << 20);
         ensure!(take > 0, "only {free} bytes are free on {}", self.mount.display());
         let file = File::create_new(self.ballast()).context("ballast")?;
-        // In steps: the file system needs some of the space for its own notes, nobody knows how much.
+        // Allocate in steps, because metadata takes an unknown share of the space.
         for at in (0..take).step_by(1 << 20) {
             let step = (take - at).min(1 << 20);
             match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), at, step) {
@@ -139,7 +139,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Removes everything, durably; no process may have it open.
+    /// Durably deletes all files. No process may have the disk open.
     pub fn wipe(&self) -> anyhow::Result<()> {
         for entry in std::fs::read_dir(&self.mount).with_context(|| self.mount.display().to_string())? {
             let path = entry?.path();
@@ -150,7 +150,7 @@ impl Disk {
         tool("sync", &["--file-system", &self.mount.display().to_string()]).map(drop)
     }
 
-    /// Gives the space back, if it was taken.
+    /// Frees the space allocated by [`Self::fill`], if any.
     pub fn empty(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.ballast()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("ballast"),
@@ -158,20 +158,20 @@ impl Disk {
         }
     }
 
-    /// How much of the space is taken.
+    /// Returns the disk usage in percent.
     pub fn used_percent(&self) -> anyhow::Result<u64> {
         let status = rustix::fs::statvfs(&self.mount).context("free space")?;
         Ok(100 - status.f_bavail * 100 / status.f_blocks.max(1))
     }
 
-    /// The probe of a frozen disk: a small write, in a thread of its own, for it may hang.
+    /// Probes for a frozen disk with a small write, on a separate thread because it may block.
     pub fn begin_write(&self) -> Write {
         let (path, done) = (self.mount.join(".probe"), Arc::new(AtomicBool::new(false)));
-        let told = Arc::clone(&done);
+        let finished = Arc::clone(&done);
         let thread = std::thread::spawn(move || {
             let _ = std::fs::create_dir(&path);
             let _ = std::fs::remove_dir(&path);
-            told.store(true, Ordering::Release);
+            finished.store(true, Ordering::Release);
         });
         Write { thread, done }
     }
@@ -180,15 +180,15 @@ impl Disk {
         self.mount.join(".ballast")
     }
 
-    /// All files with their bytes.
+    /// Reads all files.
     pub fn view(&self) -> anyhow::Result<View> {
         let mut view = View::new();
         collect(&self.mount, &self.mount, &mut view)?;
         Ok(view)
     }
 
-    /// Writes a random subset of the sectors back that were lost from files that still exist, as a disk may that was
-    /// writing at that moment; a file that had grown ends behind the last of them. Returns how many.
+    /// Simulates torn writes by restoring a random subset of the lost sectors of surviving files. A file that
+    /// had grown ends at its last restored sector. Returns the number restored.
     pub fn tear(&self, before: &View, random: &mut ChaCha8Rng) -> anyhow::Result<usize> {
         let now = self.view()?;
         let mut restored = 0;
@@ -213,13 +213,13 @@ impl Disk {
     }
 }
 
-/// Bytes of `before` that are not in `after`, in files below folders of a name: the measure of what a power cut took.
+/// Like [`lost_bytes`], but only for paths that have `dir` as a component.
 pub fn lost_below(folder: &str, before: &View, after: &View) -> u64 {
     let inside = before.iter().filter(|(path, _)| path.iter().any(|name| name == folder));
     inside.map(|(path, old)| lost_of_file(old, after.get(path))).sum()
 }
 
-/// The same of all files.
+/// Counts the bytes of `before` that are changed or missing in `after`.
 pub fn lost_bytes(before: &View, after: &View) -> u64 {
     before.iter().map(|(path, old)| lost_of_file(old, after.get(path))).sum()
 }
@@ -240,7 +240,7 @@ fn collect(root: &Path, folder: &Path, view: &mut View) -> anyhow::Result<()> {
         if path.is_dir() {
             collect(root, &path, view)?;
         } else if path.is_file() {
-            // A stopped process changes nothing, but a file may be sparse and large; the images bound it.
+            // Sparse files may be large, but the image size bounds them.
             let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
             view.insert(path.strip_prefix(root).context("below the root")?.to_owned(), bytes);
         }

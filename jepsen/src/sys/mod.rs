@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-/// Runs a tool of the system to its end; what it prints to its error output goes into the error.
+/// Runs a system tool and returns its stdout. Errors include its stderr.
 pub fn tool<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> anyhow::Result<String> {
     let output = Command::new(program)
         .args(arguments)

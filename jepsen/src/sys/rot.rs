@@ -8,18 +8,18 @@ use anyhow::{Context, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// Which file of a group's folder.
+/// A file in a Raft group's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The first file of the log.
+    /// The first log segment.
     OldLog,
-    /// Its last file.
+    /// The last log segment.
     NewLog,
     /// The last entry of the log.
     LogTail,
     /// The vote.
     Vote,
-    /// Identity and notes.
+    /// The Raft metadata.
     Meta,
     /// A file of the newest checkpoint of the state.
     State,
@@ -46,7 +46,8 @@ impl std::str::FromStr for Part {
     }
 }
 
-/// Flips one bit of a part of a group's folder, somewhere in the middle of what was written or at the log's end; says where.
+/// Flips one bit near the middle of the written data, or at the log's end. Returns a description of the
+/// location.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
     let path = file(group, part)?;
     let mut bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
@@ -74,17 +75,17 @@ fn file(group: &Path, part: Part) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Files of a group's log.
+/// Returns the number of log segments.
 pub fn log_files(group: &Path) -> anyhow::Result<usize> {
     Ok(files(&group.join("commitlog"))?.len())
 }
 
-/// The last entry that the newest checkpoint of the state covers; it has its name only when it is whole.
+/// Returns the log index of the newest checkpoint. Only complete checkpoints have their final name.
 pub fn newest_checkpoint(group: &Path) -> anyhow::Result<Option<u64>> {
     Ok(checkpoints(group)?.pop().map(|(index, _)| index))
 }
 
-/// Checkpoints by the entry that each covers.
+/// Lists checkpoints in order of log index.
 fn checkpoints(group: &Path) -> anyhow::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(group.join("state"))? {
@@ -103,7 +104,7 @@ fn longest(files: Vec<PathBuf>) -> anyhow::Result<PathBuf> {
     files.into_iter().max_by_key(length).context("no file")
 }
 
-/// All files below a folder, by name.
+/// Lists all files under `dir`, sorted by path.
 fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     while let Some(folder) = folders.pop() {
@@ -128,7 +129,7 @@ mod tests {
     use crate::setup::write_new;
 
     #[test]
-    fn one_bit_of_what_was_written_flips() {
+    fn flips_one_bit_of_written_data() {
         let folder = tempfile::tempdir().expect("temporary folder");
         let log = folder.path().join("commitlog");
         std::fs::create_dir(&log).expect("folder");
@@ -136,8 +137,8 @@ mod tests {
         for name in ["000", "001"] {
             write_new(&log.join(name), &bytes).expect("file");
         }
-        let place = flip(folder.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
-        assert!(place.ends_with("001"), "{place}");
+        let location = flip(folder.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
+        assert!(location.ends_with("001"), "{location}");
         let now = std::fs::read(log.join("001")).expect("file");
         let changed: Vec<usize> = (0..bytes.len()).filter(|at| now[*at] != bytes[*at]).collect();
         assert_eq!(changed.len(), 1);

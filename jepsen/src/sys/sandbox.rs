@@ -1,5 +1,5 @@
-//! The sandbox: a program as the first process of private mount, network and pid namespaces. However it
-//! dies, the kernel removes its processes, mounts and networks.
+//! Runs a program as PID 1 of private mount, network and pid namespaces. However it exits, the kernel removes
+//! its processes, mounts and networks.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,23 +8,23 @@ use anyhow::{Context, ensure};
 
 use super::tool;
 
-/// Set inside; its value is the pid outside, so that a variable left over in a shell is not believed.
+/// Environment variable set inside the sandbox, to the parent's pid.
 const INSIDE: &str = "MQJEPSEN_SANDBOX";
-/// Run-time folder: a fresh memory file system, not seen outside.
+/// Runtime directory: a new tmpfs that is invisible outside.
 pub const RUN: &str = "/run";
 
-/// True in the sandbox: the variable is set and this is the first process of its pid namespace.
+/// Returns whether this process is PID 1 of a sandbox. The variable alone could be left over in a shell.
 pub fn inside() -> bool {
     std::env::var_os(INSIDE).is_some() && std::process::id() == 1
 }
 
-/// A command that runs a program as the first process of new namespaces; the program calls [`set_up`] first.
+/// Builds a command that runs `program` in a new sandbox. The program must call [`set_up`] first.
 pub fn command(program: &Path) -> anyhow::Result<Command> {
     ensure!(rustix::process::geteuid().is_root(), "the sandbox needs root: namespaces, mounts, loop devices");
     let mut command = Command::new("unshare");
     command.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"]);
     command.arg(program).env(INSIDE, std::process::id().to_string());
-    // The tools lie in sbin, which not every PATH has.
+    // The tools are in sbin, which may not be on PATH.
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{path}:/usr/sbin:/sbin"));
     Ok(command)
@@ -36,5 +36,5 @@ pub fn set_up() -> anyhow::Result<()> {
     tool("mount", &["--make-rprivate", "/"])?;
     tool("mount", &["-t", "tmpfs", "-o", "size=6g,mode=755", "mqjepsen", RUN])?;
     tool("ip", &["link", "set", "lo", "up"])?;
-    std::fs::create_dir_all(Path::new(RUN).join("netns")).context("folder of the network namespaces")
+    std::fs::create_dir_all(Path::new(RUN).join("netns")).context("cannot create the netns directory")
 }

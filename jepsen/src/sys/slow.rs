@@ -8,16 +8,16 @@ use anyhow::{Context, ensure};
 const ROOT: &str = "/sys/fs/cgroup/blkio";
 const LIMIT: &str = "blkio.throttle.write_bps_device";
 
-/// Processes whose writes are slow, until this is dropped.
+/// A guard that throttles disk writes until dropped.
 #[derive(Debug)]
 pub struct SlowDisks {
     folder: PathBuf,
-    /// Each process, and the control group that it came from.
+    /// Each process and its original cgroup.
     processes: Vec<(i32, PathBuf)>,
 }
 
 impl SlowDisks {
-    /// From now on each process writes at most so many bytes a second to the file system at its folder.
+    /// Limits the write rate of each process to the file system at its path.
     pub fn set(disks: &[(i32, &Path)], bytes_per_second: u64) -> anyhow::Result<Self> {
         ensure!(
             Path::new(ROOT).join("cgroup.procs").exists(),
@@ -43,7 +43,7 @@ impl SlowDisks {
 impl Drop for SlowDisks {
     fn drop(&mut self) {
         for (pid, group) in &self.processes {
-            // One that has ended is in no group.
+            // Fails if the process has exited.
             let _ = put(&group.join("cgroup.procs"), &pid.to_string());
         }
         if let Err(error) = std::fs::remove_dir(&self.folder) {

@@ -8,10 +8,10 @@ use tokio::process::Command;
 
 use super::tool;
 
-/// First three numbers of all addresses.
+/// First three octets of all addresses.
 pub const NETWORK: &str = "198.18.0";
-/// Site of the suite itself, which the cuts between nodes do not touch.
-const OWN: u8 = 100;
+/// Host number of the harness, which partitions never affect.
+const HARNESS_SITE: u8 = 100;
 const TABLE: &str = "mqjepsen";
 
 /// The network; there is one per sandbox.
@@ -21,10 +21,10 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Makes bridge, sites 1 to `sites`, and the empty table of cuts.
+    /// Creates the bridge, sites 1 to `sites`, and an empty table of blocked pairs.
     pub fn make(sites: u8) -> anyhow::Result<Self> {
         tool("ip", &["link", "add", "mq0", "type", "bridge"])?;
-        tool("ip", &["addr", "add", &format!("{NETWORK}.{OWN}/24"), "dev", "mq0"])?;
+        tool("ip", &["addr", "add", &format!("{NETWORK}.{HARNESS_SITE}/24"), "dev", "mq0"])?;
         tool("ip", &["link", "set", "mq0", "up"])?;
         for site in 1..=sites {
             let (name, port) = (name(site), format!("port{site}"));
@@ -45,55 +45,55 @@ impl Switch {
         Ok(Self { sites })
     }
 
-    /// Nothing passes from one site to the other any more, in this direction.
+    /// Drops all packets from `from` to `to`.
     pub fn cut_one_way(&self, from: u8, to: u8) -> anyhow::Result<()> {
         block(&[(from, to)])
     }
 
-    /// Cuts both directions.
+    /// Drops packets in both directions.
     pub fn cut(&self, a: u8, b: u8) -> anyhow::Result<()> {
         block(&[(a, b), (b, a)])
     }
 
-    /// Passes everything between two sites again; their other cuts stay.
+    /// Reconnects two sites, leaving their other partitions in place.
     pub fn connect(&self, a: u8, b: u8) -> anyhow::Result<()> {
-        pass(&[(a, b), (b, a)])
+        unblock(&[(a, b), (b, a)])
     }
 
-    /// Cuts a site off from all other sites; this suite still reaches it.
+    /// Partitions a site from all others. The harness can still reach it.
     pub fn isolate(&self, site: u8) -> anyhow::Result<()> {
         self.isolate_each(&[site])
     }
 
-    /// Cuts several sites off at the same moment, also from each other.
+    /// Atomically isolates several sites, also from each other.
     pub fn isolate_each(&self, sites: &[u8]) -> anyhow::Result<()> {
         block(&self.pairs_of(sites))
     }
 
-    /// Passes everything between a site and all others again, also to those that are cut off themselves.
+    /// Reconnects a site to all others, including isolated ones.
     pub fn heal(&self, site: u8) -> anyhow::Result<()> {
-        pass(&self.pairs_of(&[site]))
+        unblock(&self.pairs_of(&[site]))
     }
 
-    /// The directed pairs that begin or end at one of these sites.
+    /// Returns the directed pairs that involve any of `sites`.
     fn pairs_of(&self, sites: &[u8]) -> Vec<(u8, u8)> {
         let all = (1..=self.sites).flat_map(|from| (1..=self.sites).map(move |to| (from, to)));
         all.filter(|(from, to)| from != to && (sites.contains(from) || sites.contains(to))).collect()
     }
 
-    /// Passes everything again.
+    /// Heals all partitions.
     pub fn heal_all(&self) -> anyhow::Result<()> {
         tool("nft", &["flush", "set", "bridge", TABLE, "pairs"]).map(drop)
     }
 
-    /// Packets dropped so far.
+    /// Returns the number of dropped packets.
     pub fn dropped(&self) -> anyhow::Result<u64> {
         let text = tool("nft", &["list", "chain", "bridge", TABLE, "passing"])?;
         let count = text.split("packets ").nth(1).and_then(|rest| rest.split(' ').next());
         count.and_then(|count| count.parse().ok()).context("nft prints no counter")
     }
 
-    /// The probe of a cut: can a process of one site connect to a port of another? Half a second decides.
+    /// Returns whether site `from` can connect to `port` on site `to` within 500 ms.
     pub async fn connects(&self, from: u8, to: u8, port: u16) -> anyhow::Result<bool> {
         let connect = format!("exec 3<>/dev/tcp/{NETWORK}.{to}/{port}");
         let mut command = Command::new("nsenter");
@@ -111,8 +111,8 @@ fn block(pairs: &[(u8, u8)]) -> anyhow::Result<()> {
     tool("nft", &[format!("add {}", elements(pairs))]).map(drop)
 }
 
-/// Only what is there can be deleted; both commands are one transaction, so no packet meets what the first adds.
-fn pass(pairs: &[(u8, u8)]) -> anyhow::Result<()> {
+/// Unblocks pairs. Deleting an absent element fails, so they are first added in the same transaction.
+fn unblock(pairs: &[(u8, u8)]) -> anyhow::Result<()> {
     let elements = elements(pairs);
     tool("nft", &[format!("add {elements}; delete {elements}")]).map(drop)
 }
@@ -122,7 +122,7 @@ fn elements(pairs: &[(u8, u8)]) -> String {
     format!("element bridge {TABLE} pairs {{ {} }}", pairs.join(", "))
 }
 
-/// Name of a site's network namespace.
+/// Returns the name of a site's network namespace.
 pub fn name(site: u8) -> String {
     format!("site{site}")
 }

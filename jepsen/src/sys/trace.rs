@@ -11,15 +11,15 @@ use super::sandbox::RUN;
 
 const ATTACH_LIMIT: Duration = Duration::from_secs(5);
 
-/// What happens to syncs while attached.
+/// A fault to inject into syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Syncs {
-    /// The next one of every thread fails with EIO.
+    /// The next sync of each thread fails with EIO.
     Fail,
-    /// Every fdatasync fails with EIO, and an fsync says yes and writes nothing: as Linux answers who tries again after
-    /// it has thrown the pages away.
+    /// Every fdatasync fails with EIO and every fsync succeeds without writing, like a retry after Linux has
+    /// dropped the dirty pages.
     Lose,
-    /// Each begins 150 ms late: what was written waits so long for its sync, long enough to look at the disk.
+    /// Each sync is delayed by 150 ms, long enough to snapshot the disk with unsynced data.
     Late,
 }
 
@@ -33,7 +33,7 @@ impl Syncs {
     }
 }
 
-/// A process whose syncs are disturbed.
+/// An attached strace that injects sync faults.
 #[derive(Debug)]
 pub struct Trace {
     strace: Child,
@@ -53,8 +53,8 @@ impl Trace {
         let end = Instant::now() + ATTACH_LIMIT;
         while !traced(pid) {
             if let Some(status) = strace.try_wait()? {
-                // A process can end by its first failed sync before all of its threads are looked at.
-                ensure!(disturbed(&output), "strace cannot attach to {pid}: {status}");
+                // The process may exit on its first failed sync before all threads are seen as traced.
+                ensure!(injected(&output), "strace cannot attach to {pid}: {status}");
                 break;
             }
             ensure!(Instant::now() < end, "strace is not attached to {pid} after {ATTACH_LIMIT:?}");
@@ -63,24 +63,24 @@ impl Trace {
         Ok(Self { strace, output })
     }
 
-    /// The probe: was a sync disturbed?
+    /// Returns whether a fault has been injected.
     pub fn bit(&self) -> bool {
-        disturbed(&self.output)
+        injected(&self.output)
     }
 
-    /// Lets the process go: the kernel does when its tracer dies.
+    /// Detaches by killing strace.
     pub async fn detach(mut self) -> anyhow::Result<()> {
         tokio::time::timeout(ATTACH_LIMIT, self.strace.kill()).await.context("strace does not end")??;
         Ok(())
     }
 }
 
-fn disturbed(output: &Path) -> bool {
+fn injected(output: &Path) -> bool {
     let text = std::fs::read_to_string(output).unwrap_or_default();
     text.contains("(INJECTED)") || text.contains("(DELAYED)")
 }
 
-/// All threads of the process have a tracer.
+/// Returns whether all threads of the process are traced.
 fn traced(pid: i32) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().all(|thread| {

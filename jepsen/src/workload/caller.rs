@@ -11,24 +11,23 @@ use crate::history::Recorder;
 use crate::history::record::{Cause, Kind, Operation, Process};
 use crate::wire::{Miss, Session, Target};
 
-/// The connection of one client: to one node at a time.
+/// A client's connection, to one node at a time.
 #[derive(Debug)]
 pub(crate) struct Line {
-    /// What the client's id begins with.
+    /// Prefix of the client id.
     name: String,
-    /// Clients so far: a new one takes the place of one that was thrown away.
+    /// Number of times the client has been replaced.
     generation: u64,
     open: Option<(usize, Session)>,
 }
 
 impl Line {
-    /// Not connected. The client's id is the name, the process number and how often it was renewed.
+    /// Creates an unconnected client. Its id consists of `name`, the process number and the generation.
     pub(crate) fn new(name: String) -> Self {
         Self { name, generation: 0, open: None }
     }
 
-    /// The connection to the node `at` of a list, made if there is none or it leads to another one. Nothing is sent
-    /// before it stands.
+    /// Returns a session with the node at index `at`, connecting first if necessary.
     pub(crate) async fn session(
         &mut self,
         at: usize,
@@ -36,41 +35,41 @@ impl Line {
         process: u64,
         target: &Target,
     ) -> Result<&mut Session, Miss> {
-        if self.open.as_ref().is_none_or(|(of, _)| *of != at) {
+        if self.open.as_ref().is_none_or(|(connected, _)| *connected != at) {
             self.open = None;
             let client_id = format!("{}-{process}-{}", self.name, self.generation);
             self.open = Some((at, Session::connect(address, &client_id, target).await?));
         }
         match &mut self.open {
             Some((_, session)) => Ok(session),
-            None => unreachable!("made above"),
+            None => unreachable!("connected above"),
         }
     }
 
-    /// Gives the connection up.
+    /// Closes the connection.
     pub(crate) fn close(&mut self) {
         self.open = None;
     }
 }
 
-/// Writes down what one client does.
+/// A logical client that records its operations.
 #[derive(Debug)]
 pub(super) struct Caller {
     recorder: Recorder,
     process: ProcessNumber,
     line: Line,
-    /// The client's own stream.
+    /// This client's random stream.
     pub(super) random: ChaCha8Rng,
 }
 
 impl Caller {
-    /// A client of a run; `name` is that of its stream of random numbers.
+    /// Creates a client; `name` selects its random stream.
     pub(super) fn new(recorder: &Recorder, run: &str, seed: u64, name: &str, process: ProcessNumber) -> Self {
         let line = Line::new(format!("jepsen-{run}"));
         Self { recorder: recorder.clone(), process, line, random: stream(seed, name) }
     }
 
-    /// The node of the next call: mostly the one that it is connected to.
+    /// Chooses the node for the next request, usually the connected one.
     pub(super) fn choose(&mut self, nodes: usize) -> usize {
         let stay = self.random.random_bool(0.9);
         let fresh = self.random.random_range(0..nodes);
@@ -83,7 +82,7 @@ impl Caller {
         }
     }
 
-    /// Its connection to the node `at` of a list.
+    /// Returns a session with the node at index `at`.
     pub(super) async fn session(
         &mut self,
         at: usize,
@@ -93,25 +92,25 @@ impl Caller {
         self.line.session(at, address, self.process.get(), target).await
     }
 
-    /// Throws the client away: the next call is that of a new one.
+    /// Disconnects and switches to a new client id.
     pub(super) fn renew(&mut self) {
         self.line.close();
         self.line.generation += 1;
     }
 
-    /// The present process number; another one after a call of unknown outcome.
+    /// Returns the process number, which changes after an indeterminate operation.
     pub(super) fn process(&self) -> u64 {
         self.process.get()
     }
 
-    /// A call begins.
+    /// Records an invocation.
     pub(super) fn begin(&self, call: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process.get());
         self.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
         process
     }
 
-    /// It ends; `call` holds what came of it.
+    /// Records a completion; `op` carries the results.
     pub(super) fn end(
         &mut self,
         process: Process,
@@ -126,7 +125,7 @@ impl Caller {
         }
     }
 
-    /// It ends, but not with OK, and its connection is given up. Waits a moment: the next call goes to another node.
+    /// Records a failed or indeterminate completion, disconnects and backs off.
     pub(super) async fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) {
         self.line.close();
         let (kind, cause) = match miss {

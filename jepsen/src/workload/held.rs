@@ -22,41 +22,41 @@ use crate::history::record::{Check, End, Hold, Kind, Operation, Recall, Role};
 use crate::wire::{Miss, Session};
 use crate::wire_held::{Question, Questions, Until};
 
-/// First process number of the readers, and of those who are asked: senders never get there.
+/// First process numbers of readers and of check handlers, beyond those that senders reach.
 const READERS: u64 = 300_000;
-const ASKED: u64 = 600_000;
-/// Who answer, for each member that asks.
-const ANSWERERS: usize = 3;
+const CHECK_HANDLERS: u64 = 600_000;
+/// Workers that resolve transaction checks, per member.
+const RESOLVERS_PER_MEMBER: usize = 3;
 const PAUSE: Duration = Duration::from_millis(50);
-/// Whoever is asked again about a message after so long is the last to be asked.
+/// Checks are considered finished when none has arrived for this long.
 pub const QUIET: Duration = Duration::from_secs(5);
 /// Longest delay of a message.
 const DELAY_MS_MAX: u64 = 6_000;
 
-/// What messages wait for.
+/// The kind of pending message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// A time.
+    /// Delayed message.
     Delay,
-    /// The end of a transaction.
+    /// Half message.
     Transaction,
 }
 
-/// What the load looks like.
+/// Workload parameters.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Who is there, and how the readers read; its senders are those of messages that wait.
+    /// Members, readers and senders. The senders produce pending messages.
     pub log: log::Plan,
-    /// What messages wait for.
+    /// The kind of message to send.
     pub what: What,
 }
 
-/// How a transaction ends, whoever is asked.
+/// The outcome of a transaction, derived from its message id so that all producers agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
     Commit,
     Rollback,
-    /// Nobody knows, for ever.
+    /// Never resolved.
     Never,
 }
 
@@ -74,17 +74,17 @@ struct Shared {
     recorder: Recorder,
     stop: AtomicBool,
     started: Instant,
-    /// Time of the newest question, in ms since `started`.
-    asked: AtomicU64,
-    /// Questions that wait for their answer, and their messages: one that is asked for again is answered once. Apart from the
-    /// streams, which are read at once: what lies in a stream is lost with it, and counts as asked.
+    /// Time of the latest transaction check, in ms since `started`.
+    last_check_ms: AtomicU64,
+    /// Unresolved checks, and their message ids for deduplication. Queued here so that streams are read
+    /// promptly: a check left in a broken stream is lost, yet the broker counts it.
     questions: Mutex<(VecDeque<Question>, BTreeSet<String>)>,
 }
 
 impl Shared {
-    fn asked(&self, question: Question) {
+    fn on_check(&self, question: Question) {
         let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.asked.fetch_max(elapsed, Ordering::Relaxed);
+        self.last_check_ms.fetch_max(elapsed, Ordering::Relaxed);
         self.recorder.remark(Role::Harness, Operation::Check(Check { mid: question.mid.clone() }));
         let mut questions = self.questions.lock();
         if questions.1.insert(question.mid.clone()) {
@@ -93,16 +93,16 @@ impl Shared {
     }
 }
 
-/// Something to do about a message that was stored.
-struct Later {
+/// A scheduled action on a stored message.
+struct FollowUp {
     at: Instant,
     mid: String,
     handle: String,
-    act: Act,
+    action: Action,
 }
 
 #[derive(Clone, Copy)]
-enum Act {
+enum Action {
     Recall,
     End { commit: bool },
 }
@@ -111,7 +111,7 @@ struct Worker {
     shared: Arc<Shared>,
     caller: Caller,
     counter: u64,
-    later: Vec<Later>,
+    follow_ups: Vec<FollowUp>,
 }
 
 impl Worker {
@@ -120,7 +120,7 @@ impl Worker {
         let process = ProcessNumber::new(first + index, step.max(1));
         let caller =
             Caller::new(&shared.recorder, &plan.run, plan.seed, &format!("held-{phase}-{index}"), process);
-        Self { shared: Arc::clone(shared), caller, counter: 0, later: Vec::new() }
+        Self { shared: Arc::clone(shared), caller, counter: 0, follow_ups: Vec::new() }
     }
 
     fn node(&self, at: usize) -> String {
@@ -144,9 +144,9 @@ impl Worker {
                 _ => self.caller.random.random_range(1..DELAY_MS_MAX),
             };
             self.hold(delay).await;
-            while let Some(at) = self.later.iter().position(|later| later.at <= Instant::now()) {
-                let later = self.later.swap_remove(at);
-                self.act(&later.mid, &later.handle, later.act).await;
+            while let Some(at) = self.follow_ups.iter().position(|next| next.at <= Instant::now()) {
+            let next = self.follow_ups.swap_remove(at);
+            self.perform(&next.mid, &next.handle, next.action).await;
             }
             if born.elapsed() > Duration::from_secs(30) {
                 born = Instant::now();
@@ -155,7 +155,7 @@ impl Worker {
         }
     }
 
-    /// Stores one message and plans what happens to it; its handle when it was confirmed.
+    /// Sends one message and schedules its follow-up. Returns its id and handle if acknowledged.
     async fn hold(&mut self, delay_ms: u64) -> Option<(String, String)> {
         let at = self.caller.choose(self.shared.plan.log.members.len());
         let node = self.node(at);
@@ -190,41 +190,41 @@ impl Worker {
     }
 
     fn plan(&mut self, mid: &str, handle: &str, delay_ms: u64) {
-        let mut add = |after_ms, act| {
+        let mut add = |after_ms, action| {
             let at = Instant::now() + Duration::from_millis(after_ms);
-            self.later.push(Later { at, mid: mid.to_owned(), handle: handle.to_owned(), act });
+            self.follow_ups.push(FollowUp { at, mid: mid.to_owned(), handle: handle.to_owned(), action });
         };
         let dice: u32 = self.caller.random.random_range(0..100);
         match (self.shared.plan.what, decision(mid)) {
-            // Before its time, at its time, and a little later.
+            // Recall before, at or shortly after the due time.
             (What::Delay, _) if dice < 10 => {
-                add(self.caller.random.random_range(0..=delay_ms + 200), Act::Recall);
+                add(self.caller.random.random_range(0..=delay_ms + 200), Action::Recall);
             }
-            // Three of ten are left to whoever is asked.
+            // 30% are left to transaction checks.
             (What::Transaction, Decision::Commit | Decision::Rollback) if dice < 70 => {
                 let commit = decision(mid) == Decision::Commit;
                 let after = self.caller.random.random_range(0..1_000);
-                add(after, Act::End { commit });
+                add(after, Action::End { commit });
                 if dice < 5 {
-                    add(after + self.caller.random.random_range(0..500), Act::End { commit: !commit });
+                    add(after + self.caller.random.random_range(0..500), Action::End { commit: !commit });
                 }
             }
             _ => {}
         }
     }
 
-    /// Takes a message back, or ends its transaction; true when that is confirmed.
-    async fn act(&mut self, mid: &str, handle: &str, act: Act) -> bool {
+    /// Recalls a message or ends its transaction. Returns whether that succeeded.
+    async fn perform(&mut self, mid: &str, handle: &str, action: Action) -> bool {
         let at = self.caller.random.random_range(0..self.shared.plan.log.members.len());
         let node = self.node(at);
-        let call = match act {
-            Act::Recall => Operation::Recall(Recall { mid: mid.to_owned() }),
-            Act::End { commit } => Operation::End(End { mid: mid.to_owned(), commit }),
+        let call = match action {
+            Action::Recall => Operation::Recall(Recall { mid: mid.to_owned() }),
+            Action::End { commit } => Operation::End(End { mid: mid.to_owned(), commit }),
         };
         let process = self.caller.begin(call.clone(), &node);
-        let done = match (self.session(at).await, act) {
-            (Ok(session), Act::Recall) => session.recall(handle).await,
-            (Ok(session), Act::End { commit }) => session.end(mid, handle, commit).await,
+        let done = match (self.session(at).await, action) {
+            (Ok(session), Action::Recall) => session.recall(handle).await,
+            (Ok(session), Action::End { commit }) => session.end(mid, handle, commit).await,
             (Err(miss), _) => Err(miss),
         };
         match done {
@@ -239,8 +239,8 @@ impl Worker {
         }
     }
 
-    /// A producer that is connected to one node and answers what it is asked.
-    async fn answer(mut self, member: usize) {
+    /// Receives transaction checks as a producer connected to `member`.
+    async fn receive_checks(mut self, member: usize) {
         let mut stream: Option<Questions> = None;
         while !self.shared.stop.load(Ordering::Relaxed) {
             let Some(open) = &mut stream else {
@@ -255,15 +255,15 @@ impl Worker {
                 continue;
             };
             match open.next().await {
-                Ok(Some(question)) => self.shared.asked(question),
+                Ok(Some(question)) => self.shared.on_check(question),
                 Ok(None) => {}
                 Err(_) => stream = None,
             }
         }
     }
 
-    /// Ends what was asked for.
-    async fn end_asked(mut self) {
+    /// Resolves queued transaction checks.
+    async fn resolve_checks(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let question = self.shared.questions.lock().0.pop_front();
             let Some(Question { mid, transaction_id }) = question else {
@@ -271,8 +271,8 @@ impl Worker {
                 continue;
             };
             match decision(&mid) {
-                Decision::Commit => drop(self.act(&mid, &transaction_id, Act::End { commit: true }).await),
-                Decision::Rollback => drop(self.act(&mid, &transaction_id, Act::End { commit: false }).await),
+                Decision::Commit => drop(self.perform(&mid, &transaction_id, Action::End { commit: true }).await),
+                Decision::Rollback => drop(self.perform(&mid, &transaction_id, Action::End { commit: false }).await),
                 Decision::Never => {}
             }
             self.shared.questions.lock().1.remove(&mid);
@@ -289,12 +289,12 @@ pub struct Load {
 }
 
 impl Load {
-    /// Senders, producers that are asked, and readers of the main phase.
+    /// Starts the senders, check handlers and readers of the main phase.
     pub fn main(plan: &Plan, recorder: &Recorder) -> Self {
         Self::start(plan, recorder, ("main", 0), plan.log.senders)
     }
 
-    /// Only those who are asked, and readers.
+    /// Starts only the check handlers and readers.
     pub fn rest(plan: &Plan, recorder: &Recorder, first_process: u64) -> Self {
         Self::start(plan, recorder, ("final", first_process), 0)
     }
@@ -305,7 +305,7 @@ impl Load {
             recorder: recorder.clone(),
             stop: AtomicBool::new(false),
             started: Instant::now(),
-            asked: AtomicU64::new(0),
+            last_check_ms: AtomicU64::new(0),
             questions: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
@@ -314,14 +314,14 @@ impl Load {
         }
         if plan.what == What::Transaction {
             let members = plan.log.members.len();
-            let numbers = (first + ASKED, (members * (1 + ANSWERERS)) as u64);
+            let numbers = (first + CHECK_HANDLERS, (members * (1 + RESOLVERS_PER_MEMBER)) as u64);
             let mut workers =
                 (0..).map(|index| Worker::new(&shared, &format!("{phase}-asked"), index, numbers));
             for (member, worker) in (0..members).zip(&mut workers) {
-                tasks.spawn(worker.answer(member));
+                tasks.spawn(worker.receive_checks(member));
             }
-            for worker in workers.take(members * ANSWERERS) {
-                tasks.spawn(worker.end_asked());
+            for worker in workers.take(members * RESOLVERS_PER_MEMBER) {
+                tasks.spawn(worker.resolve_checks());
             }
         }
         let readers = log::Plan { senders: 0, ..plan.log.clone() };
@@ -329,30 +329,28 @@ impl Load {
         Self { shared, tasks, readers }
     }
 
-    /// Sends so many messages, shown within about a second, one after the other; how many were confirmed.
+    /// Sends `count` messages that become visible within about a second. Returns how many were acknowledged.
     pub async fn probe(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, (first_process, 1));
         let mut confirmed = 0;
         for _ in 0..count {
             let Some((mid, handle)) = worker.hold(1_000).await else { continue };
-            worker.later.clear();
+            worker.follow_ups.clear();
             confirmed += u64::from(match self.shared.plan.what {
                 What::Delay => true,
-                What::Transaction => worker.act(&mid, &handle, Act::End { commit: true }).await,
+                What::Transaction => worker.perform(&mid, &handle, Action::End { commit: true }).await,
             });
         }
         confirmed
     }
 
-    /// Waits until everything that waits for a time is due, and nobody has been asked for a while; false when that does not
-    /// happen within `limit`.
+    /// Waits until all delayed messages are due and checks have stopped. Returns `false` after `limit`.
     pub async fn await_quiet(&self, limit: Duration) -> bool {
         let least = Duration::from_millis(DELAY_MS_MAX) + Duration::from_secs(2);
         let began = Instant::now();
         loop {
-            let asked =
-                self.shared.started + Duration::from_millis(self.shared.asked.load(Ordering::Relaxed));
-            if began.elapsed() >= least && asked.elapsed() >= QUIET {
+            let last_check = self.shared.started + Duration::from_millis(self.shared.last_check_ms.load(Ordering::Relaxed));
+            if began.elapsed() >= least && last_check.elapsed() >= QUIET {
                 return true;
             }
             if began.elapsed() > limit {
@@ -362,7 +360,7 @@ impl Load {
         }
     }
 
-    /// Ends all workers after their present call.
+    /// Stops all workers after their current operation.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.readers.stop().await?;

@@ -17,10 +17,10 @@ use crate::history::Recorder;
 use crate::history::record::{Ack, Kind, Operation, Place, Process, Receive, Send};
 use crate::wire::{Handed, Miss, Session, Target};
 
-/// What the load looks like.
+/// Workload parameters.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Marks the messages of this run.
+    /// Run id, embedded in every message.
     pub run: String,
     /// Seed of all streams.
     pub seed: u64,
@@ -28,15 +28,15 @@ pub struct Plan {
     pub nodes: Vec<(String, String)>,
     /// Topic and broker group.
     pub target: Target,
-    /// Subscription groups.
+    /// Consumer groups.
     pub groups: Vec<String>,
-    /// Sends per second of all senders together.
+    /// Total sends per second.
     pub rate: u32,
-    /// Senders.
+    /// Number of senders.
     pub senders: u64,
-    /// Consumers of each group.
+    /// Consumers per group.
     pub consumers: u64,
-    /// Invisible time of every receive.
+    /// Invisible duration of every receive.
     pub invisible: Duration,
 }
 
@@ -52,11 +52,11 @@ struct Shared {
     plan: Plan,
     recorder: Recorder,
     stop: AtomicBool,
-    /// Time of the newest message that came, in milliseconds since `started`, one per group.
+    /// Time of each group's latest delivery, in ms since `started`.
     newest: Vec<AtomicU64>,
-    /// The same of messages that had not come before in this phase, whoever took them.
+    /// Time of the latest delivery, to any group, that was the first of its message in this phase.
     fresh: AtomicU64,
-    /// Group and message of these.
+    /// (group, message id) pairs delivered in this phase.
     known: Mutex<HashSet<(usize, String)>>,
     started: Instant,
 }
@@ -72,8 +72,8 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Takes down what a group got.
-    fn came(&self, group: usize, messages: &[Handed]) {
+    /// Records deliveries to a group.
+    fn record_deliveries(&self, group: usize, messages: &[Handed]) {
         let now = self.elapsed_ms();
         self.newest[group].store(now, Ordering::Relaxed);
         let mut known = self.known.lock();
@@ -89,7 +89,7 @@ impl Shared {
     }
 }
 
-/// One logical client; about every 30 s it starts again.
+/// A logical client that restarts about every 30 s.
 struct Worker {
     shared: Arc<Shared>,
     caller: Caller,
@@ -174,14 +174,14 @@ impl Worker {
         match came {
             Ok(answer) => {
                 if answer.cut || !answer.messages.is_empty() {
-                    self.shared.came(group, &answer.messages);
+                    self.shared.record_deliveries(group, &answer.messages);
                 }
                 let deliveries = answer.messages.iter().map(|message| message.delivery.clone()).collect();
                 self.done(process, call(deliveries, answer.cut), node);
                 answer.messages
             }
             Err(miss) => {
-                // An answer that nobody saw may have taken messages: they come again one invisible time later.
+                // A lost response may have carried messages, which reappear after the invisible duration.
                 self.shared.newest[group].store(self.shared.elapsed_ms(), Ordering::Relaxed);
                 self.missed(process, call(Vec::new(), false), node, miss).await;
                 Vec::new()
@@ -205,7 +205,7 @@ impl Worker {
         }
     }
 
-    /// About every 30 s the client object is thrown away.
+    /// Simulates a client restart about every 30 s.
     fn crash_sometimes(&mut self, since: &mut Instant) {
         if since.elapsed() > Duration::from_secs(30) {
             *since = Instant::now();
@@ -223,12 +223,13 @@ impl Worker {
         }
     }
 
-    /// `settle_all`: acks everything (final phase); else 8 % expire, 2 % are acked twice, 2 % crash before the ack.
-    async fn consume_loop(mut self, group: usize, settle_all: bool) {
+    /// Consumes until stopped. Unless `ack_all` is set, 8% of deliveries expire, 2% are acked twice and 2%
+    /// crash the client before the ack.
+    async fn consume_loop(mut self, group: usize, ack_all: bool) {
         let mut born = Instant::now();
         while !self.shared.stopped() {
             for message in self.receive(group).await {
-                let choice: u32 = if settle_all { 0 } else { self.caller.random.random_range(0..100) };
+                let choice: u32 = if ack_all { 0 } else { self.caller.random.random_range(0..100) };
                 match choice {
                     0..88 => self.ack(group, &message).await,
                     88..90 => {
@@ -252,7 +253,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Senders and consumers of the main phase; process numbers from `first_process`.
+    /// Starts the senders and consumers of the main phase.
     pub fn main(plan: &Plan, recorder: &Recorder) -> Self {
         let shared = Arc::new(Shared::new(plan.clone(), recorder.clone()));
         let mut tasks = JoinSet::new();
@@ -265,7 +266,7 @@ impl Load {
         Self { shared, tasks }
     }
 
-    /// Fresh consumers that settle everything they get.
+    /// Starts new consumers that acknowledge every delivery.
     pub fn drain(plan: &Plan, recorder: &Recorder, first_process: u64) -> Self {
         let shared = Arc::new(Shared::new(plan.clone(), recorder.clone()));
         let mut tasks = JoinSet::new();
@@ -276,8 +277,8 @@ impl Load {
         Self { shared, tasks }
     }
 
-    /// Waits until no group got anything for `quiet`; false when that does not happen although nothing new came for
-    /// `limit`. How long a backlog takes is the machine's affair.
+    /// Waits until no group has had a delivery for `quiet`. Returns `false` if that does not happen within
+    /// `limit` of the last new message, so a large backlog alone never times out.
     pub async fn await_quiet(&self, quiet: Duration, limit: Duration) -> bool {
         let quiet = u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX);
         let limit = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
@@ -299,7 +300,7 @@ impl Load {
         }
     }
 
-    /// Sends so many messages, one after the other, beside a running drain; returns how many were confirmed.
+    /// Sends `count` messages sequentially during the drain. Returns how many were acknowledged.
     pub async fn send(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, first_process);
         let mut confirmed = 0;
@@ -309,7 +310,7 @@ impl Load {
         confirmed
     }
 
-    /// Ends all workers after their present call.
+    /// Stops all workers after their current operation.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -319,7 +320,7 @@ impl Load {
     }
 }
 
-/// (group, number of the consumer) for all consumers.
+/// Returns (group, consumer index) for every consumer.
 fn consumers(plan: &Plan) -> impl Iterator<Item = (usize, u64)> + '_ {
     let groups = plan.groups.len() as u64;
     (0..plan.consumers * groups).map(move |index| (usize::try_from(index % groups).unwrap_or(0), index))

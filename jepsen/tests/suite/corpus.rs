@@ -1,17 +1,18 @@
-//! Hand-made histories of the log workload in `corpus/log`: each names the findings that it must give, and gives no others.
+//! Runs the log checker on the histories in `corpus/log`. Each must yield exactly the anomalies that it
+//! lists.
 //!
-//! A file is one event per line, a millisecond apart unless `wait MS` stands between; `#` begins a comment.
+//! A file has one event per line, a millisecond apart unless separated by `wait MS`; `#` starts a comment.
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `expect NAME...`, `expect nothing` | the findings, each name once |
-//! | `scanners NODE...` | nodes through which a scan must go |
-//! | `P send MID QUEUE` | process P begins a send |
-//! | `P ok OFFSET`, `P fail`, `P unknown` | the open call of P ends; a fail is refused with 50002 |
-//! | `P pull QUEUE FROM [seek] [scan NODE] [replica NODE]` | process P begins a pull |
-//! | `P got MIN MAX MID@TIME... ` | it ends with records from where it began; `MID!@TIME` is a broken body, `_` a skipped offset |
-//! | `P bounds QUEUE [replica NODE]` | process P asks for the ends of a queue |
-//! | `P range MIN MAX` | the answer |
+//! | `expect NAME...`, `expect nothing` | the expected anomalies, each named once |
+//! | `scanners NODE...` | nodes that must be scanned |
+//! | `P send MID QUEUE` | process P invokes a send |
+//! | `P ok OFFSET`, `P fail`, `P unknown` | completes the operation of P; `fail` has code 50002 |
+//! | `P pull QUEUE FROM [seek] [scan NODE] [replica NODE]` | process P invokes a pull |
+//! | `P got MIN MAX MID@TIME... ` | completes the pull; `MID!@TIME` is a corrupt body, `_` a skipped offset |
+//! | `P bounds QUEUE [replica NODE]` | process P invokes an offset query |
+//! | `P range MIN MAX` | completes the offset query |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -90,13 +91,13 @@ impl Reader {
 
     fn event(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         match words {
-            ["send", mid, of] => {
+            ["send", mid, queue_id] => {
                 let call = Operation::Send(Send { mid: (*mid).into(), place: None });
-                self.begin(process, call, queue(of)?);
+                self.begin(process, call, queue(queue_id)?);
             }
-            ["pull", of, from, options @ ..] => {
+            ["pull", queue_id, from, options @ ..] => {
                 let mut pull = Pull {
-                    queue: queue(of)?,
+                    queue: queue(queue_id)?,
                     from: number(from)?,
                     replica: None,
                     seek: options.contains(&"seek"),
@@ -112,9 +113,9 @@ impl Reader {
                 }
                 self.begin(process, Operation::Pull(pull), 0);
             }
-            ["bounds", of, options @ ..] => {
+            ["bounds", queue_id, options @ ..] => {
                 let replica = options.get(1).map(ToString::to_string);
-                let bounds = Bounds { queue: queue(of)?, replica, range: None };
+                let bounds = Bounds { queue: queue(queue_id)?, replica, range: None };
                 self.begin(process, Operation::Bounds(bounds), 0);
             }
             end => return self.end(process, end),
@@ -122,13 +123,13 @@ impl Reader {
         Ok(())
     }
 
-    fn begin(&mut self, process: u64, call: Operation, of: u32) {
-        self.open.insert(process, (call.clone(), of));
+    fn begin(&mut self, process: u64, call: Operation, queue_id: u32) {
+        self.open.insert(process, (call.clone(), queue_id));
         self.add(process, Kind::Invoke, call);
     }
 
     fn end(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
-        let (mut call, of) =
+        let (mut call, queue_id) =
             self.open.remove(&process).ok_or(format!("process {process} has no open call"))?;
         let kind = match words {
             ["fail"] => Kind::Fail,
@@ -138,7 +139,7 @@ impl Reader {
         match (&mut call, words) {
             (_, ["fail" | "unknown"]) => {}
             (Operation::Send(send), ["ok", offset]) => {
-                send.place = Some(Place { queue: Some(of), offset: number(offset)? });
+                send.place = Some(Place { queue: Some(queue_id), offset: number(offset)? });
             }
             (Operation::Pull(pull), ["got", min, max, records @ ..]) => {
                 let (min, max) = (number(min)?, number(max)?);
@@ -179,7 +180,7 @@ fn files(folder: &str) -> Vec<PathBuf> {
     entries.map(|entry| entry.expect("an entry").path()).collect()
 }
 
-fn judged(folder: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
+fn check_cases(folder: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
     let mut cases = Vec::new();
     for path in files(folder) {
         let text = std::fs::read_to_string(&path).expect("readable");
@@ -194,11 +195,11 @@ fn judged(folder: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
 }
 
 #[test]
-fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
-    let cases = judged("bad");
+fn bad_histories_yield_exactly_their_anomalies() {
+    let cases = check_cases("bad");
     assert!(cases.len() >= 12, "{} bad histories", cases.len());
     let all: BTreeSet<String> = cases.iter().flat_map(|(_, expected)| expected.clone()).collect();
-    let promises = [
+    let anomaly_names = [
         "aborted-read",
         "corrupt",
         "divergence",
@@ -210,7 +211,7 @@ fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
         "stale-read",
         "store-time",
     ];
-    for name in promises {
+    for name in anomaly_names {
         assert!(all.contains(name), "no bad history gives `{name}`");
     }
     for (path, expected) in cases {
@@ -219,8 +220,8 @@ fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
 }
 
 #[test]
-fn no_tricky_good_history_of_the_log_is_accused() {
-    let cases = judged("good");
+fn good_histories_yield_no_anomalies() {
+    let cases = check_cases("good");
     assert!(cases.len() >= 8, "{} good histories", cases.len());
     for (path, expected) in cases {
         assert!(expected.is_empty(), "{} expects something", path.display());

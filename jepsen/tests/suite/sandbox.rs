@@ -1,5 +1,5 @@
-//! The primitives of the sandbox, each with its probe. The tests that work run this file again inside; without root
-//! they cannot run and say so by failing.
+//! Tests the sandbox's fault primitives. Each test re-executes this binary in a sandbox, and fails without
+//! root.
 
 #![expect(clippy::disallowed_methods, reason = "the disk under test is written the plain way")]
 
@@ -26,17 +26,17 @@ fn run_inside(test: &str) {
 }
 
 #[test]
-fn cuts_bite_in_their_direction_only_and_heal() {
+fn partitions_affect_only_their_links_and_heal() {
     run_inside("sandbox::inside_cuts");
 }
 
 #[test]
-fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
+fn a_power_cut_loses_only_unsynced_data() {
     run_inside("sandbox::inside_power_cut");
 }
 
 #[test]
-fn a_frozen_disk_blocks_writes_and_a_full_one_refuses_them() {
+fn a_frozen_disk_blocks_writes_and_a_full_one_fails_them() {
     run_inside("sandbox::inside_frozen_and_full");
 }
 
@@ -49,7 +49,7 @@ impl Drop for Listening {
     }
 }
 
-/// A listener in the namespace of a site: this file again.
+/// Re-executes this binary as a listener in a site's namespace.
 fn listener(site: u8) -> Listening {
     let program = std::env::current_exe().expect("own path");
     let mut command = Command::new("nsenter");
@@ -59,7 +59,7 @@ fn listener(site: u8) -> Listening {
 }
 
 #[test]
-#[ignore = "started by the test of the cuts"]
+#[ignore = "started by the partition test"]
 fn inside_listener() {
     let site: u8 = std::env::var("SITE").expect("SITE").parse().expect("a number");
     let address = SocketAddrV4::new(Ipv4Addr::new(198, 18, 0, site), 4_000);
@@ -136,10 +136,10 @@ fn inside_frozen_and_full() {
     let disk = disk();
     let path = disk.folder().join("log");
     disk.freeze().expect("freeze");
-    let (told, done) = std::sync::mpsc::channel();
+    let (sender, done) = std::sync::mpsc::channel();
     let writer = std::thread::spawn(move || {
         let written = std::fs::write(path, b"later").is_ok();
-        told.send(written).expect("the test waits");
+        sender.send(written).expect("the test waits");
     });
     assert!(done.recv_timeout(Duration::from_millis(300)).is_err(), "blocked while frozen");
     disk.thaw().expect("thaw");

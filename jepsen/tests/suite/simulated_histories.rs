@@ -1,5 +1,5 @@
-//! The checkers against a simulated queue that keeps every promise, with random unknown outcomes: always valid.
-//! Then one event is changed: the finding that belongs to it must appear.
+//! Tests the queue checkers on a simulated correct queue with random indeterminate operations. Its histories
+//! must be valid, and each mutation must yield the matching anomaly.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ const INVISIBLE_MS: u64 = 10_000;
 const GROUPS: [&str; 2] = ["g", "h"];
 const SEEDS: u64 = 200;
 
-/// What a group knows of one stored message.
+/// A group's delivery state for one message.
 #[derive(Clone, Default)]
 struct Progress {
     attempt: u32,
     free_at: u64,
-    settled: bool,
+    acked: bool,
 }
 
 struct Stored {
@@ -33,23 +33,23 @@ struct Stored {
     progress: [Progress; 2],
 }
 
-/// A correct queue. Every call takes effect at one instant between its begin and its end.
+/// A linearizable queue.
 struct Simulation {
     random: ChaCha8Rng,
     now: u64,
     process: u64,
     stored: Vec<Stored>,
     next: [u64; 2],
-    /// Deliveries that a consumer holds: (group, index into `stored`, attempt).
-    held: Vec<(usize, usize, u32)>,
+    /// Unacknowledged deliveries: (group, index into `stored`, attempt).
+    in_flight: Vec<(usize, usize, u32)>,
     records: Vec<Record>,
 }
 
 impl Simulation {
     fn new(seed: u64) -> Self {
         let random = stream(seed, "simulation");
-        let (stored, held, records) = (Vec::new(), Vec::new(), Vec::new());
-        Self { random, now: 1_000 * MS, process: 0, stored, next: [0; 2], held, records }
+        let (stored, in_flight, records) = (Vec::new(), Vec::new(), Vec::new());
+        Self { random, now: 1_000 * MS, process: 0, stored, next: [0; 2], in_flight, records }
     }
 
     fn call(&mut self, begin: Operation, ty: Kind, end: Operation, code: &str) {
@@ -83,13 +83,13 @@ impl Simulation {
         }
     }
 
-    /// Expired deliveries first, then new positions in the order of the queue.
+    /// Delivers expired messages first, then new ones in queue order.
     fn receive(&mut self, group: usize, known: bool) {
         let queue = self.random.random_range(0..2u32);
         let (now, mut messages, mut taken) = (self.now, Vec::new(), Vec::new());
         for (at, stored) in self.stored.iter_mut().enumerate() {
             let progress = &mut stored.progress[group];
-            if stored.queue != queue || progress.settled || progress.free_at > now || messages.len() == 4 {
+            if stored.queue != queue || progress.acked || progress.free_at > now || messages.len() == 4 {
                 continue;
             }
             progress.attempt += 1;
@@ -112,7 +112,7 @@ impl Simulation {
             })
         };
         if known {
-            self.held.extend(taken);
+            self.in_flight.extend(taken);
             self.call(receive(vec![]), Kind::Ok, receive(messages), "");
         } else {
             self.call(receive(vec![]), Kind::Info, receive(vec![]), "deadline");
@@ -120,25 +120,25 @@ impl Simulation {
     }
 
     fn ack(&mut self, certain: bool) {
-        if self.held.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let (group, at, attempt) = self.held.remove(self.random.random_range(0..self.held.len()));
+        let (group, at, attempt) = self.in_flight.remove(self.random.random_range(0..self.in_flight.len()));
         let now = self.now;
         let stored = &mut self.stored[at];
         let call = Operation::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
         let progress = &mut stored.progress[group];
-        if !progress.settled && (progress.attempt != attempt || progress.free_at <= now) {
+        if !progress.acked && (progress.attempt != attempt || progress.free_at <= now) {
             return self.call(call.clone(), Kind::Fail, call, "40013");
         }
         match self.random.random_range(0..100) {
             0..8 if !certain => {
-                progress.settled = true;
+                progress.acked = true;
                 self.call(call.clone(), Kind::Info, call, "deadline");
             }
             8..16 if !certain => self.call(call.clone(), Kind::Info, call, "grpc-14"),
             _ => {
-                progress.settled = true;
+                progress.acked = true;
                 self.call(call.clone(), Kind::Ok, call, "");
             }
         }
@@ -156,12 +156,12 @@ impl Simulation {
                 _ => self.ack(false),
             }
         }
-        while self.stored.iter().any(|stored| stored.progress.iter().any(|progress| !progress.settled)) {
+        while self.stored.iter().any(|stored| stored.progress.iter().any(|progress| !progress.acked)) {
             self.now += INVISIBLE_MS / 20 * MS;
             for group in 0..2 {
                 self.receive(group, true);
             }
-            while !self.held.is_empty() {
+            while !self.in_flight.is_empty() {
                 self.now += MS;
                 self.ack(true);
             }
@@ -202,7 +202,7 @@ fn receives(history: &mut History) -> impl Iterator<Item = (u64, &mut Receive)> 
 }
 
 #[test]
-fn a_correct_queue_with_unknown_outcomes_is_never_accused() {
+fn a_correct_queue_has_no_anomalies() {
     for seed in 0..SEEDS {
         let findings = findings(&simulated(seed));
         assert!(findings.is_empty(), "seed {seed}: {findings:?}");
@@ -210,7 +210,7 @@ fn a_correct_queue_with_unknown_outcomes_is_never_accused() {
 }
 
 #[test]
-fn a_confirmed_message_that_one_group_never_got_is_lost() {
+fn an_acknowledged_message_missing_in_one_group_is_lost() {
     mutated("lost", |history| {
         let Some(victim) = confirmed(history).into_keys().next() else { return false };
         for (_, receive) in receives(history).filter(|(_, receive)| receive.group == "h") {
@@ -285,9 +285,9 @@ fn a_delivery_after_the_ack_is_a_resurrection() {
 }
 
 #[test]
-fn confirmed_offsets_in_the_wrong_order_are_found() {
+fn acknowledged_offsets_in_the_wrong_order_are_found() {
     mutated("order", |history| {
-        // The first and the last delivered message of queue 0 change places, for the sender and for everybody else.
+        // Swap the offsets of the first and last delivered messages of queue 0 in all operations.
         let mut mids = Vec::new();
         for (_, receive) in receives(history).filter(|(_, receive)| receive.group == "g") {
             mids.extend(receive.messages.iter().filter(|m| m.queue == 0).map(|m| (m.offset, m.mid.clone())));
@@ -320,7 +320,7 @@ fn confirmed_offsets_in_the_wrong_order_are_found() {
 }
 
 #[test]
-fn one_place_with_two_messages_diverges() {
+fn one_offset_with_two_messages_diverges() {
     mutated("divergence", |history| {
         let mut seen: Option<Delivery> = None;
         for (_, receive) in receives(history) {

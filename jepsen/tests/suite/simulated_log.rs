@@ -1,5 +1,5 @@
-//! The checkers of the log workload against a simulated log that keeps every promise, with unknown outcomes, lagging
-//! replicas and retention: never accused. Then one event is changed: the finding that belongs to it must appear.
+//! Tests the log checkers on a simulated correct log with indeterminate operations, lagging replicas and
+//! retention. Its histories must be valid, and each mutation must yield the matching anomaly.
 
 use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
@@ -17,16 +17,16 @@ const QUEUES: u32 = 2;
 const SEEDS: u64 = 100;
 const NODES: [&str; 3] = ["b1", "b2", "b3"];
 
-/// A correct log. Every call takes effect at one instant between its begin and its end.
+/// A linearizable log.
 struct Simulation {
     random: ChaCha8Rng,
     now: u64,
     process: u64,
     queues: [Vec<Seen>; QUEUES as usize],
     min: [u64; QUEUES as usize],
-    /// Next offset that each replica has dispatched, per queue; never falls.
+    /// Next offset that each replica has dispatched, per queue; never decreases.
     replicas: [[u64; QUEUES as usize]; 3],
-    /// Process and position of the long pull sequences, one per queue.
+    /// Process and next offset of each queue's tailing reader.
     readers: [(u64, u64); QUEUES as usize],
     records: Vec<Record>,
 }
@@ -45,7 +45,7 @@ impl Simulation {
         }
     }
 
-    /// `wide`: the call may overlap others; sequences of one process may not.
+    /// Records an operation. Those of a fixed `process` are kept short so that they do not overlap.
     fn call(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
         let process = process.unwrap_or_else(|| {
             self.process += 1;
@@ -94,7 +94,7 @@ impl Simulation {
         self.queues[queue as usize].len() as u64
     }
 
-    /// The long sequence of a queue goes on, through the leader.
+    /// Advances a queue's tailing reader through the leader.
     fn follow(&mut self, queue: u32) {
         let (process, from) = self.readers[queue as usize];
         let answer = self.answer(queue, from, self.end(queue));
@@ -105,7 +105,7 @@ impl Simulation {
         self.call(Some(process), pull(None), Kind::Ok, pull(Some(answer)));
     }
 
-    /// A replica answers with what it has, which may be old.
+    /// Pulls from a replica, which may be stale.
     fn peek(&mut self) {
         let (node, queue) = (self.random.random_range(0..3), self.random.random_range(0..QUEUES));
         let known = self.replicas[node][queue as usize].max(self.min[queue as usize]);
@@ -164,7 +164,7 @@ impl Simulation {
                 7..9 => self.peek(),
                 _ => self.bounds(),
             }
-            // Retention of a queue, below what the readers have.
+            // Purge part of a queue, behind its reader.
             if self.random.random_bool(0.01) {
                 let queue = self.random.random_range(0..QUEUES) as usize;
                 self.min[queue] = self.min[queue].max(self.readers[queue].1 / 2);
@@ -201,7 +201,7 @@ fn answers(history: &mut History) -> impl Iterator<Item = (u32, Option<String>, 
     })
 }
 
-/// A confirmed message in the middle of the scan through b1: (queue, offset, mid).
+/// Returns (queue, offset, id) of an acknowledged message in the middle of the scan through b1.
 fn victim(history: &mut History) -> Option<(u32, u64, String)> {
     let confirmed: Vec<String> = history
         .records
@@ -222,7 +222,7 @@ fn victim(history: &mut History) -> Option<(u32, u64, String)> {
     (scanned.len() > 4).then(|| scanned.swap_remove(scanned.len() / 2))
 }
 
-/// Changes every sighting of one confirmed message.
+/// Applies `change` to every read of one acknowledged message.
 fn everywhere(history: &mut History, change: impl Fn(&mut Seen)) -> bool {
     let Some((_, _, mid)) = victim(history) else { return false };
     for (_, _, answer) in answers(history) {
@@ -232,7 +232,7 @@ fn everywhere(history: &mut History, change: impl Fn(&mut Seen)) -> bool {
 }
 
 #[test]
-fn a_correct_log_with_unknown_outcomes_is_never_accused() {
+fn a_correct_log_has_no_anomalies() {
     for seed in 0..SEEDS {
         let report = check(&simulated(seed)).expect("keeps the rules");
         assert!(report.findings.is_empty(), "seed {seed}: {:?}", report.findings);
@@ -242,7 +242,7 @@ fn a_correct_log_with_unknown_outcomes_is_never_accused() {
 }
 
 #[test]
-fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
+fn an_acknowledged_tail_missing_on_one_leader_is_lost() {
     mutated("lost", |history| {
         let sends: Vec<(u32, u64, String)> = history
             .records
@@ -255,11 +255,11 @@ fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
                 _ => None,
             })
             .collect();
-        let Some((queue, cut, _)) = sends.into_iter().max() else { return false };
-        for (of, scan, answer) in answers(history) {
-            if of == queue && scan.as_deref() == Some("b2") {
-                answer.records.retain(|seen| seen.offset < cut);
-                answer.max = cut;
+        let Some((queue, tail, _)) = sends.into_iter().max() else { return false };
+        for (queue_id, scan, answer) in answers(history) {
+            if queue_id == queue && scan.as_deref() == Some("b2") {
+                answer.records.retain(|seen| seen.offset < tail);
+                answer.max = tail;
             }
         }
         true
@@ -267,7 +267,7 @@ fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
 }
 
 #[test]
-fn a_confirmed_message_replaced_by_another_is_lost_and_its_place_diverges() {
+fn a_replaced_message_is_lost_and_diverges() {
     for expected in ["lost", "divergence"] {
         mutated(expected, |history| {
             let Some((_, _, mid)) = victim(history) else { return false };
@@ -301,7 +301,7 @@ fn one_replica_with_another_store_time_diverges() {
 }
 
 #[test]
-fn a_message_told_at_another_place_is_a_duplicate_offset() {
+fn a_message_acknowledged_at_another_offset_is_a_duplicate_offset() {
     mutated("duplicate-offset", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
@@ -316,7 +316,7 @@ fn a_message_told_at_another_place_is_a_duplicate_offset() {
 }
 
 #[test]
-fn what_was_never_sent_is_a_phantom() {
+fn an_unsent_message_is_a_phantom() {
     mutated("phantom", |history| everywhere(history, |seen| seen.mid = "m-from-nowhere".into()));
 }
 
@@ -343,15 +343,15 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
 fn a_falling_store_time_is_found() {
     mutated("store-time", |history| {
         let Some((queue, offset, _)) = victim(history) else { return false };
-        // The first record that anybody saw has nothing before it: there any time is legal.
+        // The first observed record has no predecessor, so any store time is valid for it.
         let before = answers(history)
-            .any(|(of, _, answer)| of == queue && answer.records.iter().any(|seen| seen.offset < offset));
+            .any(|(queue_id, _, answer)| queue_id == queue && answer.records.iter().any(|seen| seen.offset < offset));
         before && everywhere(history, |seen| seen.store_time = 1)
     });
 }
 
 #[test]
-fn an_answer_that_skips_a_record_has_a_hole() {
+fn a_response_that_skips_a_record_has_a_hole() {
     mutated("hole", |history| {
         let long = answers(history).find(|(_, _, answer)| answer.records.len() > 2);
         long.map(|(_, _, answer)| answer.records.remove(1)).is_some()
@@ -359,7 +359,7 @@ fn an_answer_that_skips_a_record_has_a_hole() {
 }
 
 #[test]
-fn a_pull_that_begins_behind_its_place_has_a_hole() {
+fn a_pull_that_skips_its_first_offset_has_a_hole() {
     mutated("hole", |history| {
         let mut followed = pulls(history).filter(|(_, pull)| !pull.seek && pull.scan.is_none());
         let Some((_, pull)) =
@@ -372,7 +372,7 @@ fn a_pull_that_begins_behind_its_place_has_a_hole() {
 }
 
 #[test]
-fn an_empty_answer_in_the_middle_of_a_queue_is_a_hole() {
+fn an_empty_response_in_the_middle_of_a_queue_is_a_hole() {
     mutated("hole", |history| {
         let filled = answers(history).find(|(_, _, answer)| !answer.records.is_empty());
         filled.map(|(_, _, answer)| answer.records.clear()).is_some()
@@ -399,7 +399,7 @@ fn a_pull_sequence_that_jumps_back_is_out_of_order() {
 #[test]
 fn a_later_send_at_a_smaller_offset_is_out_of_order() {
     mutated("order", |history| {
-        // Two confirmed sends of queue 0, far apart in time, change places for everybody.
+        // Swap the offsets of two acknowledged sends to queue 0 that are far apart in time.
         let sends: Vec<(u64, u64, String)> = history
             .records
             .iter()
@@ -440,7 +440,7 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
 }
 
 #[test]
-fn a_max_offset_below_a_confirmed_send_is_stale() {
+fn a_max_offset_below_an_acknowledged_send_is_stale() {
     mutated("stale-read", |history| {
         let last =
             history.records.iter_mut().rev().filter(|record| record.ty == Kind::Ok).find_map(|record| {
@@ -454,7 +454,7 @@ fn a_max_offset_below_a_confirmed_send_is_stale() {
 }
 
 #[test]
-fn a_scan_that_is_missing_or_ends_early_is_no_pass() {
+fn a_missing_or_incomplete_scan_is_reported() {
     let mut history = simulated(1);
     history.records.retain(
         |record| !matches!(&record.call, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
@@ -471,8 +471,8 @@ fn a_scan_that_is_missing_or_ends_early_is_no_pass() {
 }
 
 #[test]
-fn a_history_of_an_unknown_workload_is_refused() {
+fn a_history_of_an_unknown_workload_is_rejected() {
     let mut history = simulated(1);
     history.header.workload = "lgo".into();
-    assert!(check(&history).expect_err("nobody can judge it").to_string().contains("`lgo`"));
+    assert!(check(&history).expect_err("no such checker").to_string().contains("`lgo`"));
 }

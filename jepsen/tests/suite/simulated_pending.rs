@@ -1,5 +1,5 @@
-//! The checkers against simulated messages that wait and keep every promise, with random unknown outcomes: always valid. Then
-//! one event is changed: the finding that belongs to it must appear.
+//! Tests the delay and transaction checkers on a simulated correct broker with random indeterminate
+//! operations. Its histories must be valid, and each mutation must yield the matching anomaly.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::support::{findings, history, mutated};
 
 const MS: u64 = 1_000_000;
-/// Wall time of the first moment, ms.
+/// Wall time at the start, in ms.
 const WALL_MS: u64 = 1_700_000_000_000;
 const SEEDS: u64 = 100;
 const NODES: [&str; 2] = ["b1", "b2"];
@@ -25,8 +25,8 @@ struct Simulation {
     /// ms since the start.
     now: u64,
     process: u64,
-    /// What is shown, with its store time, in order.
-    shown: Vec<(String, u64)>,
+    /// Visible messages and their store times, in order.
+    visible: Vec<(String, u64)>,
     /// Delayed: (due, mid), as Unix ms.
     waiting: Vec<(u64, String)>,
     records: Vec<Record>,
@@ -35,7 +35,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64) -> Self {
         let random = stream(seed, "waiting");
-        Self { random, now: 1_000, process: 0, shown: vec![], waiting: vec![], records: vec![] }
+        Self { random, now: 1_000, process: 0, visible: vec![], waiting: vec![], records: vec![] }
     }
 
     fn add(&mut self, ms: u64, p: Process, ty: Kind, call: Operation) {
@@ -44,7 +44,7 @@ impl Simulation {
         self.records.push(Record { i: 0, t: ms * MS, w, p, ty, call, n: vec![], err });
     }
 
-    /// A call that takes effect now.
+    /// Records an operation that takes effect now.
     fn call(&mut self, begin: Operation, ty: Kind, end: Operation) {
         self.process += 1;
         let (before, after) = (self.random.random_range(1..20), self.random.random_range(1..20));
@@ -56,15 +56,15 @@ impl Simulation {
         self.call(call.clone(), ty, call.clone());
     }
 
-    /// Time goes on; what is due is shown.
-    fn pass(&mut self, ms: u64) {
+    /// Advances time and makes due messages visible.
+    fn advance(&mut self, ms: u64) {
         self.now += ms;
         let wall = WALL_MS + self.now;
         self.waiting.sort();
         while self.waiting.first().is_some_and(|(due, _)| *due <= wall) {
             let (due, mid) = self.waiting.remove(0);
-            let before = self.shown.last().map_or(0, |(_, time)| *time);
-            self.shown.push((mid, (due + 20).min(wall).max(before)));
+            let before = self.visible.last().map_or(0, |(_, time)| *time);
+            self.visible.push((mid, (due + 20).min(wall).max(before)));
         }
     }
 
@@ -79,13 +79,13 @@ impl Simulation {
                 answer,
             })
         };
-        let records = (0..).zip(&self.shown).map(|(offset, (mid, store_time))| Seen {
+        let records = (0..).zip(&self.visible).map(|(offset, (mid, store_time))| Seen {
             offset,
             mid: mid.clone(),
             store_time: *store_time,
             intact: true,
         });
-        let pulled = Pulled { min: 0, max: self.shown.len() as u64, records: records.collect() };
+        let pulled = Pulled { min: 0, max: self.visible.len() as u64, records: records.collect() };
         self.call(pull(None), Kind::Ok, pull(Some(pulled)));
     }
 
@@ -99,10 +99,10 @@ impl Simulation {
     }
 
     fn finish(mut self, workload: &str, seed: u64) -> History {
-        self.pass(20_000);
+        self.advance(20_000);
         self.phase("drained");
         for node in NODES {
-            self.pass(100);
+            self.advance(100);
             self.pull(Some(node));
         }
         self.records.sort_by_key(|record| record.t);
@@ -131,7 +131,7 @@ fn delay(seed: u64) -> History {
             simulation.waiting.push((due, mid.clone()));
         }
         let ms = simulation.random.random_range(50..500);
-        simulation.pass(ms);
+        simulation.advance(ms);
         if ty == Kind::Ok && simulation.random.random_bool(0.3) {
             let at = simulation.waiting.iter().position(|(_, waiting)| *waiting == mid);
             let known = simulation.random.random_bool(0.8);
@@ -144,7 +144,7 @@ fn delay(seed: u64) -> History {
                 None => simulation.simple(&recall, Kind::Fail),
             }
         }
-        simulation.pass(40);
+        simulation.advance(40);
         simulation.pull(None);
     }
     simulation.finish("delay", seed)
@@ -154,45 +154,45 @@ fn transactions(seed: u64) -> History {
     let mut simulation = Simulation::new(seed);
     for _ in 0..40 {
         let (mid, ty) = simulation.hold(None);
-        simulation.pass(50);
+        simulation.advance(50);
         let stored = ty == Kind::Ok || (ty == Kind::Info && simulation.random.random_bool(0.5));
         if !stored {
             continue;
         }
         let end = |commit| Operation::End(End { mid: mid.clone(), commit });
-        let asked = ty == Kind::Info || simulation.random.random_bool(0.3);
-        if asked {
+        let checked = ty == Kind::Info || simulation.random.random_bool(0.3);
+        if checked {
             let call = Operation::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
-            simulation.pass(50);
-            // Nobody knows.
+            simulation.advance(50);
+            // The producer does not know the outcome.
             if simulation.random.random_bool(0.2) {
                 continue;
             }
         }
         let commit = simulation.random.random_bool(0.6);
         if commit {
-            simulation.shown.push((mid.clone(), WALL_MS + simulation.now));
+            simulation.visible.push((mid.clone(), WALL_MS + simulation.now));
         }
-        let known = asked || simulation.random.random_bool(0.9);
+        let known = checked || simulation.random.random_bool(0.9);
         simulation.simple(&end(commit), if known { Kind::Ok } else { Kind::Info });
-        simulation.pass(50);
+        simulation.advance(50);
         if simulation.random.random_bool(0.2) {
             simulation.simple(&end(!commit), Kind::Fail);
         }
         if !known && simulation.random.random_bool(0.5) {
-            // Asked shortly before: whether it took effect, nobody knows.
+            // A check may follow an indeterminate end.
             let call = Operation::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
         }
-        simulation.pass(40);
+        simulation.advance(40);
         simulation.pull(None);
     }
     simulation.finish("txn", seed)
 }
 
 #[test]
-fn promises_kept_are_valid_whatever_is_unknown() {
+fn a_correct_broker_has_no_anomalies() {
     for seed in 0..2 * SEEDS {
         for history in [delay(seed), transactions(seed)] {
             assert_eq!(findings(&history), [], "{} {seed}", history.header.workload);
@@ -200,7 +200,7 @@ fn promises_kept_are_valid_whatever_is_unknown() {
     }
 }
 
-/// The messages that a scan saw.
+/// Returns the messages that were read, each with the index of its first read.
 fn scanned(history: &History) -> BTreeMap<String, u64> {
     let mut seen = BTreeMap::new();
     for record in &history.records {
@@ -213,13 +213,13 @@ fn scanned(history: &History) -> BTreeMap<String, u64> {
     seen
 }
 
-/// The first record of a kind that `wanted` takes, with its place.
+/// Returns the index of the first record that matches `wanted`.
 fn find(history: &History, wanted: impl Fn(&Record) -> bool) -> Option<usize> {
     history.records.iter().position(wanted)
 }
 
 #[test]
-fn shown_before_its_time_is_early() {
+fn visible_before_the_due_time_is_early() {
     mutated("early", SEEDS, delay, |history| {
         let seen = scanned(history);
         let mut changed = false;
@@ -236,7 +236,7 @@ fn shown_before_its_time_is_early() {
 }
 
 #[test]
-fn shown_much_later_without_any_fault_is_late() {
+fn visible_long_after_the_due_time_without_faults_is_late() {
     mutated("late", SEEDS, delay, |history| {
         let mut changed = false;
         for record in &mut history.records {
@@ -249,8 +249,8 @@ fn shown_much_later_without_any_fault_is_late() {
     });
 }
 
-/// Takes the message away from every answer; what follows moves up.
-fn vanish(history: &mut History, mid: &str) {
+/// Removes a message from every response and closes the gap.
+fn remove_message(history: &mut History, mid: &str) {
     for record in &mut history.records {
         if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call
             && let Some(at) = pulled.records.iter().position(|seen| seen.mid == mid)
@@ -263,7 +263,7 @@ fn vanish(history: &mut History, mid: &str) {
 }
 
 #[test]
-fn confirmed_and_not_there_at_the_end_is_lost() {
+fn acknowledged_but_missing_at_the_end_is_lost() {
     mutated("lost", SEEDS, delay, |history| {
         let seen = scanned(history);
         let found = find(
@@ -273,7 +273,7 @@ fn confirmed_and_not_there_at_the_end_is_lost() {
         let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else {
             return false;
         };
-        vanish(history, &hold.mid);
+        remove_message(history, &hold.mid);
         true
     });
     mutated("lost", SEEDS, transactions, |history| {
@@ -284,13 +284,13 @@ fn confirmed_and_not_there_at_the_end_is_lost() {
         let Some(Operation::End(end)) = found.map(|at| history.records[at].call.clone()) else {
             return false;
         };
-        vanish(history, &end.mid);
+        remove_message(history, &end.mid);
         true
     });
 }
 
 #[test]
-fn taken_back_and_shown_is_resurrected() {
+fn visible_after_a_recall_is_resurrected() {
     mutated("resurrected", 4 * SEEDS, delay, |history| {
         let seen = scanned(history);
         let found = find(
@@ -329,7 +329,7 @@ fn seen_without_a_commit_is_visible_early_and_after_a_rollback_too() {
 }
 
 #[test]
-fn two_ends_that_contradict_each_other_with_ok_are_a_double_resolution() {
+fn successful_commit_and_rollback_are_a_double_resolution() {
     mutated("double-resolution", SEEDS, transactions, |history| {
         let mut changed = false;
         for record in &mut history.records {
@@ -343,7 +343,7 @@ fn two_ends_that_contradict_each_other_with_ok_are_a_double_resolution() {
 }
 
 #[test]
-fn asked_long_after_the_end_or_never_is_found() {
+fn a_late_or_missing_transaction_check_is_found() {
     mutated("checked-after-end", SEEDS, transactions, |history| {
         let found =
             find(history, |record| matches!(&record.call, Operation::End(_)) && record.ty == Kind::Ok);

@@ -27,7 +27,7 @@ use crate::history::{Operation, Outcome};
 /// (queue, offset)
 type Place = (u32, u64);
 
-/// An answered pull.
+/// A successful pull.
 #[derive(Debug, Clone, Copy)]
 struct PullResponse<'a> {
     call: &'a Operation,
@@ -40,27 +40,27 @@ impl<'a> PullResponse<'a> {
         self.pulled.records.iter().map(move |seen| ((self.pull.queue, seen.offset), seen))
     }
 
-    /// Where the next pull of the sequence begins.
+    /// Returns the offset at which the next pull must start.
     fn next(self) -> u64 {
         self.pulled.records.last().map_or_else(|| self.begin(), |last| last.offset.saturating_add(1))
     }
 
-    /// Where this one had to begin: what retention took away is skipped.
+    /// Returns the offset at which this pull had to start, skipping purged records.
     fn begin(self) -> u64 {
         self.pull.from.max(self.pulled.min)
     }
 }
 
-/// A send that was not certainly refused.
+/// A send that did not definitely fail.
 #[derive(Debug, Clone, Copy)]
 struct Sent<'a> {
     call: &'a Operation,
     mid: &'a str,
-    /// What the sender was told, when it was told OK.
+    /// The queue and offset returned to the producer, if acknowledged.
     reported: Option<(Option<u32>, u64)>,
 }
 
-/// All findings of the log workload, without those that are the same for every workload.
+/// Returns the anomalies specific to the log workload.
 pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     let (responses, sends) = (responses(operations), sends(operations));
     let (places, mut findings) = offsets::check(operations, &responses, &sends);
@@ -71,13 +71,12 @@ pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     findings
 }
 
-/// What the final scans did not reach, in words.
-/// `nodes`: through each of them everything must have been read.
+/// Describes the queues that were not completely scanned through each of `nodes`.
 pub fn missing(nodes: &[String], operations: &[Operation]) -> Vec<String> {
     scan::missing(&responses(operations), &sends(operations), nodes)
 }
 
-/// Counts for people.
+/// Returns statistics for the summary.
 pub fn notes(operations: &[Operation]) -> Vec<String> {
     let responses = responses(operations);
     let local = responses.iter().filter(|answer| answer.pull.replica.is_some());
@@ -92,7 +91,7 @@ pub fn notes(operations: &[Operation]) -> Vec<String> {
     ]
 }
 
-/// What was seen of each message first: the end of that call, its record, and the store time.
+/// Returns (completion time, record index, store time) of the first read of each message.
 pub(super) fn first_seen(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, u64)> {
     let mut first: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
     for answer in responses(operations) {
@@ -106,9 +105,9 @@ pub(super) fn first_seen(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, 
     first
 }
 
-/// The scans that read everything, by node: when each began, one of its records, and the messages it saw.
+/// Returns (start time, a record index, message ids) of each node's complete scan.
 pub(super) fn complete_scans(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
-    scan::whole(&responses(operations))
+    scan::complete_by_node(&responses(operations))
 }
 
 fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
@@ -131,13 +130,13 @@ fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
                 let place = send.place.filter(|_| call.outcome == Outcome::Ok);
                 Some(Sent { call, mid: &send.mid, reported: place.map(|place| (place.queue, place.offset)) })
             }
-            // Where it lies is not known before it is shown.
+            // Its offset is assigned only when it becomes visible.
             Values::Hold(hold) => Some(Sent { call, mid: &hold.mid, reported: None }),
             _ => None,
         })
         .collect()
 }
 
-fn shown((queue, offset): Place) -> String {
+fn describe((queue, offset): Place) -> String {
     format!("queue {queue} offset {offset}")
 }

@@ -3,19 +3,19 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Place, PullResponse, Sent, shown};
+use super::{Place, PullResponse, Sent, describe};
 use crate::checker::Anomaly;
 use crate::history::record::Seen;
 use crate::history::{Operation, Outcome};
 
-/// What the first witness of a place said.
-struct Held<'a> {
+/// The first observation of a position.
+struct Observation<'a> {
     mid: &'a str,
     store_time: Option<u64>,
     record: u64,
 }
 
-/// Places by message, and what contradicts them.
+/// Returns the position of each message, and any conflicts.
 pub(super) fn check<'a>(
     operations: &'a [Operation],
     responses: &[PullResponse<'a>],
@@ -23,7 +23,7 @@ pub(super) fn check<'a>(
 ) -> (BTreeMap<&'a str, Place>, Vec<Anomaly>) {
     let mut findings = unexpected_messages(operations, responses);
     let mut table = Table::default();
-    // A sender is a witness of its place like any reader.
+    // A send result is an observation too.
     for sent in sends {
         if let Some((Some(queue), offset)) = sent.reported {
             table.add((queue, offset), sent.mid, None, sent.call.invoked);
@@ -42,7 +42,7 @@ pub(super) fn check<'a>(
             let text = format!(
                 "{} was acknowledged at offset {offset} and is stored at {}",
                 sent.mid,
-                shown(place.0)
+                describe(place.0)
             );
             findings.push(Anomaly::new("duplicate-offset", text, [sent.call.invoked, place.1]));
         }
@@ -54,8 +54,8 @@ pub(super) fn check<'a>(
 #[derive(Default)]
 struct Table<'a> {
     by_mid: BTreeMap<&'a str, (Place, u64)>,
-    by_position: BTreeMap<Place, Held<'a>>,
-    /// (name, message) that were reported already: a wrong place is seen by every scan.
+    by_position: BTreeMap<Place, Observation<'a>>,
+    /// (anomaly, message id) pairs already reported, since every scan sees the same conflict.
     reported: BTreeSet<(&'static str, &'a str)>,
     findings: Vec<Anomaly>,
 }
@@ -64,51 +64,51 @@ impl<'a> Table<'a> {
     fn add(&mut self, place: Place, mid: &'a str, store_time: Option<u64>, record: u64) {
         let (before, first) = *self.by_mid.entry(mid).or_insert((place, record));
         if before != place {
-            let text = format!("{mid} is stored at {} and at {}", shown(before), shown(place));
-            self.find("duplicate-offset", mid, text, [first, record]);
+            let text = format!("{mid} is stored at {} and at {}", describe(before), describe(place));
+            self.report("duplicate-offset", mid, text, [first, record]);
         }
-        let held = match self.by_position.entry(place) {
+        let observed = match self.by_position.entry(place) {
             Entry::Vacant(free) => {
-                free.insert(Held { mid, store_time, record });
+                free.insert(Observation { mid, store_time, record });
                 return;
             }
-            Entry::Occupied(held) => held.into_mut(),
+            Entry::Occupied(observed) => observed.into_mut(),
         };
-        let (other, first, time) = (held.mid, held.record, held.store_time);
-        held.store_time = time.or(store_time);
+        let (other, first, time) = (observed.mid, observed.record, observed.store_time);
+        observed.store_time = time.or(store_time);
         if other != mid {
-            let text = format!("{} holds {other} for one and {mid} for another", shown(place));
-            self.find("divergence", mid, text, [first, record]);
+            let text = format!("{} was observed with both {other} and {mid}", describe(place));
+            self.report("divergence", mid, text, [first, record]);
         } else if let (Some(one), Some(two)) = (time, store_time)
             && one != two
         {
             let text =
-                format!("{mid} at {} was stored at {one} for one and at {two} for another", shown(place));
-            self.find("divergence", mid, text, [first, record]);
+                format!("{mid} at {} was observed with store times {one} and {two}", describe(place));
+            self.report("divergence", mid, text, [first, record]);
         }
     }
 
-    fn find(&mut self, name: &'static str, mid: &'a str, text: String, records: [u64; 2]) {
+    fn report(&mut self, name: &'static str, mid: &'a str, text: String, records: [u64; 2]) {
         if self.reported.insert((name, mid)) {
             self.findings.push(Anomaly::new(name, text, records));
         }
     }
 
-    /// The walk goes by offset, so neighbours in the map are neighbours in the queue.
+    /// Checks that store times never decrease. The map is ordered by queue and offset.
     fn store_times(&self) -> Vec<Anomaly> {
         let mut findings = Vec::new();
         let mut newest: Option<(Place, u64, u64)> = None;
-        for (place, held) in &self.by_position {
-            let Some(time) = held.store_time else { continue };
+        for (place, observed) in &self.by_position {
+            let Some(time) = observed.store_time else { continue };
             if let Some((before, most, record)) = newest.filter(|(before, ..)| before.0 == place.0)
                 && time < most
             {
                 let text =
-                    format!("{} was stored at {time}, {} before it at {most}", shown(*place), shown(before));
-                findings.push(Anomaly::new("store-time", text, [record, held.record]));
+                    format!("{} was stored at {time}, {} before it at {most}", describe(*place), describe(before));
+                findings.push(Anomaly::new("store-time", text, [record, observed.record]));
                 continue;
             }
-            newest = Some((*place, time, held.record));
+            newest = Some((*place, time, observed.record));
         }
         findings
     }
@@ -142,19 +142,19 @@ fn unexpected_message(
     if !seen.intact {
         return Some((
             "corrupt",
-            format!("the body of {mid} at {} is not what was sent", shown(place)),
+            format!("the body of {mid} at {} is not what was sent", describe(place)),
             None,
         ));
     }
     let Some(send) = sends.get(mid) else {
-        return Some(("phantom", format!("{mid} is stored at {}, but was never sent", shown(place)), None));
+        return Some(("phantom", format!("{mid} is stored at {}, but was never sent", describe(place)), None));
     };
     if answer.call.ended_before(send) {
-        let text = format!("{mid} was read from {} before its send began", shown(place));
+        let text = format!("{mid} was read from {} before its send began", describe(place));
         return Some(("phantom", text, Some(send.invoked)));
     }
     if send.outcome == Outcome::Fail {
-        let text = format!("{mid} is stored at {}, but its send definitely failed", shown(place));
+        let text = format!("{mid} is stored at {}, but its send definitely failed", describe(place));
         return Some(("aborted-read", text, Some(send.invoked)));
     }
     None

@@ -7,23 +7,23 @@ use crate::checker::Anomaly;
 use crate::history::record::Operation as Values;
 use crate::history::{Operation, Outcome};
 
-/// A send and the place that is known for it, by the answer or by a pull.
-struct Placed<'a> {
+/// A send whose offset is known from its response or from a pull.
+struct StoredSend<'a> {
     call: &'a Operation,
     mid: &'a str,
     offset: u64,
     confirmed: bool,
 }
 
-/// Per queue, walk the sends by begin and keep the largest offset among those *confirmed* before. A send of unknown
-/// outcome that was stored counts as a later one, never as an earlier one: it may have been stored at any time.
+/// Checks each send's offset against the largest one acknowledged in its queue before it was invoked. An
+/// indeterminate send may be stored at any later time, so it never counts as the earlier one.
 pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
     let mut findings = Vec::new();
     for (queue, list) in by_queue(sends, places) {
-        let mut ended: Vec<&Placed<'_>> = list.iter().filter(|sent| sent.confirmed).collect();
+        let mut ended: Vec<&StoredSend<'_>> = list.iter().filter(|sent| sent.confirmed).collect();
         ended.sort_by_key(|sent| sent.call.end);
         let mut ended = ended.into_iter().peekable();
-        let mut largest: Option<&Placed<'_>> = None;
+        let mut largest: Option<&StoredSend<'_>> = None;
         for sent in &list {
             while let Some(before) = ended.next_if(|before| before.call.ended_before(sent.call)) {
                 if largest.is_none_or(|most| before.offset > most.offset) {
@@ -42,8 +42,8 @@ pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<A
     findings
 }
 
-fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<u32, Vec<Placed<'a>>> {
-    let mut queues: BTreeMap<u32, Vec<Placed<'a>>> = BTreeMap::new();
+fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<u32, Vec<StoredSend<'a>>> {
+    let mut queues: BTreeMap<u32, Vec<StoredSend<'a>>> = BTreeMap::new();
     for sent in sends {
         let known = places.get(sent.mid);
         let place = match sent.reported {
@@ -52,7 +52,7 @@ fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<
         };
         if let Some((queue, offset)) = place {
             let confirmed = sent.reported.is_some();
-            queues.entry(queue).or_default().push(Placed {
+            queues.entry(queue).or_default().push(StoredSend {
                 call: sent.call,
                 mid: sent.mid,
                 offset,
@@ -63,15 +63,15 @@ fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<
     queues
 }
 
-/// The least that a read of a queue's end must show, with the record that proves it.
+/// A lower bound on a queue's max offset, with the operation that established it.
 struct Floor<'a> {
     call: &'a Operation,
     queue: u32,
     end: u64,
 }
 
-/// The leader's max offset is above every send acknowledged before the question, and never falls. Final scans are
-/// left to `scan`: what they lack is lost.
+/// Checks that the leader's max offset exceeds every previously acknowledged offset and never decreases.
+/// Final scans are left to `scan`, which reports missing messages as lost.
 pub(super) fn bounds(operations: &[Operation], sends: &[Sent<'_>]) -> Vec<Anomaly> {
     let reads = reads(operations);
     let reported = sends.iter().filter_map(|sent| match sent.reported {
@@ -100,7 +100,7 @@ pub(super) fn bounds(operations: &[Operation], sends: &[Sent<'_>]) -> Vec<Anomal
     findings
 }
 
-/// Reads of the end through the leader, in the order of their begins.
+/// Returns the max offsets read through the leader, in invocation order.
 fn reads(operations: &[Operation]) -> Vec<Floor<'_>> {
     let pulls = responses(operations);
     let pulls = pulls.iter().filter(|answer| answer.pull.replica.is_none() && answer.pull.scan.is_none());

@@ -1,17 +1,17 @@
-//! The final scans: every queue from its min to its max, through each node as leader.
+//! Checks the final scans, which read every queue through each node as leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{PullResponse, Sent};
 use crate::checker::Anomaly;
 
-/// All that one scan of one queue saw.
+/// The result of scanning one queue through one node.
 struct Scan<'a> {
-    /// When its first pull began.
+    /// Invocation time of the first pull.
     start: u64,
     record: u64,
     min: u64,
-    /// End of what it read, and the max offset of its last answer.
+    /// The offset reached, and the max offset in the last response.
     next: u64,
     max: u64,
     mids: BTreeSet<&'a str>,
@@ -35,7 +35,7 @@ fn scans<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a
             max: 0,
             mids: BTreeSet::new(),
         });
-        // What retention takes away during the scan is no loss.
+        // Records purged by retention during the scan are not lost.
         scan.min = scan.min.max(answer.pulled.min);
         scan.next = scan.next.max(answer.next());
         scan.max = answer.pulled.max;
@@ -44,12 +44,12 @@ fn scans<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a
     scans
 }
 
-/// The nodes through which every queue was read to its end that anybody read: (begin, record, messages).
-pub(super) fn whole<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
+/// Returns (start time, a record index, message ids) for each node that completely scanned all pulled queues.
+pub(super) fn complete_by_node<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
     let queues: BTreeSet<u32> = responses.iter().map(|answer| answer.pull.queue).collect();
     let scans = scans(responses);
     let nodes: BTreeSet<&str> = scans.keys().map(|(node, _)| *node).collect();
-    let whole = nodes.into_iter().filter_map(|node| {
+    let complete_by_node = nodes.into_iter().filter_map(|node| {
         let mut all = (u64::MAX, 0, BTreeSet::new());
         for queue in &queues {
             let scan = scans.get(&(node, *queue)).filter(|scan| scan.complete())?;
@@ -59,19 +59,19 @@ pub(super) fn whole<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&'a str, (u6
         }
         Some((node, all))
     });
-    whole.collect()
+    complete_by_node.collect()
 }
 
-/// One finding per message, naming the first leader that does not have it.
+/// Returns one anomaly per lost message, naming the first leader that is missing it.
 pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<Anomaly> {
     let scans = scans(responses);
     let mut findings = Vec::new();
     for sent in sends {
         let Some((Some(queue), offset)) = sent.reported else { continue };
-        let lacking = scans.iter().find(|((_, of), scan)| {
+        let lacking = scans.iter().find(|((_, scanned_queue), scan)| {
             let reached = scan.complete() || offset < scan.next;
             let due = sent.call.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
-            *of == queue && due && reached && !scan.mids.contains(sent.mid)
+            *scanned_queue == queue && due && reached && !scan.mids.contains(sent.mid)
         });
         if let Some(((node, _), scan)) = lacking {
             let text = format!(
@@ -84,7 +84,7 @@ pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<An
     findings
 }
 
-/// Every queue that holds a acknowledged send must be read to its end through every node of the list.
+/// Describes queues with acknowledged sends that were not completely scanned through each of `nodes`.
 pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
     let scans = scans(responses);
     let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.reported?.0).collect();
@@ -105,10 +105,10 @@ pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes:
             }
         }
     }
-    // A send that was acknowledged without its queue is in no scan's account.
-    let nowhere = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
-    if nowhere > 0 {
-        missing.push(format!("{nowhere} acknowledged sends do not say in which queue"));
+    // No scan can account for a send that was acknowledged without a queue number.
+    let without_queue = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
+    if without_queue > 0 {
+        missing.push(format!("{nowhere} acknowledged sends have no queue number"));
     }
     missing
 }

@@ -22,20 +22,20 @@ use send::Sender;
 
 pub use scan::{LEAD_LIMIT, scan_as_leader, scan_replica};
 
-/// A member of the broker group, however it is run.
+/// A member of the broker group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its name in the history.
+    /// Node name in the history.
     pub node: String,
-    /// Where clients reach it.
+    /// Client address.
     pub client: String,
-    /// Its API address.
+    /// API address.
     pub api: String,
 }
 
 impl Member {
-    /// Members from two lists of the same nodes in the same order: client addresses and API addresses.
-    pub fn of(clients: &[(String, String)], apis: &[(String, String)]) -> Vec<Self> {
+    /// Joins the client and API addresses by node name.
+    pub fn from_addresses(clients: &[(String, String)], apis: &[(String, String)]) -> Vec<Self> {
         let apis: BTreeMap<&str, &str> =
             apis.iter().map(|(node, api)| (node.as_str(), api.as_str())).collect();
         let known = clients.iter().filter_map(|(node, client)| {
@@ -46,25 +46,24 @@ impl Member {
     }
 }
 
-/// What the load looks like. Whoever starts a cluster fills in its members; a script that wants clients beside some
-/// nodes only names only those.
+/// Workload parameters.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Marks the messages of this run.
+    /// Run id, embedded in every message.
     pub run: String,
     /// Seed of all streams.
     pub seed: u64,
-    /// The members that clients talk to.
+    /// Members that clients connect to; may be a subset of the group.
     pub members: Vec<Member>,
     /// Topic and broker group.
     pub target: Target,
-    /// Queues of the topic.
+    /// Number of queues in the topic.
     pub queues: u32,
-    /// Sends per second of all senders together; 0: as fast as the answers come.
+    /// Total sends per second, or 0 for unthrottled.
     pub rate: u32,
-    /// Senders.
+    /// Number of senders.
     pub senders: u64,
-    /// Readers: in turn one that follows the leader, one that follows replicas, one that asks for ends.
+    /// Number of readers. They take turns tailing the leader, tailing replicas and querying offsets.
     pub readers: u64,
 }
 
@@ -106,8 +105,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Senders and readers of the main phase. Process numbers begin at `first_process` and go up without end; a
-    /// second load of the same history begins far above.
+    /// Starts the senders and readers. Process numbers grow from `first_process`, so a later load in the same
+    /// history must start far higher.
     pub fn start(plan: &Plan, recorder: &Recorder, first_process: u64) -> Self {
         let shared = Arc::new(Shared {
             plan: plan.clone(),
@@ -132,12 +131,12 @@ impl Load {
         Self { shared, tasks }
     }
 
-    /// Sends that were confirmed so far.
+    /// Returns the number of acknowledged sends.
     pub fn confirmed(&self) -> u64 {
         self.shared.confirmed.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many sends were confirmed since the start; false when that does not happen until `end`.
+    /// Waits for `count` acknowledged sends in total. Returns `false` on timeout.
     pub async fn await_confirmed(&self, count: u64, end: Instant) -> bool {
         while self.confirmed() < count {
             if Instant::now() > end {
@@ -148,7 +147,7 @@ impl Load {
         true
     }
 
-    /// Ends all workers after their present call.
+    /// Stops all workers after their current operation.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -158,8 +157,7 @@ impl Load {
     }
 }
 
-/// Calls of the final phase, one after the other: so many sends and as many questions for ends. Returns how many
-/// sends were confirmed.
+/// Runs `count` sends and offset queries sequentially. Returns how many sends were acknowledged.
 pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: u64) -> u64 {
     let mut quiet = plan.clone();
     (quiet.senders, quiet.readers) = (1, 1);
@@ -179,8 +177,8 @@ pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: 
     confirmed
 }
 
-/// Reads everything back: every queue through each member as leader, then as each replica has it. Process numbers
-/// from `first_process` on, two per member. Returns what was not read.
+/// Scans every queue through each member as leader, then from each replica. Uses two process numbers per
+/// member. Returns a description of each failed scan.
 pub async fn scan_all(plan: &Plan, recorder: &Recorder, first_process: u64) -> Vec<String> {
     let mut missing = Vec::new();
     let mut processes = first_process..;

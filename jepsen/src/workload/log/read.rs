@@ -12,18 +12,17 @@ use crate::history::record::{Bounds, Kind, Operation, Pull};
 use crate::wire_queue::QueueReader;
 use crate::workload::caller::Caller;
 
-/// Records of one pull, at most.
+/// Maximum records per pull.
 const BATCH: u32 = 32;
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// One reader.
 pub(super) struct Reader {
     shared: Arc<Shared>,
     caller: Caller,
     members: Vec<QueueReader>,
-    /// Where the sequence of each queue goes on.
+    /// Next offset to pull, per queue.
     next: BTreeMap<u32, u64>,
-    /// The queue it begins with: neighbours follow different ones.
+    /// First queue to pull, staggered between readers.
     first: u64,
 }
 
@@ -33,7 +32,7 @@ impl Reader {
         Self { shared: Arc::clone(shared), caller, members, next: BTreeMap::new(), first: index / 3 }
     }
 
-    /// Pulls all queues in turn, each as one sequence from its beginning: from the leader, or as replicas have them.
+    /// Tails all queues in turn from their start, on the leader or on replicas.
     pub(super) async fn follow(mut self, replicas: bool) {
         let queues = self.shared.plan.queues;
         for turn in self.first.. {
@@ -44,14 +43,14 @@ impl Reader {
             if !self.pull(queue, replicas).await {
                 tokio::time::sleep(PAUSE / 4).await;
             }
-            // Something like every 100th sequence begins again, as a consumer that was reset.
+            // Occasionally rewind, like a consumer whose offset was reset.
             if self.caller.random.random_bool(0.01) {
                 self.next.remove(&queue);
             }
         }
     }
 
-    /// One pull; true when something came.
+    /// Pulls once. Returns `false` if the response was empty.
     async fn pull(&mut self, queue: u32, replicas: bool) -> bool {
         let at = self.caller.random.random_range(0..self.members.len());
         let node = self.shared.plan.members[at].node.clone();
@@ -64,12 +63,12 @@ impl Reader {
         let process = self.caller.begin(call(None), &node);
         match self.members[at].pull(queue, from, BATCH, replicas).await {
             Ok(page) => {
-                // As the checkers see it: behind the last record, or where this pull had to begin.
+                // Must match the checker: continue after the last record, or at this pull's effective start.
                 let last = page.pulled.records.last().map(|seen| seen.offset.saturating_add(1));
                 self.next.insert(queue, last.unwrap_or_else(|| from.max(page.pulled.min)));
-                let came = last.is_some();
+                let progressed = last.is_some();
                 self.caller.end(process, Kind::Ok, call(Some(page.pulled)), &node, None);
-                came
+                progressed
             }
             Err(miss) => {
                 self.caller.missed(process, call(None), &node, miss.without_effect()).await;
@@ -78,7 +77,7 @@ impl Reader {
         }
     }
 
-    /// Asks for the ends of queues, mostly of the leader.
+    /// Queries queue offsets until stopped, mostly from the leader.
     pub(super) async fn ask(mut self) {
         while !self.shared.stopped() {
             self.ask_once().await;
@@ -86,7 +85,7 @@ impl Reader {
         }
     }
 
-    /// One question.
+    /// Queries the offsets of one queue.
     pub(super) async fn ask_once(&mut self) {
         let at = self.caller.random.random_range(0..self.members.len());
         let node = self.shared.plan.members[at].node.clone();

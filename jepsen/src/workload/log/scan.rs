@@ -1,4 +1,4 @@
-//! The final scans: every queue from its min to its max, through a node as leader, and as a replica has it.
+//! Final scans of every queue from min to max offset, through a leader or from a replica.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use crate::history::record::{Kind, Operation, Pull, Pulled};
 use crate::wire_queue::{QueueReader, lead};
 use crate::workload::caller::Caller;
 
-/// A node gets this long to become the leader.
+/// Time for a node to become leader.
 pub const LEAD_LIMIT: Duration = Duration::from_secs(30);
-/// Records of one pull: what one answer holds.
+/// Records per pull; 0 means as many as fit in a response.
 const BATCH: u32 = 0;
-/// Pulls that failed or were answered by another leader, of one scan.
-const MISSES_MAX: u32 = 20;
+/// Maximum pulls per scan that fail or are served by another leader.
+const FAILURES_MAX: u32 = 20;
 
-/// Makes a node the leader and reads every queue through it. An error says what was not read.
+/// Transfers leadership to `member` and scans every queue through it.
 pub async fn scan_as_leader(
     plan: &Plan,
     recorder: &Recorder,
@@ -26,7 +26,7 @@ pub async fn scan_as_leader(
     scan_all(plan, recorder, member, process, true).await
 }
 
-/// Reads every queue as a member has it. An error says what was not read.
+/// Scans every queue from the local replica of `member`.
 pub async fn scan_replica(
     plan: &Plan,
     recorder: &Recorder,
@@ -43,7 +43,7 @@ async fn scan_all(
     process: u64,
     as_leader: bool,
 ) -> Result<(), String> {
-    let mut misses = 0;
+    let mut failures = 0;
     let mut scan = Scan::new(plan, recorder, member, process, as_leader);
     for queue in 0..plan.queues {
         let (mut from, mut seek) = (0, true);
@@ -57,10 +57,10 @@ async fn scan_all(
             match scan.page(queue, from, seek, leader).await {
                 Some(pulled) if next(&pulled, from) >= pulled.max => break,
                 Some(pulled) => (from, seek) = (next(&pulled, from), false),
-                None if misses >= MISSES_MAX => {
-                    return Err(format!("{}, queue {queue}: {misses} pulls failed", member.node));
+                None if failures >= FAILURES_MAX => {
+                    return Err(format!("{}, queue {queue}: {failures} pulls failed", member.node));
                 }
-                None => misses += 1,
+                None => failures += 1,
             }
         }
     }
@@ -86,7 +86,8 @@ impl<'a> Scan<'a> {
         Self { member, reader, caller, as_leader }
     }
 
-    /// One page; `None` when it failed, or when another member than `leader` answered: then it is a pull like any.
+    /// Pulls one page. Returns `None` if that fails or `leader` did not serve it; the latter is recorded as
+    /// an ordinary pull.
     async fn page(&mut self, queue: u32, from: u64, seek: bool, leader: Option<u64>) -> Option<Pulled> {
         let node = &self.member.node;
         let call = |scan: bool, seek, answer| {

@@ -13,11 +13,11 @@ use crate::generator::Pace;
 use crate::history::record::{Kind, Operation, Place, Send};
 use crate::workload::caller::Caller;
 
-/// One sender; about every 30 s it starts again as a new client.
+/// A sender that restarts as a new client about every 30 s.
 pub(super) struct Sender {
     shared: Arc<Shared>,
     caller: Caller,
-    /// Identity as a native producer: (process, id). A process number that is given up takes it along.
+    /// (process, producer id). A new process number gets a new producer id.
     producer: Option<(u64, u64)>,
     sequence: u64,
     counter: u64,
@@ -42,7 +42,7 @@ impl Sender {
         }
     }
 
-    /// Sends one message; true when it was confirmed.
+    /// Sends one message. Returns whether it was acknowledged.
     pub(super) async fn send(&mut self) -> bool {
         let at = self.caller.choose(self.shared.plan.members.len());
         let node = self.shared.plan.members[at].node.clone();
@@ -73,11 +73,11 @@ impl Sender {
         }
     }
 
-    /// One call is outstanding at a time, so the floor is the call's own number.
+    /// Allocates the next sequence number. With one request in flight, it is also the floor.
     fn numbers(&mut self) -> ProducerNumbers {
         let process = self.caller.process();
         let producer_id = match self.producer {
-            Some((of, id)) if of == process => id,
+            Some((owner, id)) if owner == process => id,
             _ => {
                 let id = self.caller.random.random_range(1..=u64::MAX);
                 (self.producer, self.sequence) = (Some((process, id)), 0);

@@ -1,10 +1,10 @@
-//! What the tests of checkers share: histories from records, and mutations that must be found.
+//! Helpers for building and mutating histories in checker tests.
 
 use mq_jepsen::checker::{Anomaly, check};
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{Header, Record, SCHEMA};
 
-/// A history of records in their order; they are numbered here.
+/// Builds a history from ordered records, assigning their indices.
 pub fn history(
     workload: &str,
     seed: u64,
@@ -31,12 +31,13 @@ pub fn history(
     History { header, records, footer: None }
 }
 
-/// What the checkers find.
+/// Returns the anomalies in a history.
 pub fn findings(history: &History) -> Vec<Anomaly> {
     check(history).expect("the simulation keeps the rules of histories").findings
 }
 
-/// Changes the history of every seed by `change` (false = nothing to change there) and expects the finding.
+/// Applies `change` to each seed's history and asserts that `expected` is found. `change` returns `false` to
+/// skip a history.
 pub fn mutated(
     expected: &str,
     seeds: u64,
