@@ -48,20 +48,20 @@ impl LedgerArgs {
     /// Records a run, queries one test case, or prints all counts of the current commit.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let ledger = Ledger::open()?;
-        let Self { case: cell, has, exit, seconds } = self;
-        match (cell, has, exit, seconds) {
-            (Some(cell), _, Some(exit), Some(seconds)) => {
-                ledger.add(&RunRecord { cell, seed: None, count: 1, seconds: *seconds, exit: *exit })?;
+        let Self { case: test_case, has, exit, seconds } = self;
+        match (test_case, has, exit, seconds) {
+            (Some(test_case), _, Some(exit), Some(seconds)) => {
+                ledger.add(&RunRecord { test_case, seed: None, count: 1, seconds: *seconds, exit: *exit })?;
             }
-            (Some(cell), min_count, ..) => {
-                let count = ledger.count(cell)?;
-                println!("{count} {cell}");
+            (Some(test_case), min_count, ..) => {
+                let count = ledger.count(test_case)?;
+                println!("{count} {test_case}");
                 return Ok(ExitCode::from(u8::from(count < min_count.unwrap_or(0))));
             }
             (None, ..) => {
                 println!("commit   {}, ledger {}", ledger.commit(), ledger.path().display());
-                for (cell, count) in ledger.counts()? {
-                    println!("{count:8} {cell}");
+                for (test_case, count) in ledger.counts()? {
+                    println!("{count:8} {test_case}");
                 }
             }
         }

@@ -16,7 +16,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::generator::stream;
 use crate::sys::disk::{Disk, lost_bytes};
 use crate::sys::switch::{NETWORK, Switch, name};
-use crate::sys::trace::{Syncs, Trace};
+use crate::sys::trace::{SyncFault, Trace};
 use crate::verdict;
 
 const PORT: u16 = 4_000;
@@ -26,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs all probes. Exits with the `unknown` code if a primitive is missing.
 pub async fn run() -> anyhow::Result<ExitCode> {
-    let disk = Disk::make(Path::new("/run/doctor-image"), Path::new("/run/doctor"), DISK_MIB);
+    let disk = Disk::create(Path::new("/run/doctor-image"), Path::new("/run/doctor"), DISK_MIB);
     let probes = [
         ("namespaces, mounts", "all", Ok(format!("pid {} in a new namespace", std::process::id()))),
         ("bridge, nftables", "cut", partition().await),
@@ -38,8 +38,8 @@ pub async fn run() -> anyhow::Result<ExitCode> {
         ("shutdown ioctl", "power, torn", with_disk(&disk, power)),
         ("freeze", "stall", with_disk(&disk, freeze)),
         ("ballast", "full", with_disk(&disk, fill)),
-        ("strace, failing syncs", "sync-error", syncs(Syncs::Fail).await),
-        ("strace, late syncs", "power, torn", syncs(Syncs::Late).await),
+        ("strace, failing syncs", "sync-error", syncs(SyncFault::Fail).await),
+        ("strace, late syncs", "power, torn", syncs(SyncFault::Late).await),
     ];
     let mut missing = 0;
     println!("{:24} {:26} probe", "primitive", "faults");
@@ -77,7 +77,7 @@ fn listen(site: u8) -> anyhow::Result<TcpListener> {
 }
 
 async fn partition() -> anyhow::Result<String> {
-    let switch = Switch::make(2)?;
+    let switch = Switch::create(2)?;
     let _port = listen(2)?;
     let end = Instant::now() + LIMIT;
     while !switch.connects(1, 2, PORT).await? {
@@ -92,7 +92,7 @@ async fn partition() -> anyhow::Result<String> {
 }
 
 fn power(disk: &Disk) -> anyhow::Result<String> {
-    let path = disk.folder().join("file");
+    let path = disk.dir().join("file");
     let mut file = File::create_new(&path)?;
     file.write_all(&[1; 4_096])?;
     file.sync_all()?;
@@ -100,7 +100,7 @@ fn power(disk: &Disk) -> anyhow::Result<String> {
     let before = disk.view()?;
     disk.shut_down()?;
     drop(file);
-    disk.revive()?;
+    disk.remount()?;
     let lost = lost_bytes(&before, &disk.view()?);
     ensure!(lost == 4_096, "lost {lost} bytes, expected the 4096 unsynced bytes");
     let torn = disk.tear(&before, &mut stream(1, "doctor"))?;
@@ -128,7 +128,7 @@ fn fill(disk: &Disk) -> anyhow::Result<String> {
 }
 
 /// Injects sync faults into a `dd` loop that syncs after each block.
-async fn syncs(syncs: Syncs) -> anyhow::Result<String> {
+async fn syncs(syncs: SyncFault) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::new("sh");
     let path = format!("/run/doctor/{syncs:?}");
     command
@@ -138,12 +138,12 @@ async fn syncs(syncs: Syncs) -> anyhow::Result<String> {
     let pid = writer.id().and_then(|pid| i32::try_from(pid).ok()).context("sh has exited")?;
     let trace = Trace::attach(pid, syncs).await?;
     let end = Instant::now() + LIMIT;
-    while !trace.bit() && Instant::now() < end {
+    while !trace.has_injected() && Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let bit = trace.bit();
+    let took_effect = trace.has_injected();
     trace.detach().await?;
     writer.kill().await?;
-    ensure!(bit, "no sync fault was injected within {LIMIT:?}");
+    ensure!(took_effect, "no sync fault was injected within {LIMIT:?}");
     Ok(format!("{syncs:?}"))
 }

@@ -148,7 +148,7 @@ async fn round(
     let next = next.context("no new leader at the end of the round")?;
     // The measurement is meaningless without a leader change.
     ensure!(next.group.term > leader.group.term, "{} was not the leader when signalled", leader.node);
-    let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Confirmed { .. })).count();
+    let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Acknowledged { .. })).count();
     let (gap, _) = longest_gap(&sent).context("fewer than two confirmed sends")?;
     let gap = Duration::from_nanos(gap);
     println!(

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use sha2::{Digest, Sha256};
 
-use crate::wire::REQUEST_TIMEOUT;
+use crate::rpc::REQUEST_TIMEOUT;
 
 /// Returns the random stream for one named part of a run.
 pub fn stream(seed: u64, name: &str) -> ChaCha8Rng {
@@ -21,12 +21,12 @@ pub fn pause(random: &mut ChaCha8Rng, mean: Duration) -> Duration {
 
 /// Paces one sender of an open-loop workload.
 #[derive(Debug)]
-pub struct Pace {
+pub struct Pacer {
     mean: Duration,
     due: Instant,
 }
 
-impl Pace {
+impl Pacer {
     /// Sends missed during an outage are made up afterwards, up to this backlog.
     const CATCH_UP: Duration = REQUEST_TIMEOUT.saturating_mul(5);
 
@@ -40,7 +40,7 @@ impl Pace {
     }
 
     /// Waits until the next send is due.
-    pub async fn turn(&mut self, random: &mut ChaCha8Rng) {
+    pub async fn wait(&mut self, random: &mut ChaCha8Rng) {
         self.due = self.next(pause(random, self.mean), Instant::now());
         tokio::time::sleep_until(self.due.into()).await;
     }
@@ -91,13 +91,13 @@ mod tests {
 
     #[test]
     fn missed_sends_are_made_up_within_the_catch_up_limit() {
-        let pace = Pace::new(100, 4);
-        assert_eq!(pace.mean, Duration::from_millis(40));
-        let (pause, born) = (Duration::from_millis(40), pace.due);
-        assert_eq!(pace.next(pause, born), born + pause);
-        assert_eq!(pace.next(pause, born + REQUEST_TIMEOUT), born + pause);
-        let late = born + Duration::from_secs(60);
-        assert_eq!(pace.next(pause, late), late - Pace::CATCH_UP);
+        let pacer = Pacer::new(100, 4);
+        assert_eq!(pacer.mean, Duration::from_millis(40));
+        let (pause, started) = (Duration::from_millis(40), pacer.due);
+        assert_eq!(pacer.next(pause, started), started + pause);
+        assert_eq!(pacer.next(pause, started + REQUEST_TIMEOUT), started + pause);
+        let late = started + Duration::from_secs(60);
+        assert_eq!(pacer.next(pause, late), late - Pacer::CATCH_UP);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Records long test runs per commit, outside the checkout, so that an interrupted `make long` can resume.
+//! Records long test runs per commit, outside the checkout, so that an interrupted `create long` can resume.
 //!
 //! ```text
 //! {"commit":"1735e93…","cell":"script amnesia","seed":17,"count":1,"seconds":6,"exit":0}
@@ -28,7 +28,7 @@ pub struct Ledger {
 struct Entry {
     commit: String,
     #[serde(rename = "cell")]
-    cell: String,
+    test_case: String,
     /// Random seed, if the run has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seed: Option<u64>,
@@ -41,7 +41,7 @@ struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunRecord<'a> {
     /// Test case name.
-    pub cell: &'a str,
+    pub test_case: &'a str,
     /// Random seed, if the run has one.
     pub seed: Option<u64>,
     /// Number of repetitions, such as power cuts.
@@ -58,9 +58,9 @@ impl Ledger {
         let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
         let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".local/state"));
         let state = state.filter(|path| path.is_absolute()).or_else(home);
-        let folder = state.context("neither XDG_STATE_HOME nor HOME is set")?.join("raftmq");
-        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        Ok(Self { path: folder.join("ledger.jsonl"), commit: commit()? })
+        let dir = state.context("neither XDG_STATE_HOME nor HOME is set")?.join("raftmq");
+        std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        Ok(Self { path: dir.join("ledger.jsonl"), commit: commit()? })
     }
 
     /// Returns the path of the ledger file.
@@ -74,8 +74,8 @@ impl Ledger {
     }
 
     /// Returns how often a test case has passed on this commit.
-    pub fn count(&self, cell: &str) -> anyhow::Result<u32> {
-        Ok(self.counts()?.get(cell).copied().unwrap_or(0))
+    pub fn count(&self, test_case: &str) -> anyhow::Result<u32> {
+        Ok(self.counts()?.get(test_case).copied().unwrap_or(0))
     }
 
     /// Returns the pass counts of all test cases on this commit.
@@ -86,7 +86,7 @@ impl Ledger {
         }
         for entry in self.entries()? {
             if entry.commit == self.commit && entry.exit == 0 {
-                *counts.entry(entry.cell).or_insert(0) += entry.count;
+                *counts.entry(entry.test_case).or_insert(0) += entry.count;
             }
         }
         Ok(counts)
@@ -106,8 +106,15 @@ impl Ledger {
 
     /// Records a run.
     pub fn add(&self, run: &RunRecord<'_>) -> anyhow::Result<()> {
-        let RunRecord { cell, seed, count, seconds, exit } = *run;
-        let entry = Entry { commit: self.commit.clone(), cell: cell.to_owned(), seed, count, seconds, exit };
+        let RunRecord { test_case, seed, count, seconds, exit } = *run;
+        let entry = Entry {
+            commit: self.commit.clone(),
+            test_case: test_case.to_owned(),
+            seed,
+            count,
+            seconds,
+            exit,
+        };
         let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let line = format!("{}\n", serde_json::to_string(&entry)?);
         file.write_all(line.as_bytes()).with_context(|| self.path.display().to_string())
@@ -124,37 +131,37 @@ fn commit() -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    fn ledger(folder: &Path, commit: &str) -> Ledger {
-        Ledger { path: folder.join("ledger"), commit: commit.into() }
+    fn ledger(dir: &Path, commit: &str) -> Ledger {
+        Ledger { path: dir.join("ledger"), commit: commit.into() }
     }
 
     #[test]
     fn counts_only_passing_runs_of_the_commit() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        assert_eq!(ledger(folder.path(), "a").count("cuts").expect("no ledger yet"), 0);
-        for (commit, cell, count, exit) in [
+        let dir = tempfile::tempdir().expect("temporary folder");
+        assert_eq!(ledger(dir.path(), "a").count("cuts").expect("no ledger yet"), 0);
+        for (commit, test_case, count, exit) in [
             ("a", "cuts", 10, 0),
             ("a", "cuts", 10, 1),
             ("b", "cuts", 7, 0),
             ("a", "cuts", 3, 0),
             ("a", "x", 1, 0),
         ] {
-            let run = RunRecord { cell, seed: None, count, seconds: 1, exit };
-            ledger(folder.path(), commit).add(&run).expect("written");
+            let run = RunRecord { test_case, seed: None, count, seconds: 1, exit };
+            ledger(dir.path(), commit).add(&run).expect("written");
         }
-        ledger(folder.path(), "a+")
-            .add(&RunRecord { cell: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
+        ledger(dir.path(), "a+")
+            .add(&RunRecord { test_case: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
             .expect("written");
-        let counted = ["a", "b", "c", "a+"]
-            .map(|commit| ledger(folder.path(), commit).count("cuts").expect("readable"));
+        let counted =
+            ["a", "b", "c", "a+"].map(|commit| ledger(dir.path(), commit).count("cuts").expect("readable"));
         assert_eq!(counted, [13, 7, 0, 0]);
-        assert_eq!(ledger(folder.path(), "a").counts().expect("readable").len(), 2);
+        assert_eq!(ledger(dir.path(), "a").counts().expect("readable").len(), 2);
     }
 
     #[test]
     fn a_malformed_line_is_reported_with_its_number() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let ledger = ledger(folder.path(), "a");
+        let dir = tempfile::tempdir().expect("temporary folder");
+        let ledger = ledger(dir.path(), "a");
         crate::setup::write_new(ledger.path(), b"{}\n").expect("written");
         assert!(format!("{:#}", ledger.counts().expect_err("no line of it")).contains("line 1"));
     }

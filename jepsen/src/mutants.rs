@@ -33,7 +33,8 @@ pub struct Mutant {
     /// Arguments for `mqjepsen`.
     pub run: String,
     /// Anomaly names; the run must report at least one of them.
-    pub findings: Vec<String>,
+    #[serde(rename = "findings")]
+    pub anomalies: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -73,14 +74,15 @@ pub struct Settings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RunResult {
     verdict: String,
-    findings: BTreeSet<String>,
+    anomalies: BTreeSet<String>,
     seconds: u64,
 }
 
 #[derive(Deserialize)]
 struct Results {
     verdict: String,
-    findings: Vec<NamedAnomaly>,
+    #[serde(rename = "findings")]
+    anomalies: Vec<NamedAnomaly>,
 }
 
 #[derive(Deserialize)]
@@ -104,7 +106,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
                 let result = run_once(&settings, mutant, None, seed).await?;
                 if result.verdict != "valid" {
                     let (run, verdict, found) =
-                        (&mutant.run, &result.verdict, format_findings(&result.findings));
+                        (&mutant.run, &result.verdict, format_anomalies(&result.anomalies));
                     problems.push(format!("{run} --seed {seed} is {verdict} without a bug: {found}"));
                 }
             }
@@ -122,7 +124,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
 async fn detect(settings: &Settings, mutant: &Mutant) -> anyhow::Result<Option<u64>> {
     for seed in settings.seed..settings.seed.saturating_add(settings.seeds) {
         let result = run_once(settings, mutant, Some(&mutant.bug), seed).await?;
-        if mutant.findings.iter().any(|name| result.findings.contains(name)) {
+        if mutant.anomalies.iter().any(|name| result.anomalies.contains(name)) {
             return Ok(Some(seed));
         }
     }
@@ -153,12 +155,12 @@ async fn run_once(
     }
     let mut result = results(&out.join("results.json"))?;
     result.seconds = began.elapsed().as_secs();
-    let RunResult { verdict, findings, seconds } = &result;
+    let RunResult { verdict, anomalies, seconds } = &result;
     println!(
         "run      {:<6} {} --seed {seed}: {verdict} in {seconds} s: {}",
         bug.unwrap_or("-"),
         mutant.run,
-        format_findings(findings)
+        format_anomalies(anomalies)
     );
     if *verdict == "valid" {
         std::fs::remove_dir_all(&out)?;
@@ -181,18 +183,19 @@ async fn terminate(child: &mut Child) -> anyhow::Result<()> {
 /// Reads the results of a run. A missing file means that the run failed.
 fn results(file: &Path) -> anyhow::Result<RunResult> {
     let Ok(bytes) = std::fs::read(file) else {
-        return Ok(RunResult { verdict: "failed".into(), findings: BTreeSet::new(), seconds: 0 });
+        return Ok(RunResult { verdict: "failed".into(), anomalies: BTreeSet::new(), seconds: 0 });
     };
-    let Results { verdict, findings } = serde_json::from_slice(&bytes).context(file.display().to_string())?;
-    let findings = findings.into_iter().map(|finding| finding.name).collect();
-    Ok(RunResult { verdict, findings, seconds: 0 })
+    let Results { verdict, anomalies } =
+        serde_json::from_slice(&bytes).context(file.display().to_string())?;
+    let anomalies = anomalies.into_iter().map(|anomaly| anomaly.name).collect();
+    Ok(RunResult { verdict, anomalies, seconds: 0 })
 }
 
-fn format_findings(findings: &BTreeSet<String>) -> String {
-    if findings.is_empty() {
+fn format_anomalies(anomalies: &BTreeSet<String>) -> String {
+    if anomalies.is_empty() {
         return "no finding".into();
     }
-    findings.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+    anomalies.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -205,7 +208,7 @@ mod tests {
         let bugs: BTreeSet<_> = all.iter().map(|mutant| &mutant.bug).collect();
         assert_eq!(bugs.len(), all.len(), "one entry for each bug");
         for mutant in &all {
-            assert!(!mutant.findings.is_empty(), "{}", mutant.bug);
+            assert!(!mutant.anomalies.is_empty(), "{}", mutant.bug);
             let words: Vec<&str> = mutant.run.split_whitespace().collect();
             match words[..] {
                 ["script", name] => assert!(crate::script::text(name, 1).is_ok(), "{}", mutant.run),

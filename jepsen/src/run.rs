@@ -21,16 +21,16 @@ use crate::history::record::{Header, Operation, Phase, Role, SCHEMA};
 use crate::history::{History, Recorder};
 use crate::nemesis::Nemesis;
 use crate::nemesis::schedule::Class;
+use crate::rpc::Target;
+use crate::rpc::admin;
 use crate::setup;
 use crate::verdict;
-use crate::wire::Target;
-use crate::wire_queue;
-use crate::workload::{held, log, queue};
+use crate::workload::{log, pending, queue};
 
 const GROUPS: [&str; 2] = ["jepsen-queue-g", "jepsen-queue-h"];
 const QUEUES: u32 = 4;
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-const DRAIN_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const FINAL_OPERATIONS: u64 = 25;
 /// First process numbers of the later phases, beyond those that the main phase reaches.
 const DRAIN_PROCESS: u64 = 1_000_000;
@@ -151,7 +151,7 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&settings.cluster).await?);
     let observer = Arc::new(Observer::new(&cluster));
-    observer.wait_until_healthy(RECOVERY_LIMIT).await?;
+    observer.wait_until_healthy(RECOVERY_TIMEOUT).await?;
     let (topic, groups) = (settings.workload.topic(), settings.workload.groups());
     let message_type = settings.workload.message_type();
     setup::typed_topic_and_groups(&cluster, &topic, (QUEUES, message_type), groups).await?;
@@ -204,13 +204,13 @@ async fn check_and_report(
 enum Plan {
     Queue(queue::Plan),
     Log(log::Plan),
-    Pending(held::Plan),
+    Pending(pending::Plan),
 }
 
 enum Load {
     Queue(queue::Load),
     Log(log::Load),
-    Pending(held::Load),
+    Pending(pending::Load),
 }
 
 impl Plan {
@@ -220,7 +220,7 @@ impl Plan {
         let log_plan = |readers| log::Plan {
             run: run.clone(),
             seed,
-            members: log::Member::of(&cluster.clients, &cluster.brokers),
+            members: log::Member::from_addresses(&cluster.clients, &cluster.brokers),
             target: target.clone(),
             queues: QUEUES,
             rate,
@@ -240,8 +240,12 @@ impl Plan {
                 invisible,
             }),
             Workload::Log => Self::Log(log_plan(6)),
-            Workload::Delay => Self::Pending(held::Plan { log: log_plan(3), what: held::What::Delay }),
-            Workload::Txn => Self::Pending(held::Plan { log: log_plan(3), what: held::What::Transaction }),
+            Workload::Delay => {
+                Self::Pending(pending::Plan { log: log_plan(3), kind: pending::PendingKind::Delay })
+            }
+            Workload::Txn => {
+                Self::Pending(pending::Plan { log: log_plan(3), kind: pending::PendingKind::Transaction })
+            }
         }
     }
 
@@ -249,7 +253,7 @@ impl Plan {
         match self {
             Self::Queue(plan) => Load::Queue(queue::Load::main(plan, recorder)),
             Self::Log(plan) => Load::Log(log::Load::start(plan, recorder, 0)),
-            Self::Pending(plan) => Load::Pending(held::Load::main(plan, recorder)),
+            Self::Pending(plan) => Load::Pending(pending::Load::main(plan, recorder)),
         }
     }
 }
@@ -274,7 +278,7 @@ struct Phases<'a> {
 
 impl Phases<'_> {
     fn phase(&self, name: &str) {
-        self.recorder.remark(Role::Harness, Operation::Phase(Phase { name: name.into() }));
+        self.recorder.record_event(Role::Harness, Operation::Phase(Phase { name: name.into() }));
     }
 
     async fn run(&self) -> anyhow::Result<()> {
@@ -297,7 +301,7 @@ impl Phases<'_> {
             classes: self.settings.faults.clone(),
             seed: self.settings.seed,
             interval: self.settings.interval,
-            reached: Mutex::default(),
+            coverage: Mutex::default(),
         };
         self.phase("main");
         let until = Instant::now() + self.settings.time_limit;
@@ -318,14 +322,14 @@ impl Phases<'_> {
         nemesis.heal().await?;
         self.phase("recovery");
         let began = Instant::now();
-        if let Err(problem) = self.observer.wait_until_healthy(RECOVERY_LIMIT).await {
+        if let Err(problem) = self.observer.wait_until_healthy(RECOVERY_TIMEOUT).await {
             self.phase(&format!("failed: {problem}"));
             return Ok(());
         }
-        let members = log::Member::of(&self.cluster.clients, &self.cluster.brokers);
+        let members = log::Member::from_addresses(&self.cluster.clients, &self.cluster.brokers);
         let target =
             Target { topic: self.settings.workload.topic(), broker_group: setup::BROKER_GROUP.into() };
-        wire_queue::await_forwarding(&members, &target).await;
+        admin::await_forwarding(&members, &target).await;
         println!("recovery {:.1} s", began.elapsed().as_secs_f64());
         self.final_phase().await
     }
@@ -354,17 +358,19 @@ impl Phases<'_> {
     /// Reads everything back with new clients and runs operations that must all succeed.
     async fn final_phase(&self) -> anyhow::Result<()> {
         self.phase("final");
-        let confirmed = match &self.plan {
+        let acknowledged = match &self.plan {
             Plan::Queue(plan) => self.drain(plan).await?,
             Plan::Log(plan) => self.scan(plan).await,
             Plan::Pending(plan) => self.wait_and_scan(plan).await?,
         };
-        if confirmed < FINAL_OPERATIONS {
-            self.phase(&format!("failed: {confirmed} of {FINAL_OPERATIONS} sends confirmed after the recovery"));
+        if acknowledged < FINAL_OPERATIONS {
+            self.phase(&format!(
+                "failed: {acknowledged} of {FINAL_OPERATIONS} sends confirmed after the recovery"
+            ));
         }
-        let digest = self.observer.digest(setup::BROKER_GROUP, RECOVERY_LIMIT).await?;
+        let digest = self.observer.digest(setup::BROKER_GROUP, RECOVERY_TIMEOUT).await?;
         ensure!(digest.members as usize == self.cluster.brokers.len(), "a member's digest is missing");
-        self.recorder.remark(Role::Harness, Operation::Digest(digest));
+        self.recorder.record_event(Role::Harness, Operation::Digest(digest));
         self.phase("end");
         Ok(())
     }
@@ -372,22 +378,22 @@ impl Phases<'_> {
     async fn drain(&self, plan: &queue::Plan) -> anyhow::Result<u64> {
         let drain = queue::Load::drain(plan, self.recorder, DRAIN_PROCESS);
         let quiet = self.settings.invisible + Duration::from_secs(3);
-        let drained = drain.await_quiet(quiet, DRAIN_LIMIT).await;
+        let drained = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
         self.phase("probe");
-        let confirmed = drain.send(FINAL_OPERATIONS, PROBE_PROCESS).await;
-        let settled = drain.await_quiet(quiet, DRAIN_LIMIT).await;
+        let acknowledged = drain.send(FINAL_OPERATIONS, PROBE_PROCESS).await;
+        let settled = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
         drain.stop().await?;
         if drained && settled {
             self.phase("drained");
         }
-        Ok(confirmed)
+        Ok(acknowledged)
     }
 
     /// Sends, waits until no message is pending and checks have stopped, then scans.
-    async fn wait_and_scan(&self, plan: &held::Plan) -> anyhow::Result<u64> {
-        let rest = held::Load::rest(plan, self.recorder, DRAIN_PROCESS);
-        let confirmed = rest.probe(FINAL_OPERATIONS, PROBE_PROCESS).await;
-        let quiet = rest.await_quiet(DRAIN_LIMIT).await;
+    async fn wait_and_scan(&self, plan: &pending::Plan) -> anyhow::Result<u64> {
+        let rest = pending::Load::rest(plan, self.recorder, DRAIN_PROCESS);
+        let acknowledged = rest.probe(FINAL_OPERATIONS, PROBE_PROCESS).await;
+        let quiet = rest.await_quiet(DRAIN_TIMEOUT).await;
         rest.stop().await?;
         if quiet {
             self.phase("drained");
@@ -396,17 +402,17 @@ impl Phases<'_> {
         for problem in log::scan_all(&plan.log, self.recorder, SCAN_PROCESS).await {
             println!("scan     {problem}");
         }
-        Ok(confirmed)
+        Ok(acknowledged)
     }
 
     /// Sends first, so that the scans must include those messages too.
     async fn scan(&self, plan: &log::Plan) -> u64 {
-        let confirmed = log::probe(plan, self.recorder, PROBE_PROCESS, FINAL_OPERATIONS).await;
+        let acknowledged = log::probe(plan, self.recorder, PROBE_PROCESS, FINAL_OPERATIONS).await;
         self.phase("scan");
         for problem in log::scan_all(plan, self.recorder, DRAIN_PROCESS).await {
             println!("scan     {problem}");
         }
-        confirmed
+        acknowledged
     }
 }
 
@@ -427,7 +433,7 @@ pub async fn watch(observer: Arc<Observer>, recorder: Recorder, stop: Arc<Atomic
             let key = (status.group.clone(), status.node.clone());
             if known.get(&key) != Some(&status) {
                 known.insert(key, status.clone());
-                recorder.remark(Role::Monitor, Operation::Status(status));
+                recorder.record_event(Role::Monitor, Operation::Status(status));
             }
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -37,11 +37,11 @@ pub fn summary(history: &History, report: &Report) -> String {
     for missing in &report.missing {
         let _ = writeln!(text, "missing  {missing}");
     }
-    for finding in report.findings.iter().take(20) {
-        let _ = writeln!(text, "finding  {finding}");
+    for anomaly in report.anomalies.iter().take(20) {
+        let _ = writeln!(text, "finding  {anomaly}");
     }
-    if report.findings.len() > 20 {
-        let _ = writeln!(text, "finding  … and {} more", report.findings.len() - 20);
+    if report.anomalies.len() > 20 {
+        let _ = writeln!(text, "finding  … and {} more", report.anomalies.len() - 20);
     }
     let _ = writeln!(text, "repeat   {}", history.header.command);
     let word = match report.verdict {
@@ -49,10 +49,10 @@ pub fn summary(history: &History, report: &Report) -> String {
         Verdict::Invalid => "INVALID",
         Verdict::Unknown => "unknown",
     };
-    let (findings, missing) = (report.findings.len(), report.missing.len());
+    let (anomalies, missing) = (report.anomalies.len(), report.missing.len());
     let _ = write!(
         text,
-        "verdict  {word} ({} records, {findings} findings, {missing} missing)",
+        "verdict  {word} ({} records, {anomalies} findings, {missing} missing)",
         history.records.len()
     );
     text

@@ -14,8 +14,8 @@ pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -
     for function in functions {
         let mut ends: Vec<u64> = operations
             .iter()
-            .filter(|call| call.outcome == Outcome::Ok && call.values.function() == *function)
-            .filter_map(|call| call.end)
+            .filter(|op| op.outcome == Outcome::Ok && op.values.function() == *function)
+            .filter_map(|op| op.end)
             .filter(|end| (from..to).contains(end))
             .collect();
         ends.sort_unstable();
@@ -30,16 +30,16 @@ pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -
     }
     let mut faults: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for record in records {
-        if let Values::Fault(fault) = &record.call
-            && let Some(bit) = fault.bit
+        if let Values::Fault(fault) = &record.op
+            && let Some(took_effect) = fault.took_effect
         {
             let counts = faults.entry(format!("{}@{}", fault.class, fault.target)).or_default();
             counts.0 += 1;
-            counts.1 += u64::from(bit);
+            counts.1 += u64::from(took_effect);
         }
     }
-    for (name, (tried, bit)) in faults {
-        lines.push(format!("fault {name}: {tried} injected, {bit} took effect"));
+    for (name, (tried, took_effect)) in faults {
+        lines.push(format!("fault {name}: {tried} injected, {took_effect} took effect"));
     }
     lines.push(format!("leader changes of broker groups: {}", leader_changes(records)));
     lines
@@ -53,7 +53,7 @@ pub fn longest_gap(sorted: &[u64]) -> Option<(u64, u64)> {
 fn faults_between(records: &[Record], from: u64, to: u64) -> String {
     let mut text = String::new();
     for record in records.iter().filter(|record| (from..=to).contains(&record.t)) {
-        if let Values::Fault(fault) = &record.call
+        if let Values::Fault(fault) = &record.op
             && fault.step == "start"
         {
             text.push_str(if text.is_empty() { "; faults near: " } else { ", " });

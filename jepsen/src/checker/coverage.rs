@@ -20,7 +20,7 @@ pub fn drained(history: &History) -> bool {
 
 /// Returns the start time of a phase.
 pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
-    records.iter().find(|r| matches!(&r.call, Values::Phase(p) if p.name == phase)).map(|r| r.t)
+    records.iter().find(|r| matches!(&r.op, Values::Phase(p) if p.name == phase)).map(|r| r.t)
 }
 
 /// Describes each unmet coverage requirement.
@@ -31,10 +31,9 @@ pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) 
     let last = time_of(records, "final").unwrap_or(u64::MAX);
     for (phase, least) in [("main", OK_IN_MAIN), ("final", OK_IN_FINAL)] {
         for function in functions {
-            let in_phase =
-                |call: &&Operation| if phase == "main" { call.start < heal } else { call.start >= last };
-            let counted = operations.iter().filter(|call| call.outcome == Outcome::Ok).filter(in_phase);
-            let ok = counted.filter(|call| call.values.function() == *function).count() as u64;
+            let in_phase = |op: &&Operation| if phase == "main" { op.start < heal } else { op.start >= last };
+            let counted = operations.iter().filter(|op| op.outcome == Outcome::Ok).filter(in_phase);
+            let ok = counted.filter(|op| op.values.function() == *function).count() as u64;
             if ok < least {
                 missing.push(format!("{ok} OK of {function} in phase {phase}, at least {least} are needed"));
             }
@@ -61,16 +60,17 @@ fn missing_faults(history: &History) -> Vec<String> {
     let faults: Vec<&Fault> = history
         .records
         .iter()
-        .filter_map(|record| match &record.call {
+        .filter_map(|record| match &record.op {
             Values::Fault(fault) => Some(fault),
             _ => None,
         })
         .collect();
     for class in &history.header.faults {
-        let bit = faults.iter().filter(|f| &f.class == class && f.bit == Some(true)).count() as u64;
-        if bit < FAULTS_PER_CLASS {
+        let took_effect =
+            faults.iter().filter(|f| &f.class == class && f.took_effect == Some(true)).count() as u64;
+        if took_effect < FAULTS_PER_CLASS {
             missing.push(format!(
-                "fault {class} took effect {bit} times, at least {FAULTS_PER_CLASS} are needed"
+                "fault {class} took effect {took_effect} times, at least {FAULTS_PER_CLASS} are needed"
             ));
         }
     }
@@ -93,7 +93,7 @@ fn missing_faults(history: &History) -> Vec<String> {
 pub fn leader_changes(records: &[Record]) -> usize {
     let mut leaders: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for record in records {
-        if let Values::Status(status) = &record.call
+        if let Values::Status(status) = &record.op
             && status.leads
             && status.group != "name"
         {
@@ -105,7 +105,7 @@ pub fn leader_changes(records: &[Record]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::Script;
+    use crate::checker::test_util::HistoryBuilder;
     use crate::checker::{Verdict, check};
     use crate::history::record::{Fault, Footer, Operation, Phase, Role, Status};
 
@@ -113,14 +113,14 @@ mod tests {
         Operation::Phase(Phase { name: name.into() })
     }
 
-    fn fault(step: &str, bit: Option<bool>) -> Operation {
+    fn fault(step: &str, took_effect: Option<bool>) -> Operation {
         let (class, target) = ("kill".into(), "leader".into());
         Operation::Fault(Fault {
             class,
             target,
             node: "b1".into(),
             step: step.into(),
-            bit,
+            took_effect,
             detail: String::new(),
         })
     }
@@ -131,25 +131,25 @@ mod tests {
     }
 
     fn run(main: u64, last: u64, effective_faults: u64, terms: u64) -> (Verdict, Vec<String>) {
-        let mut script = Script::new(&["g"]);
-        script.remark(Role::Harness, phase("main"));
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.record_event(Role::Harness, phase("main"));
         for _ in 0..effective_faults {
-            script.remark(Role::Nemesis, fault("probe", Some(true)));
+            builder.record_event(Role::Nemesis, fault("probe", Some(true)));
         }
         for term in 1..=terms {
-            script.remark(Role::Monitor, leader(term));
+            builder.record_event(Role::Monitor, leader(term));
         }
-        let operations = |script: &mut Script, from: u64, count: u64| {
+        let operations = |builder: &mut HistoryBuilder, from: u64, count: u64| {
             for n in from..from + count {
                 let mid = format!("m{n}");
-                script.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1).acked("g", &mid);
+                builder.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1).acked("g", &mid);
             }
         };
-        operations(&mut script, 0, main);
-        script.remark(Role::Harness, phase("heal")).remark(Role::Harness, phase("final"));
-        operations(&mut script, main, last);
-        script.remark(Role::Harness, phase("drained"));
-        let mut history = script.history();
+        operations(&mut builder, 0, main);
+        builder.record_event(Role::Harness, phase("heal")).record_event(Role::Harness, phase("final"));
+        operations(&mut builder, main, last);
+        builder.record_event(Role::Harness, phase("drained"));
+        let mut history = builder.history();
         history.header.faults = vec!["kill".into()];
         history.header.planned_sends = 60;
         let (records, end) = (history.records.len() as u64, "complete".into());

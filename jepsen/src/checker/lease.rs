@@ -17,129 +17,128 @@ const SLACK_NS: u64 = 100_000_000;
 /// Returns only anomalies that no interleaving of the operations can explain.
 pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let unseen = unseen_receives(operations);
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for ((group, mid), list) in by_message(deliveries) {
         for pair in list.windows(2) {
-            findings.extend(overlap(group, mid, pair[0], pair[1]));
+            anomalies.extend(overlap(group, mid, pair[0], pair[1]));
         }
         let unseen = unseen.get(group).map_or(&[][..], Vec::as_slice);
-        findings.extend(attempts(group, mid, &list, unseen));
+        anomalies.extend(attempts(group, mid, &list, unseen));
     }
-    findings
+    anomalies
 }
 
 /// Returns, per group, the start times of indeterminate or truncated receives, which may have leased
 /// messages.
 fn unseen_receives(operations: &[Operation]) -> BTreeMap<&str, Vec<u64>> {
     let mut map: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for call in operations {
-        if let Values::Receive(receive) = &call.values
-            && (call.outcome == Outcome::Unknown || (call.outcome == Outcome::Ok && receive.cut))
+    for op in operations {
+        if let Values::Receive(receive) = &op.values
+            && (op.outcome == Outcome::Unknown || (op.outcome == Outcome::Ok && receive.truncated))
         {
-            map.entry(&receive.group).or_default().push(call.start);
+            map.entry(&receive.group).or_default().push(op.start);
         }
     }
     map
 }
 
 fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) -> Option<Anomaly> {
-    let free = first.call.start.saturating_add(first.receive.invisible_ms * 1_000_000);
+    let free = first.op.start.saturating_add(first.receive.invisible_ms * 1_000_000);
     if second.end().saturating_add(SLACK_NS) >= free {
         return None;
     }
     let early = (free - second.end()) / 1_000_000;
     let text =
         format!("{mid} was redelivered to {group} {early} ms before its invisible duration could expire");
-    Some(Anomaly::new("lease-overlap", text, [first.call.invoked, second.call.invoked]))
+    Some(Anomaly::new("lease-overlap", text, [first.op.invoked, second.op.invoked]))
 }
 
 fn attempts(group: &str, mid: &str, list: &[Delivered<'_>], unseen: &[u64]) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for (at, delivered) in list.iter().enumerate() {
         let attempt = u64::from(delivered.message.attempt);
-        let index = delivered.call.invoked;
-        let earlier = list[..at].iter().filter(|d| d.call.ended_before(delivered.call));
+        let index = delivered.op.invoked;
+        let earlier = list[..at].iter().filter(|d| d.op.ended_before(delivered.op));
         let least = 1 + earlier.map(|d| u64::from(d.message.attempt)).max().unwrap_or(0);
         // Any other delivery of this message may have come first, as may any receive with a lost response.
         let others = list.len() as u64 - 1;
         let unseen = unseen.iter().filter(|start| **start < delivered.end()).count() as u64;
         let most = 1 + others + unseen;
         if attempt < least || attempt > most {
-            let text = format!(
-                "{mid} was delivered to {group} as attempt {attempt}, expected {least} to {most}"
-            );
-            findings.push(Anomaly::new("attempt", text, [index]));
+            let text =
+                format!("{mid} was delivered to {group} as attempt {attempt}, expected {least} to {most}");
+            anomalies.push(Anomaly::new("attempt", text, [index]));
         }
         if let Some(same) = list[..at].iter().find(|d| d.message.attempt == delivered.message.attempt)
             && attempt >= least
         {
             let text = format!("{mid} was delivered to {group} twice as attempt {attempt}");
-            findings.push(Anomaly::new("attempt", text, [same.call.invoked, index]));
+            anomalies.push(Anomaly::new("attempt", text, [same.op.invoked, index]));
         }
     }
-    findings
+    anomalies
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::{Script, names};
+    use crate::checker::test_util::{HistoryBuilder, names};
 
     #[test]
     fn redelivery_after_the_invisible_time_is_valid() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(10_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(10_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn redelivery_within_the_invisible_time_overlaps() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(5_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), ["lease-overlap"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(5_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), ["lease-overlap"]);
     }
 
     #[test]
     fn invisible_duration_counts_from_the_invocation() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0);
-        let open = script.begin_receive("g");
-        script.pause_ms(9_000).end_receive(open, "g", "a", 0, 0, 1);
-        script.pause_ms(2_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0);
+        let open = builder.begin_receive("g");
+        builder.pause_ms(9_000).end_receive(open, "g", "a", 0, 0, 1);
+        builder.pause_ms(2_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn an_attempt_that_starts_again_at_one_is_found() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(20_000).delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["attempt"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(20_000).delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["attempt"]);
     }
 
     #[test]
     fn a_skipped_attempt_is_found() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 3);
-        assert_eq!(names(&script), ["attempt"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 3);
+        assert_eq!(names(&builder), ["attempt"]);
     }
 
     #[test]
     fn an_unknown_receive_may_have_used_an_attempt() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).receive_unknown("g").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).receive_unknown("g").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_truncated_response_may_have_used_an_attempt() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).receive_cut("g").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).receive_truncated("g").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn an_unknown_receive_of_another_group_explains_nothing() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).receive_unknown("h").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), ["attempt"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).receive_unknown("h").pause_ms(20_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), ["attempt"]);
     }
 }

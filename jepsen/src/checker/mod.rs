@@ -2,11 +2,11 @@
 
 pub mod availability;
 pub mod coverage;
-pub mod held;
 pub mod lease;
 pub mod log;
 pub mod monitor;
 pub mod order;
+pub mod pending;
 pub mod queue;
 pub mod responses;
 pub mod script;
@@ -24,9 +24,9 @@ use crate::history::{History, HistoryError, Operation, Outcome};
 pub struct Anomaly {
     /// Stable name: `lost`, `phantom`, `resurrected`, …
     pub name: &'static str,
-    /// What happened, in words.
+    /// Human-readable description.
     pub text: String,
-    /// Indices of the records that show it.
+    /// Indices of the records that demonstrate it.
     pub records: Vec<u64>,
 }
 
@@ -60,12 +60,13 @@ pub struct Report {
     /// Overall result.
     pub verdict: Verdict,
     /// Anomalies.
-    pub findings: Vec<Anomaly>,
-    /// What was not covered; makes a run without findings `unknown`.
+    #[serde(rename = "findings")]
+    pub anomalies: Vec<Anomaly>,
+    /// Unmet coverage requirements, which make a run without anomalies `unknown`.
     pub missing: Vec<String>,
     /// Counts per function and outcome.
     pub counts: BTreeMap<String, u64>,
-    /// Longest pauses, faults, leader changes: for people.
+    /// Human-readable statistics on outages, faults and leader changes.
     pub notes: Vec<String>,
 }
 
@@ -81,7 +82,7 @@ enum Workload {
 
 impl Workload {
     /// Rejects unknown workloads, so that an unchecked history is never reported valid.
-    fn of(history: &History) -> Result<Self, HistoryError> {
+    fn from_history(history: &History) -> Result<Self, HistoryError> {
         match history.header.workload.as_str() {
             "queue" => Ok(Self::Queue),
             "log" => Ok(Self::Log),
@@ -94,7 +95,7 @@ impl Workload {
         }
     }
 
-    /// Its main functions.
+    /// Returns the functions that coverage and availability are measured on.
     fn functions(self) -> &'static [&'static str] {
         match self {
             Self::Queue => &["send", "receive", "ack"],
@@ -108,15 +109,15 @@ impl Workload {
 
 /// Checks a history.
 pub fn check(history: &History) -> Result<Report, HistoryError> {
-    let workload = Workload::of(history)?;
+    let workload = Workload::from_history(history)?;
     let operations = history.operations()?;
     let mut notes = availability::notes(&history.records, &operations, workload.functions());
     let mut missing = match workload {
-        // Its steps are its coverage.
+        // A script is covered when all its steps ran.
         Workload::Script => script::missing(history),
         _ => coverage::missing(history, &operations, workload.functions()),
     };
-    let mut findings = match workload {
+    let mut anomalies = match workload {
         Workload::Queue => {
             let deliveries = deliveries(&operations);
             let drained = coverage::drained(history);
@@ -124,18 +125,18 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
                 missing.push("the final drain did not finish: losses cannot be excluded".into());
             }
             notes.extend(queue::notes(&operations, &deliveries));
-            let mut findings = queue::check(&operations, &deliveries, &history.header.groups, drained);
-            findings.extend(lease::check(&operations, &deliveries));
-            findings.extend(order::check(&operations, &deliveries));
-            findings
+            let mut anomalies = queue::check(&operations, &deliveries, &history.header.groups, drained);
+            anomalies.extend(lease::check(&operations, &deliveries));
+            anomalies.extend(order::check(&operations, &deliveries));
+            anomalies
         }
         Workload::Delay | Workload::Transaction => {
             if !coverage::drained(history) {
                 missing.push("pending messages were not drained: losses cannot be excluded".into());
             }
-            missing.extend(held::missing(history, &operations, workload == Workload::Transaction));
-            notes.extend(held::notes(history, &operations));
-            held::check(history, &operations)
+            missing.extend(pending::missing(history, &operations, workload == Workload::Transaction));
+            notes.extend(pending::notes(history, &operations));
+            pending::check(history, &operations)
         }
         Workload::Log | Workload::Script => {
             missing.extend(log::missing(&script::scanners(history), &operations));
@@ -143,28 +144,28 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
             log::check(&operations)
         }
     };
-    findings.extend(script::check(&history.records));
-    findings.extend(monitor::check(&history.records));
-    findings.extend(responses::check(&operations));
-    let verdict = match (findings.is_empty(), missing.is_empty()) {
+    anomalies.extend(script::check(&history.records));
+    anomalies.extend(monitor::check(&history.records));
+    anomalies.extend(responses::check(&operations));
+    let verdict = match (anomalies.is_empty(), missing.is_empty()) {
         (false, _) => Verdict::Invalid,
         (true, true) => Verdict::Valid,
         (true, false) => Verdict::Unknown,
     };
     let counts = counts(&operations);
-    Ok(Report { verdict, findings, missing, counts, notes })
+    Ok(Report { verdict, anomalies, missing, counts, notes })
 }
 
-/// Calls per function and outcome, `send.ok` and so on.
+/// Counts operations by function and outcome, with keys such as `send.ok`.
 fn counts(operations: &[Operation]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for call in operations {
-        let outcome = match call.outcome {
+    for op in operations {
+        let outcome = match op.outcome {
             Outcome::Ok => "ok",
             Outcome::Fail => "fail",
             Outcome::Unknown => "info",
         };
-        *counts.entry(format!("{}.{outcome}", call.values.function())).or_insert(0) += 1;
+        *counts.entry(format!("{}.{outcome}", op.values.function())).or_insert(0) += 1;
     }
     counts
 }
@@ -173,7 +174,7 @@ fn counts(operations: &[Operation]) -> BTreeMap<String, u64> {
 #[derive(Debug, Clone, Copy)]
 pub struct Delivered<'a> {
     /// The receive.
-    pub call: &'a Operation,
+    pub op: &'a Operation,
     /// Its arguments.
     pub receive: &'a Receive,
     /// The message.
@@ -181,9 +182,9 @@ pub struct Delivered<'a> {
 }
 
 impl Delivered<'_> {
-    /// When the answer was there.
+    /// Returns the completion time of the receive.
     pub fn end(&self) -> u64 {
-        self.call.end.unwrap_or(u64::MAX)
+        self.op.end.unwrap_or(u64::MAX)
     }
 
     fn key(&self) -> (&str, &str) {
@@ -191,22 +192,22 @@ impl Delivered<'_> {
     }
 }
 
-/// All deliveries of OK receives, in the order of the calls' begins.
+/// Returns the deliveries of all successful receives, in invocation order.
 fn deliveries(operations: &[Operation]) -> Vec<Delivered<'_>> {
     operations
         .iter()
-        .filter(|call| call.outcome == Outcome::Ok)
-        .filter_map(|call| match &call.values {
-            Values::Receive(receive) => Some((call, receive)),
+        .filter(|op| op.outcome == Outcome::Ok)
+        .filter_map(|op| match &op.values {
+            Values::Receive(receive) => Some((op, receive)),
             _ => None,
         })
-        .flat_map(|(call, receive)| {
-            receive.messages.iter().map(move |message| Delivered { call, receive, message })
+        .flat_map(|(op, receive)| {
+            receive.messages.iter().map(move |message| Delivered { op, receive, message })
         })
         .collect()
 }
 
-/// Deliveries by (group, message), each list sorted by the end of the delivery.
+/// Groups deliveries by (group, message id), each sorted by completion time.
 fn by_message<'a>(deliveries: &[Delivered<'a>]) -> BTreeMap<(&'a str, &'a str), Vec<Delivered<'a>>> {
     let mut map: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for delivered in deliveries {
@@ -224,4 +225,4 @@ fn is_role(process: Process) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod testing;
+pub(crate) mod test_util;

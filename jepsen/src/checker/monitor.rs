@@ -16,25 +16,25 @@ use crate::history::record::{Operation, Record};
 
 /// Checks the records of the monitor, nemesis and harness in one pass.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     let mut leaders: BTreeMap<(&str, u64), (&str, u64)> = BTreeMap::new();
     let mut terms: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     let mut ahead: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for record in records.iter().filter(|record| is_role(record.p)) {
-        match &record.call {
+        match &record.op {
             Operation::Status(status) => {
                 let (group, node) = (status.group.as_str(), status.node.as_str());
                 if status.leads {
                     let (first, at) = *leaders.entry((group, status.term)).or_insert((node, record.i));
                     if first != node {
                         let text = format!("{group}: {first} and {node} both lead term {}", status.term);
-                        findings.push(Anomaly::new("two-leaders", text, [at, record.i]));
+                        anomalies.push(Anomaly::new("two-leaders", text, [at, record.i]));
                     }
                 }
                 let (term, at) = terms.insert((group, node), (status.term, record.i)).unwrap_or_default();
                 if status.term < term {
                     let text = format!("{group}: the term of {node} falls from {term} to {}", status.term);
-                    findings.push(Anomaly::new("term-falls", text, [at, record.i]));
+                    anomalies.push(Anomaly::new("term-falls", text, [at, record.i]));
                 }
                 // A status is not an atomic snapshot, so compare applied with the next status's committed.
                 let (applied, at) =
@@ -42,29 +42,29 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
                 if applied > status.committed && status.applied >= applied {
                     let text =
                         format!("{group}: {node} applied {applied} with {} committed", status.committed);
-                    findings.push(Anomaly::new("applied-ahead", text, [at, record.i]));
+                    anomalies.push(Anomaly::new("applied-ahead", text, [at, record.i]));
                 }
             }
             Operation::Digest(digest) if !digest.difference.is_empty() => {
                 let text = format!("{}: members differ: {}", digest.group, digest.difference);
-                findings.push(Anomaly::new("divergence", text, [record.i]));
+                anomalies.push(Anomaly::new("divergence", text, [record.i]));
             }
             Operation::Phase(phase) if phase.name.starts_with("failed") => {
-                findings.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
+                anomalies.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
             }
             Operation::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
-                findings.push(Anomaly::new("crash", text, [record.i]));
+                anomalies.push(Anomaly::new("crash", text, [record.i]));
             }
             _ => {}
         }
     }
-    findings
+    anomalies
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::{Script, names};
+    use crate::checker::test_util::{HistoryBuilder, names};
     use crate::history::record::{Digest, Fault, Operation, Phase, Role, Status};
 
     fn status(node: &str, term: u64, leads: bool) -> Operation {
@@ -76,12 +76,12 @@ mod tests {
         Operation::Status(Status { node, group, term, leads, committed, applied })
     }
 
-    fn found(remarks: impl IntoIterator<Item = Operation>) -> Vec<&'static str> {
-        let mut script = Script::new(&["g"]);
-        for remark in remarks {
-            script.remark(Role::Monitor, remark);
+    fn found(events: impl IntoIterator<Item = Operation>) -> Vec<&'static str> {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        for event in events {
+            builder.record_event(Role::Monitor, event);
         }
-        names(&script)
+        names(&builder)
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
             target: "none".into(),
             node: "b1".into(),
             step: "crash".into(),
-            bit: None,
+            took_effect: None,
             detail: "pid 7".into(),
         };
         assert_eq!(found([Operation::Fault(fault)]), ["crash"]);

@@ -13,83 +13,86 @@ use crate::history::record::Operation as Values;
 use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
-type Place = (u32, u64);
+type QueuePosition = (u32, u64);
 
 /// Checks positions, the order of sends per queue, and the order of first deliveries per group and queue.
 pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let (places, mut findings) = places(deliveries);
-    findings.extend(check_send_results(operations, &places));
-    findings.extend(send_order(operations, &places));
-    findings.extend(delivery_order(deliveries));
-    findings
+    let (positions, mut anomalies) = positions(deliveries);
+    anomalies.extend(check_send_results(operations, &positions));
+    anomalies.extend(send_order(operations, &positions));
+    anomalies.extend(delivery_order(deliveries));
+    anomalies
 }
 
-fn places<'a>(deliveries: &[Delivered<'a>]) -> (BTreeMap<&'a str, Place>, Vec<Anomaly>) {
-    let mut by_mid: BTreeMap<&str, (Place, u64)> = BTreeMap::new();
-    let mut by_position: BTreeMap<Place, (&str, u64)> = BTreeMap::new();
-    let mut findings = Vec::new();
+fn positions<'a>(deliveries: &[Delivered<'a>]) -> (BTreeMap<&'a str, QueuePosition>, Vec<Anomaly>) {
+    let mut by_mid: BTreeMap<&str, (QueuePosition, u64)> = BTreeMap::new();
+    let mut by_position: BTreeMap<QueuePosition, (&str, u64)> = BTreeMap::new();
+    let mut anomalies = Vec::new();
     for delivered in deliveries.iter().filter(|d| d.message.intact) {
         let mid = delivered.message.mid.as_str();
-        let place = (delivered.message.queue, delivered.message.offset);
-        let index = delivered.call.invoked;
-        let (before, first) = *by_mid.entry(mid).or_insert((place, index));
-        if before != place {
-            let text = format!("{mid} was delivered from {} and from {}", describe(before), describe(place));
-            findings.push(Anomaly::new("duplicate-offset", text, [first, index]));
+        let position = (delivered.message.queue, delivered.message.offset);
+        let index = delivered.op.invoked;
+        let (before, first) = *by_mid.entry(mid).or_insert((position, index));
+        if before != position {
+            let text =
+                format!("{mid} was delivered from {} and from {}", describe(before), describe(position));
+            anomalies.push(Anomaly::new("duplicate-offset", text, [first, index]));
         }
-        let (other, first) = *by_position.entry(place).or_insert((mid, index));
+        let (other, first) = *by_position.entry(position).or_insert((mid, index));
         if other != mid {
-            let text = format!("{} held {other} and then {mid}", describe(place));
-            findings.push(Anomaly::new("divergence", text, [first, index]));
+            let text = format!("{} held {other} and then {mid}", describe(position));
+            anomalies.push(Anomaly::new("divergence", text, [first, index]));
         }
     }
-    (by_mid.into_iter().map(|(mid, (place, _))| (mid, place)).collect(), findings)
+    (by_mid.into_iter().map(|(mid, (position, _))| (mid, position)).collect(), anomalies)
 }
 
-fn describe((queue, offset): Place) -> String {
+fn describe((queue, offset): QueuePosition) -> String {
     format!("queue {queue} offset {offset}")
 }
 
 /// Checks that each message was delivered from the position returned to its producer.
-fn check_send_results(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
-    for (call, mid, reported) in confirmed(operations) {
-        let Some(place) = places.get(mid) else { continue };
-        if reported.1 != place.1 || reported.0.is_some_and(|queue| queue != place.0) {
+fn check_send_results(operations: &[Operation], positions: &BTreeMap<&str, QueuePosition>) -> Vec<Anomaly> {
+    let mut anomalies = Vec::new();
+    for (op, mid, reported) in acknowledged(operations) {
+        let Some(position) = positions.get(mid) else { continue };
+        if reported.1 != position.1 || reported.0.is_some_and(|queue| queue != position.0) {
             let text = format!(
                 "{mid} was acknowledged at offset {} and delivered from {}",
                 reported.1,
-                describe(*place)
+                describe(*position)
             );
-            findings.push(Anomaly::new("duplicate-offset", text, [call.invoked]));
+            anomalies.push(Anomaly::new("duplicate-offset", text, [op.invoked]));
         }
     }
-    findings
+    anomalies
 }
 
-fn confirmed(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &str, (Option<u32>, u64))> {
-    operations.iter().filter(|call| call.outcome == Outcome::Ok).filter_map(|call| match &call.values {
-        Values::Send(send) => send.place.map(|place| (call, send.mid.as_str(), (place.queue, place.offset))),
+fn acknowledged(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &str, (Option<u32>, u64))> {
+    operations.iter().filter(|op| op.outcome == Outcome::Ok).filter_map(|op| match &op.values {
+        Values::Send(send) => {
+            send.position.map(|position| (op, send.mid.as_str(), (position.queue, position.offset)))
+        }
         _ => None,
     })
 }
 
 /// Checks each send's offset against the largest one acknowledged in its queue before it was invoked.
-fn send_order(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
+fn send_order(operations: &[Operation], positions: &BTreeMap<&str, QueuePosition>) -> Vec<Anomaly> {
     let mut queues: BTreeMap<u32, Vec<(&Operation, &str, u64)>> = BTreeMap::new();
-    for (call, mid, reported) in confirmed(operations) {
-        if let Some(queue) = reported.0.or_else(|| places.get(mid).map(|place| place.0)) {
-            queues.entry(queue).or_default().push((call, mid, reported.1));
+    for (op, mid, reported) in acknowledged(operations) {
+        if let Some(queue) = reported.0.or_else(|| positions.get(mid).map(|position| position.0)) {
+            queues.entry(queue).or_default().push((op, mid, reported.1));
         }
     }
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for (queue, sends) in queues {
         let mut ended: Vec<_> = sends.iter().collect();
-        ended.sort_by_key(|(call, ..)| call.end);
+        ended.sort_by_key(|(op, ..)| op.end);
         let mut ended = ended.into_iter().peekable();
         let mut largest: Option<(&Operation, &str, u64)> = None;
-        for (call, mid, offset) in &sends {
-            while let Some(before) = ended.next_if(|(before, ..)| before.ended_before(call)) {
+        for (op, mid, offset) in &sends {
+            while let Some(before) = ended.next_if(|(before, ..)| before.ended_before(op)) {
                 if largest.is_none_or(|(_, _, most)| before.2 > most) {
                     largest = Some(*before);
                 }
@@ -100,11 +103,11 @@ fn send_order(operations: &[Operation], places: &BTreeMap<&str, Place>) -> Vec<A
                 let text = format!(
                     "queue {queue}: {mid} got offset {offset}, but {other}, acknowledged before it began, has {most}"
                 );
-                findings.push(Anomaly::new("order", text, [before.invoked, call.invoked]));
+                anomalies.push(Anomaly::new("order", text, [before.invoked, op.invoked]));
             }
         }
     }
-    findings
+    anomalies
 }
 
 /// Checks the order of first deliveries, both across and within responses.
@@ -113,17 +116,17 @@ fn delivery_order(deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     for delivered in deliveries.iter().filter(|d| d.message.attempt == 1) {
         queues.entry((&delivered.receive.group, delivered.message.queue)).or_default().push(*delivered);
     }
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for ((group, queue), list) in queues {
         for (earlier, later) in inversions(&list) {
             let text = format!(
                 "queue {queue}, {group}: offset {} was first delivered after offset {}",
                 later.message.offset, earlier.message.offset
             );
-            findings.push(Anomaly::new("order", text, [earlier.call.invoked, later.call.invoked]));
+            anomalies.push(Anomaly::new("order", text, [earlier.op.invoked, later.op.invoked]));
         }
     }
-    findings
+    anomalies
 }
 
 /// Returns pairs whose second delivery is definitely later but has no larger offset. `list` is in invocation
@@ -135,13 +138,12 @@ fn inversions<'a>(list: &[Delivered<'a>]) -> Vec<(Delivered<'a>, Delivered<'a>)>
     let mut ended = ended.into_iter().peekable();
     let mut largest: Option<Delivered<'_>> = None;
     for (at, delivered) in list.iter().enumerate() {
-        while let Some(before) = ended.next_if(|before| before.call.ended_before(delivered.call)) {
+        while let Some(before) = ended.next_if(|before| before.op.ended_before(delivered.op)) {
             if largest.is_none_or(|most| before.message.offset > most.message.offset) {
                 largest = Some(before);
             }
         }
-        let before =
-            at.checked_sub(1).map(|at| list[at]).filter(|d| d.call.invoked == delivered.call.invoked);
+        let before = at.checked_sub(1).map(|at| list[at]).filter(|d| d.op.invoked == delivered.op.invoked);
         for earlier in largest.into_iter().chain(before) {
             // A repeated attempt 1 of the same message is reported by the lease checker.
             if delivered.message.offset <= earlier.message.offset
@@ -156,77 +158,77 @@ fn inversions<'a>(list: &[Delivered<'a>]) -> Vec<(Delivered<'a>, Delivered<'a>)>
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::{Script, names};
+    use crate::checker::test_util::{HistoryBuilder, names};
 
     #[test]
     fn rising_offsets_per_queue_are_valid() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).sent("b", 1, 0).sent("c", 0, 1);
-        script.delivered("g", "a", 0, 0, 1).delivered("g", "b", 1, 0, 1).delivered("g", "c", 0, 1, 1);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).sent("b", 1, 0).sent("c", 0, 1);
+        builder.delivered("g", "a", 0, 0, 1).delivered("g", "b", 1, 0, 1).delivered("g", "c", 0, 1, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_later_send_with_a_smaller_offset_is_reordered() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 5).sent("b", 0, 4);
-        script.delivered("g", "b", 0, 4, 1).delivered("g", "a", 0, 5, 1);
-        assert_eq!(names(&script), ["order"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 5).sent("b", 0, 4);
+        builder.delivered("g", "b", 0, 4, 1).delivered("g", "a", 0, 5, 1);
+        assert_eq!(names(&builder), ["order"]);
     }
 
     #[test]
     fn concurrent_sends_may_get_any_order() {
-        let mut script = Script::new(&["g"]);
-        let first = script.begin_send("a");
-        script.sent("b", 0, 4).end_send(first, "a", 0, 5).sent("c", 0, 6);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        let first = builder.begin_send("a");
+        builder.sent("b", 0, 4).end_send(first, "a", 0, 5).sent("c", 0, 6);
         for (mid, offset) in [("b", 4), ("a", 5), ("c", 6)] {
-            script.delivered("g", mid, 0, offset, 1);
+            builder.delivered("g", mid, 0, offset, 1);
         }
-        assert_eq!(names(&script), [""; 0]);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn queue_is_inferred_from_the_delivery() {
-        let mut script = Script::new(&["g"]);
-        script.sent_somewhere("a", 5).sent_somewhere("b", 4);
-        script.delivered("g", "b", 0, 4, 1).delivered("g", "a", 0, 5, 1);
-        assert_eq!(names(&script), ["order"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent_without_queue("a", 5).sent_without_queue("b", 4);
+        builder.delivered("g", "b", 0, 4, 1).delivered("g", "a", 0, 5, 1);
+        assert_eq!(names(&builder), ["order"]);
     }
 
     #[test]
     fn two_messages_at_one_offset_diverge() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).send_unknown("b").delivered("g", "a", 0, 0, 1).delivered("h", "a", 0, 0, 1);
-        script.delivered("h", "b", 0, 0, 1);
-        assert!(names(&script).contains(&"divergence"));
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).send_unknown("b").delivered("g", "a", 0, 0, 1).delivered("h", "a", 0, 0, 1);
+        builder.delivered("h", "b", 0, 0, 1);
+        assert!(names(&builder).contains(&"divergence"));
     }
 
     #[test]
     fn one_message_at_two_offsets_is_a_duplicate() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(20_000).delivered("g", "a", 0, 1, 2);
-        assert_eq!(names(&script), ["duplicate-offset"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(20_000).delivered("g", "a", 0, 1, 2);
+        assert_eq!(names(&builder), ["duplicate-offset"]);
     }
 
     #[test]
     fn delivery_from_another_offset_than_acknowledged_is_found() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 7, 1);
-        assert_eq!(names(&script), ["duplicate-offset"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 7, 1);
+        assert_eq!(names(&builder), ["duplicate-offset"]);
     }
 
     #[test]
     fn first_deliveries_rise() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).sent("b", 0, 1).delivered("g", "b", 0, 1, 1).delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["order"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).sent("b", 0, 1).delivered("g", "b", 0, 1, 1).delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["order"]);
     }
 
     #[test]
     fn redeliveries_may_come_late() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).sent("b", 0, 1).receive_unknown("g").delivered("g", "b", 0, 1, 1);
-        script.pause_ms(20_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).sent("b", 0, 1).receive_unknown("g").delivered("g", "b", 0, 1, 1);
+        builder.pause_ms(20_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 }

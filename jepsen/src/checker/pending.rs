@@ -38,7 +38,7 @@ struct MessageHistory<'a> {
 }
 
 fn ok<'a>(operations: &[&'a Operation]) -> Option<&'a Operation> {
-    operations.iter().copied().filter(|call| call.outcome == Outcome::Ok).min_by_key(|call| call.end)
+    operations.iter().copied().filter(|op| op.outcome == Outcome::Ok).min_by_key(|op| op.end)
 }
 
 fn group_by_message<'a>(
@@ -46,22 +46,22 @@ fn group_by_message<'a>(
     operations: &'a [Operation],
 ) -> BTreeMap<&'a str, MessageHistory<'a>> {
     let mut messages: BTreeMap<&str, MessageHistory<'_>> = BTreeMap::new();
-    for call in operations {
-        match &call.values {
+    for op in operations {
+        match &op.values {
             Values::Hold(hold) => {
                 let message = messages.entry(&hold.mid).or_default();
-                (message.send, message.due_ms) = (Some(call), hold.due_ms);
+                (message.send, message.due_ms) = (Some(op), hold.due_ms);
             }
-            Values::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(call),
+            Values::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(op),
             Values::End(end) => {
                 let message = messages.entry(&end.mid).or_default();
-                if end.commit { message.commits.push(call) } else { message.rollbacks.push(call) }
+                if end.commit { message.commits.push(op) } else { message.rollbacks.push(op) }
             }
             _ => {}
         }
     }
     for record in &history.records {
-        if let Values::Check(check) = &record.call {
+        if let Values::Check(check) = &record.op {
             messages.entry(&check.mid).or_default().checks.push((record.t, record.i));
         }
     }
@@ -73,27 +73,27 @@ fn group_by_message<'a>(
 
 /// Returns the anomalies of delayed and transactional messages.
 pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
-    let mut findings = log::check(operations);
+    let mut anomalies = log::check(operations);
     let scans = log::complete_scans(operations);
     let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
     for (mid, message) in group_by_message(history, operations) {
         let Some(send) = message.send else { continue };
-        findings.extend(match message.due_ms {
+        anomalies.extend(match message.due_ms {
             Some(due_ms) => check_delayed((mid, send, due_ms), &message, wall),
             None => check_transaction((mid, send), &message, &history.records),
         });
-        findings.extend(lost((mid, send), &message, &scans));
+        anomalies.extend(lost((mid, send), &message, &scans));
         if let (Some(due_ms), Some(seen)) = (message.due_ms, message.seen)
             && history.header.faults.is_empty()
         {
             let reported = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
             if seen.2 > reported + LATE_MS_MAX {
                 let text = format!("{mid} became visible {} ms late", seen.2 - reported);
-                findings.push(Anomaly::new("late", text, [send.invoked, seen.1]));
+                anomalies.push(Anomaly::new("late", text, [send.invoked, seen.1]));
             }
         }
     }
-    findings
+    anomalies
 }
 
 fn check_delayed(
@@ -101,19 +101,19 @@ fn check_delayed(
     message: &MessageHistory<'_>,
     wall: u64,
 ) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
-    let Some((end, record, store_time)) = message.seen else { return findings };
+    let mut anomalies = Vec::new();
+    let Some((end, record, store_time)) = message.seen else { return anomalies };
     // Check against both the broker's clock and the reader's.
     let read_ms = end.saturating_add(wall) / 1_000_000;
     if store_time < due_ms || read_ms < due_ms {
-        let text = format!("{mid} is due at {due_ms}, but was stored at {store_time} and read by {looked}");
-        findings.push(Anomaly::new("early", text, [send.invoked, record]));
+        let text = format!("{mid} is due at {due_ms}, but was stored at {store_time} and read by {read_ms}");
+        anomalies.push(Anomaly::new("early", text, [send.invoked, record]));
     }
     if let Some(recall) = ok(&message.recalls) {
         let text = format!("{mid} is visible after its recall");
-        findings.push(Anomaly::new("resurrected", text, [recall.invoked, record]));
+        anomalies.push(Anomaly::new("resurrected", text, [recall.invoked, record]));
     }
-    findings
+    anomalies
 }
 
 fn check_transaction(
@@ -121,50 +121,50 @@ fn check_transaction(
     message: &MessageHistory<'_>,
     records: &[Record],
 ) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     let (committed, rolled_back) = (ok(&message.commits), ok(&message.rollbacks));
     if let Some((end, record, _)) = message.seen {
         if !message.commits.iter().any(|commit| commit.start <= end) {
             let text = format!("{mid} was visible before its commit");
-            findings.push(Anomaly::new("visible-early", text, [send.invoked, record]));
+            anomalies.push(Anomaly::new("visible-early", text, [send.invoked, record]));
         }
         if let Some(rollback) = rolled_back {
             let text = format!("{mid} is visible after its rollback");
-            findings.push(Anomaly::new("visible-after-rollback", text, [rollback.invoked, record]));
+            anomalies.push(Anomaly::new("visible-after-rollback", text, [rollback.invoked, record]));
         }
     }
     if let Some((commit, rollback)) = committed.zip(rolled_back) {
         let text = format!("{mid} was committed and rolled back, both with OK");
-        findings.push(Anomaly::new("double-resolution", text, [commit.invoked, rollback.invoked]));
+        anomalies.push(Anomaly::new("double-resolution", text, [commit.invoked, rollback.invoked]));
     }
     let ended = [committed, rolled_back].into_iter().flatten().min_by_key(|end| end.end);
-    if let Some((call, end)) = ended.and_then(|call| Some((call, call.end?)))
+    if let Some((op, end)) = ended.and_then(|op| Some((op, op.end?)))
         && let Some((_, record)) = message
             .checks
             .iter()
             .find(|(time, _)| *time > end + IN_FLIGHT_NS && !fault_nearby(records, (end, *time)))
     {
         let text = format!("transaction {mid} was checked after it ended");
-        findings.push(Anomaly::new("checked-after-end", text, [call.invoked, *record]));
+        anomalies.push(Anomaly::new("checked-after-end", text, [op.invoked, *record]));
     }
     let over =
-        records.iter().any(|record| matches!(&record.call, Values::Phase(phase) if phase.name == "drained"));
+        records.iter().any(|record| matches!(&record.op, Values::Phase(phase) if phase.name == "drained"));
     // An indeterminate request may have ended the transaction; a commit did only if the message is visible.
     let unknown = |ends: &[&Operation]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
     let maybe_ended = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
     let open = ended.is_none() && !maybe_ended;
     if over && send.outcome == Outcome::Ok && open && message.checks.is_empty() {
         let text = format!("transaction {mid} was neither ended nor checked");
-        findings.push(Anomaly::new("unchecked", text, [send.invoked]));
+        anomalies.push(Anomaly::new("unchecked", text, [send.invoked]));
     }
-    findings
+    anomalies
 }
 
 /// Returns whether a fault was active in or shortly before the interval, which may have delayed a check.
 fn fault_nearby(records: &[Record], (from, to): (u64, u64)) -> bool {
     let mut active: BTreeSet<(&str, &str)> = BTreeSet::new();
     for record in records.iter().take_while(|record| record.t <= to) {
-        if let Values::Fault(fault) = &record.call {
+        if let Values::Fault(fault) = &record.op {
             let key = (fault.class.as_str(), fault.node.as_str());
             match fault.step.as_str() {
                 "start" | "probe" => {
@@ -212,14 +212,14 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
         .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
         .collect();
     let count = |wanted: fn(&Values) -> bool| {
-        operations.iter().filter(|call| call.outcome == Outcome::Ok && wanted(&call.values)).count()
+        operations.iter().filter(|op| op.outcome == Outcome::Ok && wanted(&op.values)).count()
     };
-    let checks = history.records.iter().filter(|record| matches!(record.call, Values::Check(_))).count();
+    let checks = history.records.iter().filter(|record| matches!(record.op, Values::Check(_))).count();
     let kinds = if transactions {
         vec![
             ("commits", count(|values| matches!(values, Values::End(end) if end.commit))),
             ("rollbacks", count(|values| matches!(values, Values::End(end) if !end.commit))),
-            ("transaction checks", asked),
+            ("transaction checks", checks),
         ]
     } else {
         vec![("recalls", count(|values| matches!(values, Values::Recall(_))))]
@@ -243,12 +243,10 @@ pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
         })
         .collect();
     late.sort_unstable();
-    let mut notes = vec![format!("messages sent as pending: {}, of these visible: {shown}", messages.len())];
+    let mut notes = vec![format!("messages sent as pending: {}, of these visible: {visible}", messages.len())];
     if let (Some(median), Some(max)) = (late.get(late.len() / 2), late.last()) {
         let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
-        notes.push(format!(
-            "visible after due time: median {half} ms, max {most} ms; {over} over a second"
-        ));
+        notes.push(format!("visible after due time: median {median} ms, max {max} ms; {over} over a second"));
     }
     let checks: usize = messages.values().map(|message| message.checks.len()).sum();
     if checks > 0 {

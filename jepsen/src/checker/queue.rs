@@ -22,30 +22,30 @@ pub fn check(
     drained: bool,
 ) -> Vec<Anomaly> {
     let sends = sends(operations);
-    let mut findings = unexpected_messages(&sends, deliveries);
+    let mut anomalies = unexpected_messages(&sends, deliveries);
     if drained {
-        findings.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
+        anomalies.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
     }
-    findings.extend(resurrected(operations, deliveries));
-    findings
+    anomalies.extend(resurrected(operations, deliveries));
+    anomalies
 }
 
 fn sends(operations: &[Operation]) -> BTreeMap<&str, &Operation> {
     operations
         .iter()
-        .filter_map(|call| match &call.values {
-            Values::Send(send) => Some((send.mid.as_str(), call)),
+        .filter_map(|op| match &op.values {
+            Values::Send(send) => Some((send.mid.as_str(), op)),
             _ => None,
         })
         .collect()
 }
 
 fn unexpected_messages(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     let mut reported = BTreeSet::new();
     for delivered in deliveries {
         let mid = delivered.message.mid.as_str();
-        let at = delivered.call.invoked;
+        let at = delivered.op.invoked;
         let found = if !delivered.message.intact {
             Some(Anomaly::new("corrupt", format!("the body of {mid} is not what was sent"), [at]))
         } else {
@@ -62,22 +62,24 @@ fn unexpected_messages(sends: &BTreeMap<&str, &Operation>, deliveries: &[Deliver
                 Some(_) => None,
             }
         };
-        if let Some(finding) = found
-            && reported.insert((finding.name, mid))
+        if let Some(anomaly) = found
+            && reported.insert((anomaly.name, mid))
         {
-            findings.push(finding);
+            anomalies.push(anomaly);
         }
     }
-    findings
+    anomalies
 }
 
 fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Anomaly> {
     let seen: BTreeSet<&str> =
         deliveries.iter().filter(|d| d.receive.group == group).map(|d| d.message.mid.as_str()).collect();
-    let confirmed: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
-    let last_seen = confirmed.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).max();
-    let first_seen = confirmed.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).min();
-    confirmed
+    let acknowledged: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
+    let last_seen =
+        acknowledged.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).max();
+    let first_seen =
+        acknowledged.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).min();
+    acknowledged
         .iter()
         .filter(|(mid, _)| !seen.contains(**mid))
         .map(|(mid, send)| {
@@ -88,8 +90,9 @@ fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group:
             } else {
                 "between"
             };
-            let text =
-                format!("{mid} was acknowledged and never delivered to {group} (sent {when} delivered messages)");
+            let text = format!(
+                "{mid} was acknowledged and never delivered to {group} (sent {when} delivered messages)"
+            );
             Anomaly::new("lost", text, [send.invoked])
         })
         .collect()
@@ -97,25 +100,25 @@ fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group:
 
 fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut acked: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
-    for call in operations.iter().filter(|call| call.outcome == Outcome::Ok) {
-        if let Values::Ack(ack) = &call.values {
-            let first = acked.entry((&ack.group, &ack.mid)).or_insert(call);
-            if call.end < first.end {
-                *first = call;
+    for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
+        if let Values::Ack(ack) = &op.values {
+            let first = acked.entry((&ack.group, &ack.mid)).or_insert(op);
+            if op.end < first.end {
+                *first = op;
             }
         }
     }
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for delivered in deliveries {
         let (group, mid) = delivered.key();
         if let Some(ack) = acked.get(&(group, mid))
-            && ack.ended_before(delivered.call)
+            && ack.ended_before(delivered.op)
         {
             let text = format!("{mid} was delivered to {group} again after a successful ack");
-            findings.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.call.invoked]));
+            anomalies.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.op.invoked]));
         }
     }
-    findings
+    anomalies
 }
 
 /// Returns statistics on indeterminate sends and redeliveries.
@@ -134,103 +137,103 @@ pub fn notes(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::{Script, names};
+    use crate::checker::test_util::{HistoryBuilder, names};
 
     #[test]
     fn sent_delivered_and_acked_is_valid() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn an_acknowledged_send_missing_in_one_group_is_lost() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["lost"]);
-        assert!(script.findings()[0].text.contains("never delivered to h"));
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["lost"]);
+        assert!(builder.anomalies()[0].text.contains("never delivered to h"));
     }
 
     #[test]
     fn losses_report_their_position_in_time() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).sent("b", 0, 1).sent("c", 0, 2).delivered("g", "b", 0, 1, 1);
-        let texts: Vec<_> = script.findings().into_iter().map(|finding| finding.text).collect();
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).sent("b", 0, 1).sent("c", 0, 2).delivered("g", "b", 0, 1, 1);
+        let texts: Vec<_> = builder.anomalies().into_iter().map(|anomaly| anomaly.text).collect();
         assert!(texts[0].contains("before all"), "{texts:?}");
         assert!(texts[1].contains("after all"), "{texts:?}");
     }
 
     #[test]
     fn losses_are_not_reported_without_a_drain() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).not_drained();
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).not_drained();
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn an_unknown_send_may_appear_late_or_never() {
-        let mut script = Script::new(&["g"]);
-        script.send_unknown("a").send_unknown("b").delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.send_unknown("a").send_unknown("b").delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_failed_send_must_not_appear() {
-        let mut script = Script::new(&["g"]);
-        script.send_failed("a").delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["aborted-read"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.send_failed("a").delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["aborted-read"]);
     }
 
     #[test]
     fn an_unsent_message_is_a_phantom() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).delivered("g", "zzz", 0, 1, 1);
-        assert_eq!(names(&script), ["phantom"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).delivered("g", "zzz", 0, 1, 1);
+        assert_eq!(names(&builder), ["phantom"]);
     }
 
     #[test]
     fn a_delivery_before_its_send_is_a_phantom() {
-        let mut script = Script::new(&["g"]);
-        script.delivered("g", "a", 0, 0, 1).sent("a", 0, 0);
-        assert_eq!(names(&script), ["phantom"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.delivered("g", "a", 0, 0, 1).sent("a", 0, 0);
+        assert_eq!(names(&builder), ["phantom"]);
     }
 
     #[test]
     fn a_broken_body_is_corrupt() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).broken_body();
-        assert_eq!(names(&script), ["corrupt"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).corrupt_body();
+        assert_eq!(names(&builder), ["corrupt"]);
     }
 
     #[test]
     fn an_acked_message_must_not_come_again() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a");
-        script.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), ["resurrected"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a");
+        builder.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), ["resurrected"]);
     }
 
     #[test]
     fn an_ack_does_not_affect_another_group() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_delivery_concurrent_with_the_ack_is_allowed() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(60_000);
-        let open = script.begin_receive("g");
-        script.acked("g", "a").end_receive(open, "g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(60_000);
+        let open = builder.begin_receive("g");
+        builder.acked("g", "a").end_receive(open, "g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_failed_or_unknown_ack_allows_redelivery() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).ack_unknown("g", "a").ack_failed("g", "a");
-        script.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).ack_unknown("g", "a").ack_failed("g", "a");
+        builder.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 }

@@ -7,11 +7,11 @@ use crate::history::Operation;
 pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     operations
         .iter()
-        .filter_map(|call| call.cause.as_ref().map(|cause| (call, cause)))
+        .filter_map(|op| op.cause.as_ref().map(|cause| (op, cause)))
         .filter(|(_, cause)| cause.code.parse::<i32>().is_ok_and(|code| !documented(code)))
-        .map(|(call, cause)| {
-            let text = format!("{} returned {} {}", call.values.function(), cause.code, cause.msg);
-            Anomaly::new("unexpected-response", text, [call.invoked])
+        .map(|(op, cause)| {
+            let text = format!("{} returned {} {}", op.values.function(), cause.code, cause.msg);
+            Anomaly::new("unexpected-response", text, [op.invoked])
         })
         .collect()
 }

@@ -20,7 +20,7 @@ const NAMES: [&str; 8] =
     ["elected", "served-cut-off", "hang", "phantom", "unavailable", "recovery", "crash", "no-exit"];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
-    records.iter().filter_map(|record| match &record.call {
+    records.iter().filter_map(|record| match &record.op {
         Operation::Phase(phase) => Some((phase.name.as_str(), record.i)),
         _ => None,
     })
@@ -29,23 +29,23 @@ fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
 /// Returns failed assertions, recorded as `broken NAME: TEXT` phases, and phantoms.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let broken = phases(records).filter_map(|(phase, at)| Some((phase.strip_prefix("broken ")?, at)));
-    let findings = broken.map(|(text, at)| {
+    let anomalies = broken.map(|(text, at)| {
         let (name, text) = text.split_once(": ").unwrap_or((text, ""));
         let known = NAMES.into_iter().find(|known| *known == name).unwrap_or("broken");
         Anomaly::new(known, text, [at])
     });
-    findings.chain(phantoms(records)).collect()
+    anomalies.chain(phantoms(records)).collect()
 }
 
 /// Returns one anomaly per message that was read despite a `never MID` phase.
 fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut never: BTreeSet<&str> =
         phases(records).filter_map(|(phase, _)| phase.strip_prefix("never ")).collect();
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for record in records {
-        let mids: Vec<&str> = match &record.call {
+        let mids: Vec<&str> = match &record.op {
             Operation::Pull(pull) => {
-                pull.answer.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
+                pull.response.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
             }
             Operation::Receive(receive) => {
                 receive.messages.iter().map(|message| message.mid.as_str()).collect()
@@ -55,11 +55,11 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
         for mid in mids {
             if never.remove(mid) {
                 let text = format!("{mid} is visible although it was only sent to a node without a quorum");
-                findings.push(Anomaly::new("phantom", text, [record.i]));
+                anomalies.push(Anomaly::new("phantom", text, [record.i]));
             }
         }
     }
-    findings
+    anomalies
 }
 
 /// Returns the nodes that must be scanned, excluding those with a `gone NODE` phase.
@@ -86,15 +86,15 @@ pub fn missing(history: &History) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::testing::Script;
+    use crate::checker::test_util::HistoryBuilder;
     use crate::history::record::{Phase, Role};
 
     fn history(names: &[&str]) -> History {
-        let mut script = Script::new(&["g"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
         for name in names {
-            script.remark(Role::Harness, Operation::Phase(Phase { name: (*name).into() }));
+            builder.record_event(Role::Harness, Operation::Phase(Phase { name: (*name).into() }));
         }
-        script.history()
+        builder.history()
     }
 
     #[test]
@@ -106,12 +106,12 @@ mod tests {
 
     #[test]
     fn a_forbidden_message_is_reported_once() {
-        let mut script = Script::new(&["g"]);
-        script.remark(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
-        script.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
-        assert_eq!(check(&script.history().records), []);
-        script.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);
-        let found: Vec<_> = check(&script.history().records).iter().map(|found| found.name).collect();
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.record_event(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
+        builder.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
+        assert_eq!(check(&builder.history().records), []);
+        builder.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);
+        let found: Vec<_> = check(&builder.history().records).iter().map(|found| found.name).collect();
         assert_eq!(found, ["phantom"]);
     }
 

@@ -3,11 +3,12 @@
 use super::{Anomaly, check};
 use crate::history::History;
 use crate::history::record::{
-    Ack, Cause, Delivery, Header, Kind, Operation, Phase, Place, Process, Receive, Record, Role, SCHEMA, Send,
+    Ack, Cause, Delivery, Header, Kind, Operation, Phase, Process, QueuePosition, Receive, Record, Role,
+    SCHEMA, Send,
 };
 
 /// A history builder. Every operation gets a new process number.
-pub(crate) struct Script {
+pub(crate) struct HistoryBuilder {
     history: History,
     time: u64,
     process: u64,
@@ -19,11 +20,11 @@ pub(crate) struct Script {
 pub(crate) struct Open(u64);
 
 /// Returns the names of all anomalies, in order.
-pub(crate) fn names(script: &Script) -> Vec<&'static str> {
-    script.findings().into_iter().map(|finding| finding.name).collect()
+pub(crate) fn names(builder: &HistoryBuilder) -> Vec<&'static str> {
+    builder.anomalies().into_iter().map(|anomaly| anomaly.name).collect()
 }
 
-impl Script {
+impl HistoryBuilder {
     pub(crate) fn new(groups: &[&str]) -> Self {
         let header = Header {
             schema: SCHEMA,
@@ -42,40 +43,40 @@ impl Script {
         Self { history, time: 0, process: 0, drained: true }
     }
 
-    pub(crate) fn findings(&self) -> Vec<Anomaly> {
+    pub(crate) fn anomalies(&self) -> Vec<Anomaly> {
         let mut history = self.history.clone();
         if self.drained {
             let (i, t) = (history.records.len() as u64, self.time);
-            let call = Operation::Phase(Phase { name: "drained".into() });
+            let op = Operation::Phase(Phase { name: "drained".into() });
             let p = Process::Role(Role::Harness);
-            history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, call, n: vec![], err: None });
+            history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
         }
-        check(&history).expect("a script keeps the rules").findings
+        check(&history).expect("a script keeps the rules").anomalies
     }
 
     pub(crate) fn history(&self) -> History {
         self.history.clone()
     }
 
-    pub(crate) fn add(&mut self, p: Process, ty: Kind, call: Operation) {
+    pub(crate) fn add(&mut self, p: Process, ty: Kind, op: Operation) {
         self.time += 500_000;
-        let code = match call {
+        let code = match op {
             Operation::Ack(_) => "40013",
             _ => "50002",
         };
         let err = (ty == Kind::Fail).then(|| Cause { code: code.into(), msg: String::new() });
         let i = self.history.records.len() as u64;
-        self.history.records.push(Record { i, t: self.time, w: 0, p, ty, call, n: vec![], err });
+        self.history.records.push(Record { i, t: self.time, w: 0, p, ty, op, n: vec![], err });
     }
 
-    pub(crate) fn remark(&mut self, role: Role, call: Operation) -> &mut Self {
-        self.add(Process::Role(role), Kind::Info, call);
+    pub(crate) fn record_event(&mut self, role: Role, op: Operation) -> &mut Self {
+        self.add(Process::Role(role), Kind::Info, op);
         self
     }
 
-    fn begin(&mut self, call: Operation) -> Open {
+    fn begin(&mut self, op: Operation) -> Open {
         self.process += 1;
-        self.add(Process::Worker(self.process), Kind::Invoke, call);
+        self.add(Process::Worker(self.process), Kind::Invoke, op);
         Open(self.process)
     }
 
@@ -100,17 +101,21 @@ impl Script {
     }
 
     pub(crate) fn end_send(&mut self, Open(process): Open, mid: &str, queue: u32, offset: u64) -> &mut Self {
-        let place = Place { queue: Some(queue), offset };
-        self.add(Process::Worker(process), Kind::Ok, send(mid, Some(place)));
+        let position = QueuePosition { queue: Some(queue), offset };
+        self.add(Process::Worker(process), Kind::Ok, send(mid, Some(position)));
         self
     }
 
     pub(crate) fn sent(&mut self, mid: &str, queue: u32, offset: u64) -> &mut Self {
-        self.completed(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: Some(queue), offset })))
+        self.completed(
+            send(mid, None),
+            Kind::Ok,
+            send(mid, Some(QueuePosition { queue: Some(queue), offset })),
+        )
     }
 
-    pub(crate) fn sent_somewhere(&mut self, mid: &str, offset: u64) -> &mut Self {
-        self.completed(send(mid, None), Kind::Ok, send(mid, Some(Place { queue: None, offset })))
+    pub(crate) fn sent_without_queue(&mut self, mid: &str, offset: u64) -> &mut Self {
+        self.completed(send(mid, None), Kind::Ok, send(mid, Some(QueuePosition { queue: None, offset })))
     }
 
     pub(crate) fn send_failed(&mut self, mid: &str) -> &mut Self {
@@ -152,8 +157,8 @@ impl Script {
     }
 
     /// Corrupts the body of the last delivery.
-    pub(crate) fn broken_body(&mut self) -> &mut Self {
-        if let Some(Record { call: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
+    pub(crate) fn corrupt_body(&mut self) -> &mut Self {
+        if let Some(Record { op: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
             receive.messages[0].intact = false;
         }
         self
@@ -164,13 +169,13 @@ impl Script {
     }
 
     /// Adds an empty receive that was truncated by a leader failure.
-    pub(crate) fn receive_cut(&mut self, group: &str) -> &mut Self {
+    pub(crate) fn receive_truncated(&mut self, group: &str) -> &mut Self {
         let invisible_ms = 10_000;
         let end = Operation::Receive(Receive {
             group: group.into(),
             invisible_ms,
             messages: Vec::new(),
-            cut: true,
+            truncated: true,
         });
         self.completed(receive(group, Vec::new()), Kind::Ok, end)
     }
@@ -188,12 +193,12 @@ impl Script {
     }
 }
 
-fn send(mid: &str, place: Option<Place>) -> Operation {
-    Operation::Send(Send { mid: mid.into(), place })
+fn send(mid: &str, position: Option<QueuePosition>) -> Operation {
+    Operation::Send(Send { mid: mid.into(), position })
 }
 
 fn receive(group: &str, messages: Vec<Delivery>) -> Operation {
-    Operation::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, cut: false })
+    Operation::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, truncated: false })
 }
 
 fn ack(group: &str, mid: &str) -> Operation {

@@ -53,12 +53,12 @@ pub struct Machines {
 
 impl Machines {
     /// Creates the network. Disks are added separately.
-    pub fn make() -> anyhow::Result<Self> {
+    pub fn create() -> anyhow::Result<Self> {
         let mut script = OpenOptions::new();
         let mut script = script.write(true).create_new(true).mode(0o755).open(Self::enter())?;
         script.write_all(ENTER.as_bytes())?;
         std::fs::create_dir_all(Path::new(RUN).join("images"))?;
-        Ok(Self { switch: Switch::make(SITES)?, disks: Mutex::default() })
+        Ok(Self { switch: Switch::create(SITES)?, disks: Mutex::default() })
     }
 
     /// Returns the path of the wrapper that starts a node at its site.
@@ -69,7 +69,7 @@ impl Machines {
     /// Creates a disk for `node` and mounts it at `mount`.
     pub fn add_disk(&self, node: &str, mount: &Path, mib: Option<u64>) -> anyhow::Result<()> {
         let image = Path::new(RUN).join("images").join(node);
-        let disk = Arc::new(Disk::make(&image, mount, mib.unwrap_or(DISK_MIB))?);
+        let disk = Arc::new(Disk::create(&image, mount, mib.unwrap_or(DISK_MIB))?);
         self.lock().insert(node.to_owned(), disk);
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Machines {
         kill().await?;
         let mut cuts = Vec::new();
         for ((node, disk), before) in disks.into_iter().zip(before) {
-            disk.revive()?;
+            disk.remount()?;
             let restored = match &mut torn {
                 Some(random) => disk.tear(&before, random)?,
                 None => 0,

@@ -74,9 +74,9 @@ const NODES: [&str; 6] = ["n1", "n2", "n3", "b1", "b2", "b3"];
 /// First port in a sandbox, where all ports are free.
 const SANDBOX_PORTS: &str = "20000";
 /// Timeout of an `mqadmin` command.
-const ADMIN_LIMIT: Duration = Duration::from_secs(60);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a process to stop or exit after a signal.
-const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Starts all nodes and waits until both Raft groups have leaders and are registered.
@@ -95,7 +95,7 @@ impl Cluster {
             option("--port-base", Some(SANDBOX_PORTS.into()));
             option("--network", Some(NETWORK.into()));
             option("--enter", Some(Machines::enter().display().to_string()));
-            let machines = Machines::make()?;
+            let machines = Machines::create()?;
             cluster.script(&arguments).await?;
             for node in NODES {
                 let mib = options.disks_mib.get(node).copied();
@@ -183,7 +183,7 @@ impl Cluster {
 
     /// Waits until a killed node's process is gone.
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
-        let end = Instant::now() + SIGNAL_LIMIT;
+        let end = Instant::now() + SIGNAL_TIMEOUT;
         while Instant::now() < end {
             // PID 1 of a sandbox must reap the nodes; their files stay open until the last thread exits.
             if !self.process(node).is_some_and(|process| process.alive() || process.reap().is_none()) {
@@ -191,7 +191,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        bail!("{node} did not exit within {SIGNAL_LIMIT:?}");
+        bail!("{node} did not exit within {SIGNAL_TIMEOUT:?}");
     }
 
     /// Returns `None` while a node runs. In a sandbox, the first call after it exits on its own returns its
@@ -205,10 +205,10 @@ impl Cluster {
     pub async fn pause(&self, nodes: &[&str]) -> anyhow::Result<()> {
         let running: Vec<&str> =
             nodes.iter().copied().filter(|node| self.signal(node, Signal::STOP)).collect();
-        let end = Instant::now() + SIGNAL_LIMIT;
+        let end = Instant::now() + SIGNAL_TIMEOUT;
         for node in running {
             while self.process(node).is_some_and(|process| process.alive() && !process.paused()) {
-                ensure!(Instant::now() < end, "{node} still runs {SIGNAL_LIMIT:?} after SIGSTOP");
+                ensure!(Instant::now() < end, "{node} still runs {SIGNAL_TIMEOUT:?} after SIGSTOP");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
@@ -271,9 +271,9 @@ impl Cluster {
         let names: Vec<&str> = self.names.iter().map(|(_, address)| address.as_str()).collect();
         let mut command = Command::new(self.bin.join("mqadmin"));
         command.arg("--namesrv").arg(names.join(",")).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(ADMIN_LIMIT, command.output())
+        let output = tokio::time::timeout(ADMIN_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("mqadmin {arguments:?} did not end within {ADMIN_LIMIT:?}"))?
+            .with_context(|| format!("mqadmin {arguments:?} did not end within {ADMIN_TIMEOUT:?}"))?
             .context("cannot run mqadmin")?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "mqadmin {}: {}", arguments.join(" "), error.trim_end());

@@ -82,8 +82,8 @@ impl Observer {
         let (node, address) = self.brokers.iter().find(|(name, _)| name == node)?;
         let mut client = BrokerAdminClient::new(self.channel(address).ok()?);
         let request = client.get_status(GetStatusRequest::default());
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
-        Some(answer.groups.into_iter().map(|group| NodeView { node: node.clone(), group }).collect())
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
+        Some(response.groups.into_iter().map(|group| NodeView { node: node.clone(), group }).collect())
     }
 
     /// Returns a name server's view of its group, or `None` if it does not respond.
@@ -91,8 +91,8 @@ impl Observer {
         let (node, address) = self.names.iter().find(|(name, _)| name == node)?;
         let mut client = RegistryClient::new(self.channel(address).ok()?);
         let request = client.get_name_status(GetNameStatusRequest {});
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
-        answer.group.map(|group| NodeView { node: node.clone(), group })
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
+        response.group.map(|group| NodeView { node: node.clone(), group })
     }
 
     /// Returns whether the node responds.
@@ -162,20 +162,21 @@ impl Observer {
         limit: Duration,
     ) -> anyhow::Result<Option<Digest>> {
         let (mark, index) = self.mark(group, end).await?;
-        let mut answers: Vec<(String, ReadDigestResponse)> = Vec::new();
+        let mut responses: Vec<(String, ReadDigestResponse)> = Vec::new();
         for (node, address) in &self.brokers {
             let mut client = BrokerAdminClient::new(self.channel(address)?);
             loop {
                 let request = ReadDigestRequest { group: group.into(), mark };
-                let answer = tokio::time::timeout(Duration::from_secs(10), client.read_digest(request)).await;
-                let problem = match answer {
-                    Ok(Ok(answer)) => {
-                        let answer = answer.into_inner();
-                        match answer.result.as_ref() {
+                let response =
+                    tokio::time::timeout(Duration::from_secs(10), client.read_digest(request)).await;
+                let problem = match response {
+                    Ok(Ok(response)) => {
+                        let response = response.into_inner();
+                        match response.result.as_ref() {
                             Some(result) if result.code == 42_800 && Instant::now() < end => return Ok(None),
                             Some(result) if result.code != 20_000 => result.message.clone(),
                             _ => {
-                                answers.push((node.clone(), answer));
+                                responses.push((node.clone(), response));
                                 break;
                             }
                         }
@@ -189,8 +190,8 @@ impl Observer {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        let members = u32::try_from(answers.len()).unwrap_or(u32::MAX);
-        Ok(Some(Digest { group: group.into(), index, members, difference: difference(&answers) }))
+        let members = u32::try_from(responses.len()).unwrap_or(u32::MAX);
+        Ok(Some(Digest { group: group.into(), index, members, difference: difference(&responses) }))
     }
 
     async fn mark(&self, group: &str, end: Instant) -> anyhow::Result<(u64, u64)> {
@@ -202,11 +203,11 @@ impl Observer {
                     .mark_digest(MarkDigestRequest { group: group.into(), ..Default::default() })
                     .await
                 {
-                    Ok(answer) => {
-                        let answer = answer.into_inner();
-                        let result = answer.result.unwrap_or_default();
+                    Ok(response) => {
+                        let response = response.into_inner();
+                        let result = response.result.unwrap_or_default();
                         if result.code == 20_000 {
-                            return Ok((answer.mark, answer.index));
+                            return Ok((response.mark, response.index));
                         }
                         problem = format!("{node}: {} {}", result.code, result.message);
                     }
@@ -252,16 +253,16 @@ fn health_problem(group: &str, views: &[NodeView], members: usize) -> Option<Str
 }
 
 /// Describes the first differing digest part, or returns an empty string if all are equal.
-fn difference(answers: &[(String, ReadDigestResponse)]) -> String {
-    let Some(((first, expected), others)) = answers.split_first() else {
+fn difference(responses: &[(String, ReadDigestResponse)]) -> String {
+    let Some(((first, expected), others)) = responses.split_first() else {
         return "no member responded".into();
     };
-    let all: Vec<&[_]> = answers.iter().map(|(_, answer)| answer.parts.as_slice()).collect();
+    let all: Vec<&[_]> = responses.iter().map(|(_, response)| response.parts.as_slice()).collect();
     let all = mq_client::admin::comparable(&all);
     let Some((expected_parts, other_parts)) = all.split_first() else { return "no member responded".into() };
-    for ((node, answer), parts) in others.iter().zip(other_parts) {
-        if answer.index != expected.index {
-            return format!("{first} reports index {}, {node} reports {}", expected.index, answer.index);
+    for ((node, response), parts) in others.iter().zip(other_parts) {
+        if response.index != expected.index {
+            return format!("{first} reports index {}, {node} reports {}", expected.index, response.index);
         }
         if parts.len() != expected_parts.len() {
             return format!("{first} has {} parts, {node} {}", expected_parts.len(), parts.len());
@@ -308,13 +309,13 @@ mod tests {
 
     #[test]
     fn the_first_different_part_is_named() {
-        let answer = |byte: u8| {
+        let response = |byte: u8| {
             let part = DigestPart { name: "queue 1/1/0".into(), count: 3, digest: vec![byte].into() };
             ReadDigestResponse { index: 7, parts: vec![part], ..Default::default() }
         };
-        let same = [("b1".to_owned(), answer(1)), ("b2".to_owned(), answer(1))];
+        let same = [("b1".to_owned(), response(1)), ("b2".to_owned(), response(1))];
         assert_eq!(difference(&same), "");
-        let other = [("b1".to_owned(), answer(1)), ("b2".to_owned(), answer(2))];
+        let other = [("b1".to_owned(), response(1)), ("b2".to_owned(), response(2))];
         assert!(difference(&other).contains("queue 1/1/0"));
         assert!(
             !difference(&[("b1".to_owned(), ReadDigestResponse::default())]).is_empty(),

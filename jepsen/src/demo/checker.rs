@@ -19,7 +19,7 @@ pub struct Sent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// Acknowledged by the broker.
-    Confirmed {
+    Acknowledged {
         /// Queue id, if the response included it.
         queue: Option<u32>,
         /// Queue offset.
@@ -48,9 +48,11 @@ pub struct Delivery {
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Comparison {
     /// Lines whose send was acknowledged.
-    pub confirmed: u64,
+    #[serde(rename = "confirmed")]
+    pub acknowledged: u64,
     /// Lines whose send was not acknowledged despite retries.
-    pub unconfirmed: u64,
+    #[serde(rename = "unconfirmed")]
+    pub unacknowledged: u64,
     /// Acknowledged lines that were never delivered.
     pub lost: u64,
     /// Delivered messages that match no line, or whose send definitely failed.
@@ -68,7 +70,7 @@ pub struct Comparison {
 impl Comparison {
     /// Returns whether every line was acknowledged and none is lost, unexpected or reordered.
     pub fn is_valid(&self) -> bool {
-        [self.lost, self.invented, self.reordered, self.unconfirmed].iter().all(|count| *count == 0)
+        [self.lost, self.invented, self.reordered, self.unacknowledged].iter().all(|count| *count == 0)
     }
 
     fn problem(&mut self, text: String) {
@@ -103,8 +105,8 @@ pub fn compare(sent: &[Sent], delivered: &[Delivery]) -> Comparison {
     }
     for sent in sent {
         match &sent.outcome {
-            Outcome::Confirmed { queue, offset } => {
-                result.confirmed += 1;
+            Outcome::Acknowledged { queue, offset } => {
+                result.acknowledged += 1;
                 match first.get(&sent.line) {
                     None => {
                         result.lost += 1;
@@ -128,7 +130,7 @@ pub fn compare(sent: &[Sent], delivered: &[Delivery]) -> Comparison {
                 }
             }
             Outcome::NotStored(reason) | Outcome::Unknown(reason) => {
-                result.unconfirmed += 1;
+                result.unacknowledged += 1;
                 result.problem(format!("line {} was not acknowledged: {reason}", sent.line));
             }
         }
@@ -143,7 +145,7 @@ pub fn compare(sent: &[Sent], delivered: &[Delivery]) -> Comparison {
 fn order_of_sends(sent: &[Sent], first: &BTreeMap<u64, &Delivery>, result: &mut Comparison) {
     let mut queues: BTreeMap<u32, Vec<(&Sent, u64)>> = BTreeMap::new();
     for sent in sent {
-        if let Outcome::Confirmed { queue, offset } = sent.outcome
+        if let Outcome::Acknowledged { queue, offset } = sent.outcome
             && let Some(queue) = queue.or_else(|| first.get(&sent.line).map(|delivered| delivered.queue))
         {
             queues.entry(queue).or_default().push((sent, offset));
@@ -189,8 +191,8 @@ fn order_of_deliveries(delivered: &[Delivery], result: &mut Comparison) {
 
 /// Returns the length and start of the longest gap between consecutive acknowledgements.
 pub fn longest_gap(sent: &[Sent]) -> Option<(u64, u64)> {
-    let confirmed = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Confirmed { .. }));
-    let mut ends: Vec<u64> = confirmed.map(|sent| sent.end).collect();
+    let acknowledged = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acknowledged { .. }));
+    let mut ends: Vec<u64> = acknowledged.map(|sent| sent.end).collect();
     ends.sort_unstable();
     ends.windows(2).map(|pair| (pair[1] - pair[0], pair[0])).max()
 }
@@ -200,7 +202,7 @@ mod tests {
     use super::*;
 
     fn sent(line: u64, begin: u64, end: u64, offset: u64) -> Sent {
-        Sent { line, begin, end, outcome: Outcome::Confirmed { queue: Some(0), offset } }
+        Sent { line, begin, end, outcome: Outcome::Acknowledged { queue: Some(0), offset } }
     }
 
     fn delivered(line: u64, offset: u64) -> Delivery {
@@ -217,7 +219,7 @@ mod tests {
         let (sent, delivered) = three();
         let result = compare(&sent, &delivered);
         assert!(result.is_valid(), "{result:?}");
-        assert_eq!((result.confirmed, result.duplicates, result.longest_gap), (3, 0, Some((70, 30))));
+        assert_eq!((result.acknowledged, result.duplicates, result.longest_gap), (3, 0, Some((70, 30))));
     }
 
     #[test]
@@ -235,7 +237,7 @@ mod tests {
         delivered.push(Delivery { line: None, queue: 0, offset: 3, attempt: 1 });
         sent[0].outcome = Outcome::NotStored("42900".into());
         let result = compare(&sent, &delivered);
-        assert_eq!((result.invented, result.unconfirmed), (2, 1));
+        assert_eq!((result.invented, result.unacknowledged), (2, 1));
     }
 
     #[test]
@@ -252,7 +254,10 @@ mod tests {
         let (mut sent, delivered) = three();
         sent[2].outcome = Outcome::Unknown("deadline".into());
         let result = compare(&sent, &delivered[..2]);
-        assert_eq!((result.lost, result.invented, result.unconfirmed, result.is_valid()), (0, 0, 1, false));
+        assert_eq!(
+            (result.lost, result.invented, result.unacknowledged, result.is_valid()),
+            (0, 0, 1, false)
+        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ use send::Sender;
 const TOPIC: &str = "demo";
 const QUEUES: u32 = 8;
 const CONSUMER_GROUP: &str = "demo-readers";
-/// The directory that `make demo` uses.
+/// The directory that `create demo` uses.
 const DEFAULT_DIR: &str = "demo-data";
 /// A file that marks any other directory as a demo's, which the next demo may erase.
 const MARKER: &str = "demo";

@@ -39,7 +39,7 @@ pub async fn drain(
         (1u64..).zip(lines).map(|(line, text)| (text.as_slice(), line)).collect();
     let mut missing: BTreeSet<u64> = sent
         .iter()
-        .filter(|sent| matches!(sent.outcome, Outcome::Confirmed { .. }))
+        .filter(|sent| matches!(sent.outcome, Outcome::Acknowledged { .. }))
         .map(|sent| sent.line)
         .collect();
     let end =

@@ -57,8 +57,8 @@ impl Printer {
 
     /// Reports send counts and latencies.
     pub fn sent(self, sent: &[Sent], took: Duration, file: &Path) {
-        let confirmed = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Confirmed { .. }));
-        let mut times: Vec<u64> = confirmed.map(|sent| sent.end - sent.begin).collect();
+        let acknowledged = sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acknowledged { .. }));
+        let mut times: Vec<u64> = acknowledged.map(|sent| sent.end - sent.begin).collect();
         times.sort_unstable();
         let quantile = |percent: usize| -> f64 {
             let at = (times.len() * percent / 100).min(times.len().saturating_sub(1));
@@ -113,7 +113,7 @@ impl Printer {
     pub fn received(self, comparison: &Comparison, received: &Received, lines: usize, took: Duration) {
         let text = format!(
             "{} of {lines} acknowledged   lost {}   unexpected {}   reordered {}   duplicates {} (allowed)   {:.1} s",
-            comparison.confirmed,
+            comparison.acknowledged,
             comparison.lost,
             comparison.invented,
             comparison.reordered,

@@ -12,7 +12,7 @@ use super::checker::{Outcome, Sent};
 
 const IN_FLIGHT_MAX: usize = 64;
 /// Timeout of a send, including retries.
-const SEND_LIMIT: Duration = Duration::from_secs(15);
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends the lines and exposes its progress to the nemesis.
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ pub struct Sending {
 impl Sender {
     /// Creates a sender with its own producer.
     pub fn new(client: &Client, topic: &str, lines: Arc<Vec<Vec<u8>>>, rate: u32) -> anyhow::Result<Self> {
-        let producer = client.producer().timeout(SEND_LIMIT).build()?;
+        let producer = client.producer().timeout(SEND_TIMEOUT).build()?;
         let progress =
             Progress { started: Instant::now(), begun: AtomicU64::new(0), in_flight: AtomicUsize::new(0) };
         Ok(Self { producer, topic: topic.into(), lines, rate, progress: Arc::new(progress) })
@@ -101,7 +101,7 @@ impl Sender {
         let result = self.producer.send(message).await;
         self.progress.in_flight.fetch_sub(1, Ordering::Relaxed);
         let outcome = match result {
-            Ok(receipt) => Outcome::Confirmed { queue: receipt.queue, offset: receipt.offset },
+            Ok(receipt) => Outcome::Acknowledged { queue: receipt.queue, offset: receipt.offset },
             Err(error @ SendError::Unknown { .. }) => Outcome::Unknown(error.to_string()),
             Err(error) => Outcome::NotStored(error.to_string()),
         };

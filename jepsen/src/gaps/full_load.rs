@@ -11,18 +11,18 @@ use tokio::task::JoinSet;
 /// Number of concurrent sends.
 const SENDERS: usize = 64;
 const BODY: usize = 1_024;
-const SEND_LIMIT: Duration = Duration::from_secs(15);
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_secs(1);
 /// Timeout of the first receive.
-const RECEIVE_LIMIT: Duration = Duration::from_secs(60);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running load.
 #[derive(Debug)]
 pub(super) struct FullLoad {
     stop: Arc<AtomicBool>,
-    confirmed: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
     tasks: JoinSet<Option<String>>,
     began: Instant,
 }
@@ -30,18 +30,18 @@ pub(super) struct FullLoad {
 impl FullLoad {
     /// Starts the senders.
     pub(super) fn start(client: &Client, topic: &str) -> anyhow::Result<Self> {
-        let (stop, confirmed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let producer = client.producer().timeout(SEND_LIMIT).build()?;
+        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let producer = client.producer().timeout(SEND_TIMEOUT).build()?;
         let mut tasks = JoinSet::new();
         for _ in 0..SENDERS {
             let (producer, topic) = (producer.clone(), topic.to_owned());
-            let (stop, confirmed) = (Arc::clone(&stop), Arc::clone(&confirmed));
+            let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             tasks.spawn(async move {
                 let mut problem = None;
                 while !stop.load(Ordering::Relaxed) {
                     match producer.send(Message::new(&topic, vec![b'x'; BODY])).await {
                         Ok(_) => {
-                            confirmed.fetch_add(1, Ordering::Relaxed);
+                            acknowledged.fetch_add(1, Ordering::Relaxed);
                         }
                         // Overloaded or leaderless; the paced sender measures the outage.
                         Err(error) => {
@@ -53,7 +53,7 @@ impl FullLoad {
                 problem
             });
         }
-        Ok(Self { stop, confirmed, tasks, began: Instant::now() })
+        Ok(Self { stop, acknowledged, tasks, began: Instant::now() })
     }
 
     /// Stops the senders and returns a summary.
@@ -67,8 +67,8 @@ impl FullLoad {
         if let Some(problem) = problem {
             println!("load     not all were confirmed: {problem}");
         }
-        let confirmed = self.confirmed.load(Ordering::Relaxed);
-        Ok(format!("{confirmed} sends of {BODY} bytes confirmed in {time:.1?} before"))
+        let acknowledged = self.acknowledged.load(Ordering::Relaxed);
+        Ok(format!("{acknowledged} sends of {BODY} bytes confirmed in {time:.1?} before"))
     }
 }
 
@@ -76,7 +76,7 @@ impl FullLoad {
 pub(super) async fn first_receive(client: &Client, topic: &str, group: &str) -> anyhow::Result<Duration> {
     let began = Instant::now();
     let consumer = client.simple_consumer(group).subscribe(topic, FilterExpression::all()).build()?;
-    while began.elapsed() < RECEIVE_LIMIT {
+    while began.elapsed() < RECEIVE_TIMEOUT {
         // Errors count as unavailability, so retry.
         if let Ok(messages) = consumer.receive(BATCH, INVISIBLE, POLL).await
             && !messages.is_empty()
@@ -86,5 +86,5 @@ pub(super) async fn first_receive(client: &Client, topic: &str, group: &str) -> 
             return Ok(took);
         }
     }
-    bail!("nothing was received for {RECEIVE_LIMIT:?}")
+    bail!("nothing was received for {RECEIVE_TIMEOUT:?}")
 }

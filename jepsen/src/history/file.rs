@@ -164,14 +164,14 @@ impl Recorder {
         &self,
         p: Process,
         ty: Kind,
-        call: record::Operation,
+        op: record::Operation,
         n: Vec<String>,
         err: Option<Cause>,
     ) -> u64 {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let i = inner.records.len() as u64;
         let t = u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let record = Record { i, t, w: self.clock.wall_ms() * 1_000_000, p, ty, call, n, err };
+        let record = Record { i, t, w: self.clock.wall_ms() * 1_000_000, p, ty, op, n, err };
         let written = line_of(&record).and_then(|line| {
             inner.digest.update(line.as_bytes());
             inner.file.write_all(line.as_bytes())
@@ -184,14 +184,14 @@ impl Recorder {
     }
 
     /// Records an `info` event from the nemesis, monitor or harness.
-    pub fn remark(&self, role: record::Role, call: record::Operation) {
-        self.record(Process::Role(role), Kind::Info, call, Vec::new(), None);
+    pub fn record_event(&self, role: record::Role, op: record::Operation) {
+        self.record(Process::Role(role), Kind::Info, op, Vec::new(), None);
     }
 
     /// Returns the numbers of invoked and planned sends.
     pub fn sends(&self) -> (usize, u64) {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.call.sent().is_some());
+        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.op.sent().is_some());
         (begun.count(), inner.header.planned_sends)
     }
 
@@ -234,7 +234,7 @@ fn line_of<T: Serialize>(value: &T) -> std::io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::record::{Phase, Place, Role, Send};
+    use crate::history::record::{Phase, QueuePosition, Role, Send};
 
     fn header() -> Header {
         Header {
@@ -252,22 +252,22 @@ mod tests {
         }
     }
 
-    fn written(folder: &Path) -> (PathBuf, History) {
-        let path = folder.join("history.jsonl");
+    fn written(dir: &Path) -> (PathBuf, History) {
+        let path = dir.join("history.jsonl");
         let recorder = Recorder::create(&path, header()).expect("new file");
-        let send = |place| record::Operation::Send(Send { mid: "r-0-0".into(), place });
-        recorder.remark(Role::Harness, record::Operation::Phase(Phase { name: "main".into() }));
+        let send = |position| record::Operation::Send(Send { mid: "r-0-0".into(), position });
+        recorder.record_event(Role::Harness, record::Operation::Phase(Phase { name: "main".into() }));
         recorder.record(Process::Worker(0), Kind::Invoke, send(None), vec!["b1".into()], None);
-        let place = Some(Place { queue: Some(1), offset: 4 });
-        recorder.record(Process::Worker(0), Kind::Ok, send(place), vec!["b1".into()], None);
+        let position = Some(QueuePosition { queue: Some(1), offset: 4 });
+        recorder.record(Process::Worker(0), Kind::Ok, send(position), vec!["b1".into()], None);
         let history = recorder.finish("complete").expect("writable");
         (path, history)
     }
 
     #[test]
     fn history_round_trips() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let (path, history) = written(folder.path());
+        let dir = tempfile::tempdir().expect("temporary folder");
+        let (path, history) = written(dir.path());
         assert_eq!(History::read(&path).expect("readable"), history);
         assert_eq!(history.operations().expect("keeps the rules").len(), 1);
         assert!(Recorder::create(&path, header()).is_err(), "an old history is never overwritten");
@@ -275,20 +275,20 @@ mod tests {
 
     #[test]
     fn a_changed_record_and_a_missing_line_are_noticed() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let (path, history) = written(folder.path());
+        let dir = tempfile::tempdir().expect("temporary folder");
+        let (path, history) = written(dir.path());
         let text = std::fs::read_to_string(&path).expect("readable");
-        let changed = folder.path().join("changed.jsonl");
+        let changed = dir.path().join("changed.jsonl");
         write(&changed, &text.replace("\"offset\":4", "\"offset\":5"));
         assert!(History::read(&changed).expect_err("changed").to_string().contains("SHA-256"));
 
-        let cut = folder.path().join("cut.jsonl");
+        let cut = dir.path().join("cut.jsonl");
         let lines: Vec<_> = text.lines().collect();
         write(&cut, &lines[..lines.len() - 1].join("\n"));
         let read = History::read(&cut).expect("a history without footer is readable");
         assert_eq!((read.footer, read.records), (None, history.records));
 
-        let other = folder.path().join("other.jsonl");
+        let other = dir.path().join("other.jsonl");
         write(&other, "{\"hello\":1}\n");
         assert!(History::read(&other).expect_err("no history").to_string().contains("line 1"));
     }

@@ -75,20 +75,20 @@ pub fn operations(records: &[Record]) -> Result<Vec<Operation>, HistoryError> {
             found.push(begun(process, record));
             continue;
         }
-        let Some(call) = open.remove(&process).map(|at| &mut found[at]) else {
+        let Some(op) = open.remove(&process).map(|at| &mut found[at]) else {
             return Err(HistoryError::rule(
                 at,
                 format!("process {process} completes an operation that it did not invoke"),
             ));
         };
-        if call.values.function() != record.call.function() {
-            let problem = format!("{} ends a {}", record.call.function(), call.values.function());
+        if op.values.function() != record.op.function() {
+            let problem = format!("{} ends a {}", record.op.function(), op.values.function());
             return Err(HistoryError::rule(at, problem));
         }
-        call.end = Some(record.t);
-        call.values = record.call.clone();
-        call.cause = record.err.clone();
-        call.outcome = match record.ty {
+        op.end = Some(record.t);
+        op.values = record.op.clone();
+        op.cause = record.err.clone();
+        op.outcome = match record.ty {
             Kind::Ok => Outcome::Ok,
             Kind::Fail => Outcome::Fail,
             Kind::Info | Kind::Invoke => {
@@ -107,7 +107,7 @@ fn begun(process: u64, record: &Record) -> Operation {
         start: record.t,
         end: None,
         outcome: Outcome::Unknown,
-        values: record.call.clone(),
+        values: record.op.clone(),
         cause: None,
     }
 }
@@ -118,8 +118,8 @@ mod tests {
     use crate::history::record::Send;
 
     fn record(i: u64, t: u64, p: u64, ty: Kind) -> Record {
-        let call = record::Operation::Send(Send { mid: format!("r-{p}-0"), place: None });
-        Record { i, t, w: 0, p: Process::Worker(p), ty, call, n: vec![], err: None }
+        let op = record::Operation::Send(Send { mid: format!("r-{p}-0"), position: None });
+        Record { i, t, w: 0, p: Process::Worker(p), ty, op, n: vec![], err: None }
     }
 
     fn broken(records: &[Record]) -> String {

@@ -28,7 +28,7 @@ pub struct Record {
     pub ty: Kind,
     /// Function, arguments and, on completion, results.
     #[serde(flatten)]
-    pub call: Operation,
+    pub op: Operation,
     /// Nodes contacted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub n: Vec<String>,
@@ -146,7 +146,7 @@ impl Operation {
 
 /// Queue and offset of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
+pub struct QueuePosition {
     /// Queue number, which RocketMQ send responses do not include.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<u32>,
@@ -161,7 +161,7 @@ pub struct Send {
     pub mid: String,
     /// The stored position, if acknowledged.
     #[serde(rename = "place", default, skip_serializing_if = "Option::is_none")]
-    pub position: Option<Place>,
+    pub position: Option<QueuePosition>,
 }
 
 /// Arguments of a delayed or transactional send.
@@ -257,24 +257,24 @@ pub struct Pull {
     pub scan: Option<String>,
     /// The response, if OK.
     #[serde(rename = "answer", default, skip_serializing_if = "Option::is_none")]
-    pub response: Option<Pulled>,
+    pub response: Option<PullResult>,
 }
 
 /// A pull response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pulled {
+pub struct PullResult {
     /// Min offset of the queue.
     pub min: u64,
     /// Max offset of the queue, exclusive.
     pub max: u64,
     /// Records in response order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub records: Vec<Seen>,
+    pub records: Vec<PulledRecord>,
 }
 
 /// One record of a pull.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct PulledRecord {
     /// Queue offset.
     pub offset: u64,
     /// Message id from the body.

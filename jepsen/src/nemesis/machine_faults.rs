@@ -7,12 +7,12 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use super::Nemesis;
-use super::schedule::{Class, Planned, Target};
+use super::schedule::{Class, ScheduledFault, Target};
 use crate::cluster::{Machines, Signal};
 use crate::generator::stream;
 use crate::setup;
 use crate::sys::rot::{self, Part};
-use crate::sys::trace::{Syncs, Trace};
+use crate::sys::trace::{SyncFault, Trace};
 
 /// Time for a restarted node to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +28,12 @@ const BLOCKED: Duration = Duration::from_millis(200);
 
 impl Nemesis {
     /// Partitions one machine from the rest, which must be unaffected.
-    pub(super) async fn cut(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
+    pub(super) async fn partition(
+        &self,
+        planned: ScheduledFault,
+        node: &str,
+        duration: Duration,
+    ) -> anyhow::Result<()> {
         let (switch, site) = (self.cluster.machines()?.switch(), Machines::site(node)?);
         let form = match self.observer.broker_leader().await {
             Some(view) if view.node == node => "leader in the minority",
@@ -36,20 +41,20 @@ impl Nemesis {
         };
         let dropped = switch.dropped()?;
         switch.isolate(site)?;
-        self.note(planned, node, "start", None, form);
+        self.record_fault(planned, node, "start", None, form);
         tokio::time::sleep(duration).await;
         // Heartbeats alone send several packets per second, so an effective partition drops some.
         let lost = switch.dropped()? - dropped;
         switch.heal(site)?;
-        self.note(planned, node, "probe", Some(lost > 0), &format!("{form}, {lost} packets dropped"));
-        self.note(planned, node, "stop", None, "");
+        self.record_fault(planned, node, "probe", Some(lost > 0), &format!("{form}, {lost} packets dropped"));
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
     /// Cuts power to one machine or to all.
     pub(super) async fn power(
         &self,
-        planned: Planned,
+        planned: ScheduledFault,
         node: &str,
         duration: Duration,
         random: &mut ChaCha8Rng,
@@ -61,7 +66,7 @@ impl Nemesis {
         let nodes: Vec<String> =
             brokers.iter().flat_map(|broker| [broker.replacen('b', "n", 1), (*broker).to_owned()]).collect();
         let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
-        self.note(planned, node, "start", None, "power cut");
+        self.record_fault(planned, node, "start", None, "power cut");
         let slow = self.slow_down(&brokers, random).await?;
         let torn = (planned.class == Class::Torn).then_some(random);
         let cuts = self.cluster.power_cut(&names, torn).await?;
@@ -72,16 +77,16 @@ impl Nemesis {
         }
         let mut responsive = true;
         for node in &names {
-            responsive &= self.await_answer(node, RESTART_TIMEOUT).await;
+            responsive &= self.wait_until_responsive(node, RESTART_TIMEOUT).await;
         }
-        let bit = match planned.class {
+        let took_effect = match planned.class {
             Class::Torn => cuts.iter().any(|cut| cut.restored > 0),
             _ => cuts.iter().any(|cut| cut.lost > 0),
         };
         let texts: Vec<_> = cuts.iter().map(ToString::to_string).collect();
         let detail = format!("{}; all answer again: {responsive}", texts.join("; "));
-        self.note(planned, node, "probe", Some(bit && responsive), &detail);
-        self.note(planned, node, "stop", None, "");
+        self.record_fault(planned, node, "probe", Some(took_effect && responsive), &detail);
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
@@ -90,7 +95,7 @@ impl Nemesis {
         let mut traces = Vec::new();
         if random.random_bool(0.5) {
             for process in brokers.iter().filter_map(|broker| self.cluster.process(broker)) {
-                traces.push(Trace::attach(process.pid, Syncs::Late).await?);
+                traces.push(Trace::attach(process.pid, SyncFault::Late).await?);
             }
             tokio::time::sleep(Duration::from_millis(random.random_range(150..400))).await;
         }
@@ -98,58 +103,74 @@ impl Nemesis {
     }
 
     /// Fills a broker's disk.
-    pub(super) async fn fill_disk(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
+    pub(super) async fn fill_disk(
+        &self,
+        planned: ScheduledFault,
+        node: &str,
+        duration: Duration,
+    ) -> anyhow::Result<()> {
         let disk = self.cluster.machines()?.disk(node)?;
         disk.fill(LEFT_MIB)?;
         let used = disk.used_percent()?;
-        self.note(planned, node, "start", None, &format!("{used} % used"));
+        self.record_fault(planned, node, "start", None, &format!("{used} % used"));
         tokio::time::sleep(duration * 2).await;
         let still = disk.used_percent()?;
         disk.empty()?;
         let full = used.min(still) >= 90;
-        self.note(planned, node, "probe", Some(full), &format!("{used} %, then {still} % used"));
-        self.note(planned, node, "stop", None, "");
+        self.record_fault(planned, node, "probe", Some(full), &format!("{used} %, then {still} % used"));
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
     /// Freezes a broker's disk.
-    pub(super) async fn stall(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
+    pub(super) async fn stall(
+        &self,
+        planned: ScheduledFault,
+        node: &str,
+        duration: Duration,
+    ) -> anyhow::Result<()> {
         let disk = self.cluster.machines()?.disk(node)?;
         disk.freeze()?;
-        self.note(planned, node, "start", None, "frozen");
+        self.record_fault(planned, node, "start", None, "frozen");
         let blocked = disk.begin_write();
         tokio::time::sleep(BLOCKED).await;
-        let bit = !blocked.done();
+        let took_effect = !blocked.done();
         tokio::time::sleep(duration.saturating_sub(BLOCKED)).await;
         disk.thaw()?;
         blocked.finish();
-        self.note(planned, node, "probe", Some(bit), &format!("a write was blocked: {bit}"));
-        self.note(planned, node, "stop", None, "thawed");
+        self.record_fault(
+            planned,
+            node,
+            "probe",
+            Some(took_effect),
+            &format!("a write was blocked: {took_effect}"),
+        );
+        self.record_fault(planned, node, "stop", None, "thawed");
         Ok(())
     }
 
     /// Fails one sync of a broker, expects it to exit, and restarts it.
     pub(super) async fn sync_error(
         &self,
-        planned: Planned,
+        planned: ScheduledFault,
         node: &str,
         duration: Duration,
     ) -> anyhow::Result<()> {
         let Some(process) = self.cluster.process(node) else {
-            self.note(planned, node, "skip", None, "the process does not run");
+            self.record_fault(planned, node, "skip", None, "the process does not run");
             return Ok(());
         };
-        let trace = Trace::attach(process.pid, Syncs::Fail).await?;
-        self.note(planned, node, "start", None, "a sync fails");
+        let trace = Trace::attach(process.pid, SyncFault::Fail).await?;
+        self.record_fault(planned, node, "start", None, "a sync fails");
         let end = Instant::now() + EXIT_TIMEOUT;
-        while !trace.bit() && Instant::now() < end {
+        while !trace.has_injected() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let bit = trace.bit();
+        let took_effect = trace.has_injected();
         trace.detach().await?;
-        if !bit {
-            self.note(planned, node, "probe", Some(false), "no sync was due");
-            self.note(planned, node, "stop", None, "");
+        if !took_effect {
+            self.record_fault(planned, node, "probe", Some(false), "no sync was due");
+            self.record_fault(planned, node, "stop", None, "");
             return Ok(());
         }
         let mut code = self.cluster.exit_code(node);
@@ -159,33 +180,49 @@ impl Nemesis {
         }
         if code != Some(Some(DISK_EXIT)) {
             let text = format!("exited with {code:?} after a failed sync, expected {DISK_EXIT}");
-            self.note(planned, node, "crash", None, &text);
+            self.record_fault(planned, node, "crash", None, &text);
             self.cluster.signal(node, Signal::KILL);
             self.cluster.wait_for_exit(node).await?;
         }
         tokio::time::sleep(duration / 2).await;
         self.cluster.start(node).await?;
-        let responsive = self.await_answer(node, RESTART_TIMEOUT).await;
-        self.note(planned, node, "probe", Some(responsive), &format!("ended with {code:?}, answers again: {responsive}"));
-        self.note(planned, node, "stop", None, "");
+        let responsive = self.wait_until_responsive(node, RESTART_TIMEOUT).await;
+        self.record_fault(
+            planned,
+            node,
+            "probe",
+            Some(responsive),
+            &format!("ended with {code:?}, answers again: {responsive}"),
+        );
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
     /// Flips a bit in a file of a stopped broker. A run always picks the same broker, since only a minority
     /// may be corrupt.
-    pub(super) async fn corrupt_file(&self, planned: Planned, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+    pub(super) async fn corrupt_file(
+        &self,
+        planned: ScheduledFault,
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<()> {
         let chosen = stream(self.seed, "damaged").random_range(0..self.cluster.brokers.len());
         let (node, _) = &self.cluster.brokers[chosen];
         const PARTS: [Part; 4] = [Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
         let part = PARTS[random.random_range(0..PARTS.len())];
         self.cluster.kill(node).await?;
-        let group = self.cluster.machines()?.disk(node)?.folder().join(setup::BROKER_GROUP);
+        let group = self.cluster.machines()?.disk(node)?.dir().join(setup::BROKER_GROUP);
         let location = rot::flip(&group, part, random).with_context(|| format!("{part:?} of {node}"))?;
-        self.note(planned, node, "start", None, &location);
+        self.record_fault(planned, node, "start", None, &location);
         self.cluster.start(node).await?;
-        let responsive = self.await_answer(node, RESTART_TIMEOUT).await;
-        self.note(planned, node, "probe", Some(responsive), &format!("{location}; answers again: {responsive}"));
-        self.note(planned, node, "stop", None, "");
+        let responsive = self.wait_until_responsive(node, RESTART_TIMEOUT).await;
+        self.record_fault(
+            planned,
+            node,
+            "probe",
+            Some(responsive),
+            &format!("{location}; answers again: {responsive}"),
+        );
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! The nemesis: injects process, network and disk faults one at a time, in a seeded order. Each fault is
 //! started, probed to confirm that it took effect, and stopped.
 
-mod machine;
-mod reach;
+mod coverage;
+mod machine_faults;
 pub mod schedule;
 
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
 use crate::history::record::{Fault, Operation, Role};
-pub use reach::Reach;
-use schedule::{Class, Planned, Target};
+pub use coverage::Coverage;
+use schedule::{Class, ScheduledFault, Target};
 
 /// Time for a process to stop after SIGSTOP.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub struct Nemesis {
     /// Mean pause between two faults.
     pub interval: Duration,
     /// Coverage so far.
-    pub reached: Mutex<Reach>,
+    pub coverage: Mutex<Coverage>,
 }
 
 impl Nemesis {
@@ -54,13 +54,14 @@ impl Nemesis {
         while !stop.load(Ordering::Relaxed) {
             let wait = self.interval / 4 + pause(&mut random, self.interval * 3 / 4).min(2 * self.interval);
             let duration = Duration::from_millis(random.random_range(1_500..3_500));
-            let end = if self.reached.lock().is_enough(&self.classes) { until } else { until + MAX_EXTENSION };
+            let end =
+                if self.coverage.lock().is_sufficient(&self.classes) { until } else { until + MAX_EXTENSION };
             if Instant::now() + wait + duration > end {
                 return Ok(());
             }
             tokio::time::sleep(wait).await;
             if let Some(leader) = self.observer.broker_leader().await {
-                self.reached.lock().record_term(leader.group.term);
+                self.coverage.lock().record_term(leader.group.term);
             }
             if plan.is_empty() {
                 plan = schedule::round(&self.classes, &mut random);
@@ -68,8 +69,8 @@ impl Nemesis {
             let next = if Instant::now() < until {
                 plan.pop()
             } else {
-                let reached = self.reached.lock();
-                plan.iter().rposition(|planned| reached.lacks(*planned)).map(|at| plan.remove(at))
+                let coverage = self.coverage.lock();
+                plan.iter().rposition(|planned| coverage.needs(*planned)).map(|at| plan.remove(at))
             };
             match next {
                 Some(planned) => self.inject(planned, duration, &mut random).await?,
@@ -80,19 +81,24 @@ impl Nemesis {
         Ok(())
     }
 
-    async fn inject(&self, planned: Planned, duration: Duration, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+    async fn inject(
+        &self,
+        planned: ScheduledFault,
+        duration: Duration,
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<()> {
         let Some(node) = self.resolve(planned.target, random).await else {
             // No leader to target; the next round retries.
-            self.note(planned, "-", "missed", None, "no leader at that moment");
+            self.record_fault(planned, "-", "missed", None, "no leader at that moment");
             return Ok(());
         };
         match planned.class {
             Class::Kill => self.kill(planned, &node, duration).await,
             Class::Pause => self.pause(planned, &node, duration).await,
             Class::KillAll => self.kill_all(planned, duration).await,
-            Class::Cut => self.cut(planned, &node, duration).await,
+            Class::Partition => self.partition(planned, &node, duration).await,
             Class::Power | Class::Torn => self.power(planned, &node, duration, random).await,
-            Class::Full => self.fill_disk(planned, &node, hold).await,
+            Class::Full => self.fill_disk(planned, &node, duration).await,
             Class::Stall => self.stall(planned, &node, duration).await,
             Class::SyncError => self.sync_error(planned, &node, duration).await,
             Class::File => self.corrupt_file(planned, random).await,
@@ -113,20 +119,20 @@ impl Nemesis {
         }
     }
 
-    async fn kill(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
-        self.note(planned, node, "start", None, "SIGKILL");
+    async fn kill(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, node, "start", None, "SIGKILL");
         let process = self.cluster.kill(node).await?;
         tokio::time::sleep(duration).await;
         self.cluster.start(node).await?;
-        let responsive = self.await_answer(node, Duration::from_secs(20)).await;
+        let responsive = self.wait_until_responsive(node, Duration::from_secs(20)).await;
         let detail = format!("pid {} gone, answers again: {responsive}", process.pid);
-        self.note(planned, node, "probe", Some(responsive), &detail);
-        self.note(planned, node, "stop", None, "");
+        self.record_fault(planned, node, "probe", Some(responsive), &detail);
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
-    async fn kill_all(&self, planned: Planned, duration: Duration) -> anyhow::Result<()> {
-        self.note(planned, "all", "start", None, "SIGKILL");
+    async fn kill_all(&self, planned: ScheduledFault, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, "all", "start", None, "SIGKILL");
         let nodes: Vec<&str> = self.cluster.nodes().collect();
         // Signal all nodes first, so that none outlives the others for long.
         let hit: Vec<&str> =
@@ -140,18 +146,18 @@ impl Nemesis {
         }
         let mut responsive = hit.len() == nodes.len();
         for node in &nodes {
-            responsive &= self.await_answer(node, Duration::from_secs(20)).await;
+            responsive &= self.wait_until_responsive(node, Duration::from_secs(20)).await;
         }
         let detail = format!("{} of {} killed, all answer again: {responsive}", hit.len(), nodes.len());
-        self.note(planned, "all", "probe", Some(responsive), &detail);
-        self.note(planned, "all", "stop", None, "");
+        self.record_fault(planned, "all", "probe", Some(responsive), &detail);
+        self.record_fault(planned, "all", "stop", None, "");
         Ok(())
     }
 
-    async fn pause(&self, planned: Planned, node: &str, duration: Duration) -> anyhow::Result<()> {
-        self.note(planned, node, "start", None, "SIGSTOP");
+    async fn pause(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, node, "start", None, "SIGSTOP");
         if !self.cluster.signal(node, Signal::STOP) {
-            self.note(planned, node, "skip", None, "the process does not run");
+            self.record_fault(planned, node, "skip", None, "the process does not run");
             return Ok(());
         }
         let began = Instant::now();
@@ -159,20 +165,20 @@ impl Nemesis {
         while began.elapsed() < STOP_TIMEOUT && !self.cluster.process(node).is_some_and(|p| p.paused()) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let unresponsive = !self.observer.answers(node).await;
+        let unresponsive = !self.observer.is_responsive(node).await;
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let stopped = self.cluster.process(node).is_some_and(|process| process.paused());
         self.cluster.signal(node, Signal::CONT);
         let detail = format!("silent: {unresponsive}, stopped until the end: {stopped}");
-        self.note(planned, node, "probe", Some(unresponsive && stopped), &detail);
-        self.note(planned, node, "stop", None, "SIGCONT");
+        self.record_fault(planned, node, "probe", Some(unresponsive && stopped), &detail);
+        self.record_fault(planned, node, "stop", None, "SIGCONT");
         Ok(())
     }
 
-    async fn await_answer(&self, node: &str, limit: Duration) -> bool {
+    async fn wait_until_responsive(&self, node: &str, limit: Duration) -> bool {
         let end = Instant::now() + limit;
         while Instant::now() < end {
-            if self.observer.answers(node).await {
+            if self.observer.is_responsive(node).await {
                 return true;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -180,19 +186,26 @@ impl Nemesis {
         false
     }
 
-    fn note(&self, planned: Planned, node: &str, step: &str, bit: Option<bool>, detail: &str) {
-        if bit == Some(true) {
-            self.reached.lock().bit(planned);
+    fn record_fault(
+        &self,
+        planned: ScheduledFault,
+        node: &str,
+        step: &str,
+        took_effect: Option<bool>,
+        detail: &str,
+    ) {
+        if took_effect == Some(true) {
+            self.coverage.lock().record_effect(planned);
         }
         let fault = Fault {
             class: planned.class.name().into(),
             target: planned.target.name().into(),
             node: node.into(),
             step: step.into(),
-            bit,
+            took_effect,
             detail: detail.into(),
         };
-        self.recorder.remark(Role::Nemesis, Operation::Fault(fault));
+        self.recorder.record_event(Role::Nemesis, Operation::Fault(fault));
     }
 
     /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.
@@ -205,8 +218,14 @@ impl Nemesis {
                 }
                 Some(process) if process.alive() => {}
                 _ => {
-                    let planned = Planned { class: Class::Kill, target: Target::Random };
-                    self.note(planned, node, "crash", None, "not running, and not killed by this suite");
+                    let planned = ScheduledFault { class: Class::Kill, target: Target::Random };
+                    self.record_fault(
+                        planned,
+                        node,
+                        "crash",
+                        None,
+                        "not running, and not killed by this suite",
+                    );
                     self.cluster.start(node).await?;
                 }
             }

@@ -15,7 +15,7 @@ pub enum Class {
     /// SIGKILL of all processes at once, followed by a restart.
     KillAll,
     /// Partitions one machine from all others.
-    Cut,
+    Partition,
     /// Power cut.
     Power,
     /// Power cut with torn writes: some unsynced sectors survive.
@@ -35,7 +35,7 @@ const NAMES: [(Class, &str); 10] = [
     (Class::Kill, "kill"),
     (Class::Pause, "pause"),
     (Class::KillAll, "kill-all"),
-    (Class::Cut, "cut"),
+    (Class::Partition, "cut"),
     (Class::Power, "power"),
     (Class::Torn, "torn"),
     (Class::Full, "full"),
@@ -62,7 +62,7 @@ impl Class {
             }
             Self::KillAll => &[Target::All],
             Self::Power | Self::Torn => &[Target::Leader, Target::Random, Target::All],
-            Self::Cut | Self::Full | Self::Stall | Self::SyncError => &[Target::Leader, Target::Random],
+            Self::Partition | Self::Full | Self::Stall | Self::SyncError => &[Target::Leader, Target::Random],
             Self::File => &[Target::Random],
         }
     }
@@ -110,7 +110,7 @@ impl Target {
 
 /// A scheduled fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Planned {
+pub struct ScheduledFault {
     /// Kind of fault.
     pub class: Class,
     /// Node to target.
@@ -119,10 +119,10 @@ pub struct Planned {
 
 /// Returns one shuffled round. Faults on the broker leader run first, so that short runs get leader changes
 /// too.
-pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<Planned> {
-    let all = classes
-        .iter()
-        .flat_map(|class| class.targets().iter().map(|target| Planned { class: *class, target: *target }));
+pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<ScheduledFault> {
+    let all = classes.iter().flat_map(|class| {
+        class.targets().iter().map(|target| ScheduledFault { class: *class, target: *target })
+    });
     let (mut leaders, mut others): (Vec<_>, Vec<_>) =
         all.partition(|planned| planned.target == Target::Leader);
     others.shuffle(random);
@@ -153,7 +153,7 @@ mod tests {
     fn only_kill_all_targets_all_nodes() {
         let round = round(&[Class::Kill, Class::KillAll], &mut stream(3, "nemesis"));
         let all: Vec<_> = round.iter().filter(|planned| planned.target == Target::All).collect();
-        assert_eq!(all, [&Planned { class: Class::KillAll, target: Target::All }]);
+        assert_eq!(all, [&ScheduledFault { class: Class::KillAll, target: Target::All }]);
         assert_eq!(round.len(), 5);
     }
 

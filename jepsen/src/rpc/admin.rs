@@ -14,14 +14,14 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::body;
-use crate::history::record::{Pulled, Range, Seen};
-use crate::wire::{Miss, REQUEST_TIMEOUT, Target, in_time};
+use crate::history::record::{PullResult, PulledRecord, Range};
+use crate::rpc::{REQUEST_TIMEOUT, RequestError, Target, with_timeout};
 use crate::workload::log::Member;
 
 const OK: i32 = 20_000;
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than the 4 s after which a broker's keep-alive closes a dead connection.
-const FORWARDING_LIMIT: Duration = Duration::from_secs(5);
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. The broker stays within 3 MiB unless a single record is larger.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -31,13 +31,13 @@ pub struct Page {
     /// The member that served the read.
     pub node_id: u64,
     /// Offset bounds and records.
-    pub pulled: Pulled,
+    pub pulled: PullResult,
 }
 
 /// Reads queues through one member, connecting lazily.
 #[derive(Debug, Clone)]
 pub struct QueueReader {
-    client: Result<BrokerAdminClient<Channel>, Miss>,
+    client: Result<BrokerAdminClient<Channel>, RequestError>,
     target: Target,
 }
 
@@ -48,7 +48,7 @@ impl QueueReader {
     }
 
     /// Pulls up to `max` records starting at `from`; 0 means as many as fit in a response.
-    pub async fn pull(&mut self, queue: u32, from: u64, max: u32, local: bool) -> Result<Page, Miss> {
+    pub async fn pull(&mut self, queue: u32, from: u64, max: u32, local: bool) -> Result<Page, RequestError> {
         let request = with_deadline(ReadQueueRequest {
             group: self.target.broker_group.clone(),
             topic: self.target.topic.clone(),
@@ -58,36 +58,37 @@ impl QueueReader {
             local,
             ..Default::default()
         });
-        let answer = in_time(self.client.as_mut().map_err(|miss| miss.clone())?.read_queue(request)).await?;
-        check(answer.result.as_ref())?;
-        let (min, max) = (answer.min_offset, answer.max_offset);
-        let records = answer.records.iter().map(parse_record).collect();
-        Ok(Page { node_id: answer.node_id, pulled: Pulled { min, max, records } })
+        let response =
+            with_timeout(self.client.as_mut().map_err(|error| error.clone())?.read_queue(request)).await?;
+        check(response.result.as_ref())?;
+        let (min, max) = (response.min_offset, response.max_offset);
+        let records = response.records.iter().map(parse_record).collect();
+        Ok(Page { node_id: response.node_id, pulled: PullResult { min, max, records } })
     }
 
     /// Returns the min and max offsets of a queue.
-    pub async fn bounds(&mut self, queue: u32, local: bool) -> Result<Range, Miss> {
+    pub async fn bounds(&mut self, queue: u32, local: bool) -> Result<Range, RequestError> {
         let request = with_deadline(QueueOffsetsRequest {
             group: self.target.broker_group.clone(),
             topic: self.target.topic.clone(),
             local,
             ..Default::default()
         });
-        let answer =
-            in_time(self.client.as_mut().map_err(|miss| miss.clone())?.queue_offsets(request)).await?;
-        check(answer.result.as_ref())?;
-        let topic = answer.topic.unwrap_or_default();
+        let response =
+            with_timeout(self.client.as_mut().map_err(|error| error.clone())?.queue_offsets(request)).await?;
+        check(response.result.as_ref())?;
+        let topic = response.topic.unwrap_or_default();
         let found = topic.queue_info.iter().find(|info| info.queue == queue);
         found
             .map(|info| Range { min: info.min_offset, max: info.max_offset })
-            .ok_or_else(|| Miss::connect(format!("queue {queue} is missing from the response")))
+            .ok_or_else(|| RequestError::connect(format!("queue {queue} is missing from the response")))
     }
 }
 
 /// Waits until each member can reach the leader: after a partition, its connection may be waiting for a TCP
 /// retransmission. A timeout is ignored, because the operations that follow must succeed anyway.
 pub async fn await_forwarding(members: &[Member], target: &Target) {
-    let end = Instant::now() + FORWARDING_LIMIT;
+    let end = Instant::now() + FORWARDING_TIMEOUT;
     for member in members {
         let mut reader = QueueReader::new(&member.api, target);
         while reader.bounds(0, false).await.is_err() && Instant::now() < end {
@@ -123,8 +124,8 @@ pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant
 async fn status(address: &str, group: &str) -> anyhow::Result<GroupStatus> {
     let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
     let request = with_deadline(GetStatusRequest { group: group.to_owned() });
-    let answer = client.get_status(request).await.context(address.to_owned())?.into_inner();
-    answer.groups.into_iter().next().with_context(|| format!("{address} is no member of {group}"))
+    let response = client.get_status(request).await.context(address.to_owned())?.into_inner();
+    response.groups.into_iter().next().with_context(|| format!("{address} is no member of {group}"))
 }
 
 /// Requests a leadership transfer through the member at `address`.
@@ -132,17 +133,17 @@ pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result
     let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
     let mut request = Request::new(TransferLeadershipRequest { group: group.to_owned(), target });
     request.set_timeout(2 * REQUEST_TIMEOUT);
-    let answer = client.transfer_leadership(request).await.context(address.to_owned())?.into_inner();
-    if answer.code != OK {
-        bail!("{address}: {} {}", answer.code, answer.message);
+    let response = client.transfer_leadership(request).await.context(address.to_owned())?.into_inner();
+    if response.code != OK {
+        bail!("{address}: {} {}", response.code, response.message);
     }
     Ok(())
 }
 
-fn client(address: &str) -> Result<BrokerAdminClient<Channel>, Miss> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(Miss::connect)?;
+fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2));
     let client = BrokerAdminClient::new(endpoint.connect_lazy());
@@ -155,20 +156,20 @@ fn with_deadline<T>(message: T) -> Request<T> {
     request
 }
 
-fn check(result: Option<&AdminResult>) -> Result<(), Miss> {
+fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
     match result {
         Some(result) if result.code == OK => Ok(()),
         other => {
             let status =
                 other.map(|result| v2::Status { code: result.code, message: result.message.clone() });
-            Err(Miss::from_status(status.as_ref()))
+            Err(RequestError::from_status(status.as_ref()))
         }
     }
 }
 
-fn parse_record(record: &QueueRecord) -> Seen {
+fn parse_record(record: &QueueRecord) -> PulledRecord {
     let (mid, intact) = body::parse(&record.body);
     // The id in the record must match the id in the body.
     let intact = intact && record.message_id == mid;
-    Seen { offset: record.offset, mid, store_time: record.store_time, intact }
+    PulledRecord { offset: record.offset, mid, store_time: record.store_time, intact }
 }

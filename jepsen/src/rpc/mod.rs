@@ -3,6 +3,9 @@
 //! An operation is `fail` only after a connection failure or a typed rejection issued before proposing. Any
 //! other error is indeterminate.
 
+pub mod admin;
+pub mod pending;
+
 use std::time::{Duration, Instant};
 
 use mq_protocol::headers::ProducerNumbers;
@@ -21,22 +24,22 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub const POLL: Duration = Duration::from_millis(1_000);
 /// An empty poll may return this much early.
 const POLL_SLACK: Duration = Duration::from_millis(100);
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const OK: i32 = 20_000;
 const MESSAGE_NOT_FOUND: i32 = 40_401;
 
 /// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Miss {
+pub enum RequestError {
     /// The request definitely had no effect.
     Fail(Cause),
     /// The request may have taken effect.
     Unknown(Cause),
 }
 
-impl Miss {
+impl RequestError {
     /// Marks the failure as definite, for requests without side effects.
-    pub(crate) fn without_effect(self) -> Self {
+    pub(crate) fn into_definite(self) -> Self {
         match self {
             Self::Unknown(cause) | Self::Fail(cause) => Self::Fail(cause),
         }
@@ -81,7 +84,7 @@ pub struct Target {
 
 /// A delivered message and its receipt handle.
 #[derive(Debug, Clone)]
-pub struct Handed {
+pub struct ReceivedMessage {
     /// The delivery as recorded in the history.
     pub delivery: Delivery,
     /// Receipt handle.
@@ -92,11 +95,11 @@ pub struct Handed {
 
 /// The response to a receive.
 #[derive(Debug, Clone, Default)]
-pub struct Answer {
+pub struct ReceiveResponse {
     /// Delivered messages.
-    pub messages: Vec<Handed>,
+    pub messages: Vec<ReceivedMessage>,
     /// Whether the response may omit leased messages, as happens when the leader fails mid-request.
-    pub cut: bool,
+    pub truncated: bool,
 }
 
 /// A connection of one client to one node.
@@ -109,14 +112,14 @@ pub struct Session {
 
 impl Session {
     /// Connects. A failure means that nothing was sent.
-    pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, Miss> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(Miss::connect)?;
-        let endpoint = endpoint.connect_timeout(CONNECT_LIMIT);
-        let channel = tokio::time::timeout(2 * CONNECT_LIMIT, endpoint.connect())
+    pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, RequestError> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
+        let channel = tokio::time::timeout(2 * CONNECT_TIMEOUT, endpoint.connect())
             .await
-            .map_err(|_| Miss::connect("no connection in time"))?
-            .map_err(|error| Miss::connect(describe(&error)))?;
-        let client_id = client_id.parse().map_err(|_| Miss::connect("client id is not ASCII"))?;
+            .map_err(|_| RequestError::connect("no connection in time"))?
+            .map_err(|error| RequestError::connect(describe(&error)))?;
+        let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
         Ok(Self { client: MessagingServiceClient::new(channel), client_id, target: target.clone() })
     }
 
@@ -132,7 +135,7 @@ impl Session {
     }
 
     /// Sends a message to a queue chosen by the broker and returns its queue offset.
-    pub async fn send(&mut self, mid: &str, body: Vec<u8>) -> Result<u64, Miss> {
+    pub async fn send(&mut self, mid: &str, body: Vec<u8>) -> Result<u64, RequestError> {
         let request = self.send_request(mid, body, 0);
         self.submit_send(request).await
     }
@@ -144,9 +147,10 @@ impl Session {
         numbers: ProducerNumbers,
         mid: &str,
         body: Vec<u8>,
-    ) -> Result<u64, Miss> {
+    ) -> Result<u64, RequestError> {
         let mut request = self.send_request(mid, body, i32::try_from(queue).unwrap_or(i32::MAX));
-        let numbers = numbers.to_string().parse().map_err(|_| Miss::connect("numbers are not ASCII"))?;
+        let numbers =
+            numbers.to_string().parse().map_err(|_| RequestError::connect("numbers are not ASCII"))?;
         request.metadata_mut().insert(mq_protocol::headers::PRODUCER, numbers);
         self.submit_send(request).await
     }
@@ -173,21 +177,26 @@ impl Session {
         self.request(SendMessageRequest { messages: vec![message] })
     }
 
-    async fn submit_send(&mut self, request: Request<SendMessageRequest>) -> Result<u64, Miss> {
-        let answer = in_time(self.client.send_message(request)).await?;
-        check(answer.status.as_ref())?;
-        let [entry] = answer.entries.as_slice() else {
-            let msg = format!("OK with {} entries for one message", answer.entries.len());
-            return Err(Miss::Unknown(Cause { code: "entries".into(), msg }));
+    async fn submit_send(&mut self, request: Request<SendMessageRequest>) -> Result<u64, RequestError> {
+        let response = with_timeout(self.client.send_message(request)).await?;
+        check(response.status.as_ref())?;
+        let [entry] = response.entries.as_slice() else {
+            let msg = format!("OK with {} entries for one message", response.entries.len());
+            return Err(RequestError::Unknown(Cause { code: "entries".into(), msg }));
         };
         check(entry.status.as_ref())?;
         u64::try_from(entry.offset).map_err(|_| {
-            Miss::Unknown(Cause { code: "entries".into(), msg: format!("offset {}", entry.offset) })
+            RequestError::Unknown(Cause { code: "entries".into(), msg: format!("offset {}", entry.offset) })
         })
     }
 
     /// Receives messages. An empty poll is a success.
-    pub async fn receive(&mut self, group: &str, batch: u32, invisible: Duration) -> Result<Answer, Miss> {
+    pub async fn receive(
+        &mut self,
+        group: &str,
+        batch: u32,
+        invisible: Duration,
+    ) -> Result<ReceiveResponse, RequestError> {
         let queue = v2::MessageQueue {
             topic: Some(self.topic()),
             id: -1,
@@ -207,17 +216,21 @@ impl Session {
         });
         match tokio::time::timeout(REQUEST_TIMEOUT, self.read_stream(request)).await {
             Ok(result) => result,
-            Err(_) => Err(Miss::timed_out()),
+            Err(_) => Err(RequestError::timed_out()),
         }
     }
 
-    async fn read_stream(&mut self, request: Request<ReceiveMessageRequest>) -> Result<Answer, Miss> {
+    async fn read_stream(
+        &mut self,
+        request: Request<ReceiveMessageRequest>,
+    ) -> Result<ReceiveResponse, RequestError> {
         use v2::receive_message_response::Content;
         let began = Instant::now();
-        let answer = self.client.receive_message(request).await.map_err(|status| Miss::broken(&status))?;
-        let mut stream = answer.into_inner();
+        let response =
+            self.client.receive_message(request).await.map_err(|status| RequestError::broken(&status))?;
+        let mut stream = response.into_inner();
         let (mut messages, mut status, mut complete) = (Vec::new(), None, false);
-        while let Some(item) = stream.message().await.map_err(|status| Miss::broken(&status))? {
+        while let Some(item) = stream.message().await.map_err(|status| RequestError::broken(&status))? {
             match item.content {
                 Some(Content::Status(status)) => status = Some(status),
                 Some(Content::Message(message)) => messages.push(parse_delivery(message)),
@@ -228,14 +241,14 @@ impl Session {
         match status {
             Some(status) if status.code == OK || status.code == MESSAGE_NOT_FOUND => {
                 let early = messages.is_empty() && began.elapsed() + POLL_SLACK < POLL;
-                Ok(Answer { messages, cut: early || !complete })
+                Ok(ReceiveResponse { messages, truncated: early || !complete })
             }
-            other => Err(Miss::from_status(other.as_ref())),
+            other => Err(RequestError::from_status(other.as_ref())),
         }
     }
 
     /// Acknowledges a delivery.
-    pub async fn ack(&mut self, group: &str, message: &Handed) -> Result<(), Miss> {
+    pub async fn ack(&mut self, group: &str, message: &ReceivedMessage) -> Result<(), RequestError> {
         let entry = AckMessageEntry {
             message_id: message.message_id.clone(),
             receipt_handle: message.handle.clone(),
@@ -246,30 +259,30 @@ impl Session {
             topic: Some(self.topic()),
             entries: vec![entry],
         });
-        let answer = in_time(self.client.ack_message(request)).await?;
-        check(answer.status.as_ref())?;
-        check(answer.entries.first().and_then(|entry| entry.status.as_ref()))
+        let response = with_timeout(self.client.ack_message(request)).await?;
+        check(response.status.as_ref())?;
+        check(response.entries.first().and_then(|entry| entry.status.as_ref()))
     }
 }
 
-pub(crate) async fn in_time<T>(
-    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, Miss> {
-    match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(Miss::broken(&status)),
-        Err(_) => Err(Miss::timed_out()),
+pub(crate) async fn with_timeout<T>(
+    request: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, RequestError> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(RequestError::broken(&status)),
+        Err(_) => Err(RequestError::timed_out()),
     }
 }
 
-pub(crate) fn check(status: Option<&v2::Status>) -> Result<(), Miss> {
+pub(crate) fn check(status: Option<&v2::Status>) -> Result<(), RequestError> {
     match status {
         Some(status) if status.code == OK => Ok(()),
-        other => Err(Miss::from_status(other)),
+        other => Err(RequestError::from_status(other)),
     }
 }
 
-fn parse_delivery(message: v2::Message) -> Handed {
+fn parse_delivery(message: v2::Message) -> ReceivedMessage {
     let system = message.system_properties.unwrap_or_default();
     let (mid, intact) = body::parse(&message.body);
     let delivery = Delivery {
@@ -280,7 +293,11 @@ fn parse_delivery(message: v2::Message) -> Handed {
         offset: system.queue_offset.and_then(|offset| u64::try_from(offset).ok()).unwrap_or(u64::MAX),
         attempt: system.delivery_attempt.and_then(|attempt| u32::try_from(attempt).ok()).unwrap_or(0),
     };
-    Handed { delivery, handle: system.receipt_handle.unwrap_or_default(), message_id: system.message_id }
+    ReceivedMessage {
+        delivery,
+        handle: system.receipt_handle.unwrap_or_default(),
+        message_id: system.message_id,
+    }
 }
 
 fn resource(name: &str) -> v2::Resource {
@@ -309,9 +326,9 @@ mod tests {
     use super::*;
 
     fn class(code: i32) -> &'static str {
-        match Miss::from_status(Some(&v2::Status { code, message: String::new() })) {
-            Miss::Fail(_) => "fail",
-            Miss::Unknown(_) => "unknown",
+        match RequestError::from_status(Some(&v2::Status { code, message: String::new() })) {
+            RequestError::Fail(_) => "fail",
+            RequestError::Unknown(_) => "unknown",
         }
     }
 

@@ -11,14 +11,14 @@ use tonic::Streaming;
 
 use crate::body;
 use crate::history::record::Cause;
-use crate::wire::{Miss, Session, check, in_time};
+use crate::rpc::{RequestError, Session, check, with_timeout};
 
 /// Maximum time that one poll of the stream blocks.
 const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The condition under which a message becomes visible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Until {
+pub enum VisibleAt {
     /// A due time, in Unix ms.
     Due(u64),
     /// The commit of its transaction.
@@ -27,7 +27,7 @@ pub enum Until {
 
 /// A producer's telemetry stream, which carries transaction checks.
 #[derive(Debug)]
-pub struct Questions {
+pub struct CheckStream {
     commands: Streaming<v2::TelemetryCommand>,
     /// Keeps the stream open.
     _open: (mpsc::Sender<v2::TelemetryCommand>, Session),
@@ -35,7 +35,7 @@ pub struct Questions {
 
 /// A transaction check from the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct TransactionCheck {
     /// Message id.
     pub mid: String,
     /// Id for ending the transaction.
@@ -44,43 +44,48 @@ pub struct Question {
 
 impl Session {
     /// Sends a delayed or half message and returns its recall handle or transaction id.
-    pub async fn hold(&mut self, mid: &str, body: Vec<u8>, until: Until) -> Result<String, Miss> {
+    pub async fn send_pending(
+        &mut self,
+        mid: &str,
+        body: Vec<u8>,
+        until: VisibleAt,
+    ) -> Result<String, RequestError> {
         let mut request = self.send_request(mid, body, 0);
         let message = request.get_mut().messages.first_mut();
         if let Some(system) = message.and_then(|message| message.system_properties.as_mut()) {
             match until {
-                Until::Due(ms) => {
+                VisibleAt::Due(ms) => {
                     system.message_type = v2::MessageType::Delay.into();
                     system.delivery_timestamp = Some(prost_types::Timestamp {
                         seconds: i64::try_from(ms / 1_000).unwrap_or(i64::MAX),
                         nanos: i32::try_from(ms % 1_000).unwrap_or(0) * 1_000_000,
                     });
                 }
-                Until::End => system.message_type = v2::MessageType::Transaction.into(),
+                VisibleAt::End => system.message_type = v2::MessageType::Transaction.into(),
             }
         }
-        let answer = in_time(self.client.send_message(request)).await?;
-        check(answer.status.as_ref())?;
-        let [entry] = answer.entries.as_slice() else {
-            let msg = format!("OK with {} entries for one message", answer.entries.len());
-            return Err(Miss::Unknown(Cause { code: "entries".into(), msg }));
+        let response = with_timeout(self.client.send_message(request)).await?;
+        check(response.status.as_ref())?;
+        let [entry] = response.entries.as_slice() else {
+            let msg = format!("OK with {} entries for one message", response.entries.len());
+            return Err(RequestError::Unknown(Cause { code: "entries".into(), msg }));
         };
         check(entry.status.as_ref())?;
         Ok(match until {
-            Until::Due(_) => entry.recall_handle.clone(),
-            Until::End => entry.transaction_id.clone(),
+            VisibleAt::Due(_) => entry.recall_handle.clone(),
+            VisibleAt::End => entry.transaction_id.clone(),
         })
     }
 
     /// Recalls a delayed message.
-    pub async fn recall(&mut self, handle: &str) -> Result<(), Miss> {
+    pub async fn recall(&mut self, handle: &str) -> Result<(), RequestError> {
         let recall_handle = handle.to_owned();
         let request = self.request(RecallMessageRequest { topic: Some(self.topic()), recall_handle });
-        check(in_time(self.client.recall_message(request)).await?.status.as_ref())
+        check(with_timeout(self.client.recall_message(request)).await?.status.as_ref())
     }
 
     /// Ends a transaction.
-    pub async fn end(&mut self, mid: &str, transaction_id: &str, commit: bool) -> Result<(), Miss> {
+    pub async fn end(&mut self, mid: &str, transaction_id: &str, commit: bool) -> Result<(), RequestError> {
         let resolution = match commit {
             true => v2::TransactionResolution::Commit,
             false => v2::TransactionResolution::Rollback,
@@ -92,11 +97,11 @@ impl Session {
             resolution: resolution.into(),
             ..Default::default()
         });
-        check(in_time(self.client.end_transaction(request)).await?.status.as_ref())
+        check(with_timeout(self.client.end_transaction(request)).await?.status.as_ref())
     }
 
     /// Opens a producer telemetry stream for the topic.
-    pub async fn questions(&mut self) -> Result<Questions, Miss> {
+    pub async fn open_check_stream(&mut self) -> Result<CheckStream, RequestError> {
         let (open, out) = mpsc::channel(4);
         let mut request = self.request(ReceiverStream::new(out));
         request.metadata_mut().remove("grpc-timeout");
@@ -107,24 +112,24 @@ impl Session {
             ..v2::Settings::default()
         };
         let command = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
-        open.send(command).await.map_err(Miss::connect)?;
-        let commands = in_time(self.client.telemetry(request)).await?;
-        Ok(Questions { commands, _open: (open, self.clone()) })
+        open.send(command).await.map_err(RequestError::connect)?;
+        let commands = with_timeout(self.client.telemetry(request)).await?;
+        Ok(CheckStream { commands, _open: (open, self.clone()) })
     }
 }
 
-impl Questions {
+impl CheckStream {
     /// Returns the next check, or `None` if none arrives shortly. An error ends the stream.
-    pub async fn next(&mut self) -> Result<Option<Question>, Miss> {
+    pub async fn next(&mut self) -> Result<Option<TransactionCheck>, RequestError> {
         let Ok(command) = tokio::time::timeout(POLL_TIMEOUT, self.commands.message()).await else {
             return Ok(None);
         };
-        let ended = || Miss::connect("the stream has ended");
-        let command = command.map_err(|status| Miss::broken(&status))?.ok_or_else(ended)?;
+        let ended = || RequestError::connect("the stream has ended");
+        let command = command.map_err(|status| RequestError::broken(&status))?.ok_or_else(ended)?;
         let Some(Command::RecoverOrphanedTransactionCommand(check)) = command.command else {
             return Ok(None);
         };
         let (mid, _) = body::parse(&check.message.unwrap_or_default().body);
-        Ok(Some(Question { mid, transaction_id: check.transaction_id }))
+        Ok(Some(TransactionCheck { mid, transaction_id: check.transaction_id }))
     }
 }

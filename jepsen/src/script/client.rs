@@ -9,16 +9,16 @@ use rand::Rng;
 
 use crate::body;
 use crate::history::Recorder;
-use crate::history::record::{Ack, Kind, Operation, Phase, Place, Process, Receive, Role, Send};
-use crate::wire::{Handed, Miss, Session, Target};
-use crate::workload::caller::Line;
+use crate::history::record::{Ack, Kind, Operation, Phase, Process, QueuePosition, Receive, Role, Send};
+use crate::rpc::{ReceivedMessage, RequestError, Session, Target};
+use crate::workload::client::Connection;
 
 /// Number of queues in the topic.
 pub const QUEUES: u32 = 4;
 /// First process number of script clients; the workload uses lower ones.
 const FIRST_PROCESS: u64 = 100_000_000;
 /// Padding bytes per message, sized for several frames per page and several pages per sync.
-const FILLING: usize = 700;
+const PADDING: usize = 700;
 /// Status code of an overloaded node.
 const BUSY: &str = "42900";
 const INVISIBLE: Duration = Duration::from_secs(60);
@@ -41,24 +41,24 @@ pub struct Shared {
 
 /// Outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum Outcome {
     /// Succeeded.
-    Done,
+    Ok,
     /// Failed without taking effect.
-    Refused,
+    Rejected,
     /// The node returned a code that leaves the outcome unknown.
-    Open,
+    Indeterminate,
     /// The request timed out or the connection broke.
-    Silent,
+    NoResponse,
 }
 
-impl End {
+impl Outcome {
     /// Classifies a failed request.
-    pub fn from_error(miss: &Miss) -> Self {
-        match miss {
-            Miss::Fail(_) => Self::Refused,
-            Miss::Unknown(cause) if cause.code.parse::<i32>().is_ok() => Self::Open,
-            Miss::Unknown(_) => Self::Silent,
+    pub fn from_error(error: &RequestError) -> Self {
+        match error {
+            RequestError::Fail(_) => Self::Rejected,
+            RequestError::Unknown(cause) if cause.code.parse::<i32>().is_ok() => Self::Indeterminate,
+            RequestError::Unknown(_) => Self::NoResponse,
         }
     }
 }
@@ -93,53 +93,64 @@ pub struct Client {
     pub(super) shared: Arc<Shared>,
     process: u64,
     counter: u64,
-    filling: usize,
-    line: Line,
+    padding: usize,
+    connection: Connection,
 }
 
 impl Client {
     /// Creates a client with the default padding.
     pub fn new(shared: &Arc<Shared>) -> Self {
-        Self::with_padding(shared, FILLING)
+        Self::with_padding(shared, PADDING)
     }
 
     /// Creates a client that adds `padding` bytes to each message.
-    pub fn with_padding(shared: &Arc<Shared>, filling: usize) -> Self {
-        let line = Line::new(format!("script-{}", shared.run));
-        Self { shared: Arc::clone(shared), process: shared.process(), counter: 0, filling, line }
+    pub fn with_padding(shared: &Arc<Shared>, padding: usize) -> Self {
+        let connection = Connection::new(format!("script-{}", shared.run));
+        Self { shared: Arc::clone(shared), process: shared.process(), counter: 0, padding, connection }
     }
 
-    pub(super) async fn session(&mut self, node: &str) -> Result<&mut Session, Miss> {
+    pub(super) async fn session(&mut self, node: &str) -> Result<&mut Session, RequestError> {
         let target = self.shared.target.clone();
         self.session_for(node, &target).await
     }
 
     /// Returns a session with `node` for `target`.
-    pub(super) async fn session_for(&mut self, node: &str, target: &Target) -> Result<&mut Session, Miss> {
+    pub(super) async fn session_for(
+        &mut self,
+        node: &str,
+        target: &Target,
+    ) -> Result<&mut Session, RequestError> {
         let at = self.shared.nodes.iter().position(|(name, _)| name == node);
-        let at = at.ok_or_else(|| Miss::connect(format!("there is no broker {node}")))?;
-        self.line.session(at, &self.shared.nodes[at].1, self.process, target).await
+        let at = at.ok_or_else(|| RequestError::connect(format!("there is no broker {node}")))?;
+        self.connection.session(at, &self.shared.nodes[at].1, self.process, target).await
     }
 
-    pub(super) fn begin(&self, call: Operation, node: &str) -> Process {
+    pub(super) fn begin(&self, op: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process);
-        self.shared.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
+        self.shared.recorder.record(process, Kind::Invoke, op, vec![node.to_owned()], None);
         process
     }
 
-    pub(super) fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) -> End {
-        let (outcome, busy) = (End::from_error(&miss), matches!(&miss, Miss::Fail(cause) if cause.code == BUSY));
-        let (kind, cause) = match miss {
-            Miss::Fail(cause) => (Kind::Fail, cause),
-            Miss::Unknown(cause) => (Kind::Info, cause),
+    pub(super) fn record_failure(
+        &mut self,
+        process: Process,
+        op: Operation,
+        node: &str,
+        error: RequestError,
+    ) -> Outcome {
+        let (outcome, busy) =
+            (Outcome::from_error(&error), matches!(&error, RequestError::Fail(cause) if cause.code == BUSY));
+        let (kind, cause) = match error {
+            RequestError::Fail(cause) => (Kind::Fail, cause),
+            RequestError::Unknown(cause) => (Kind::Info, cause),
         };
-        self.shared.recorder.record(process, kind, call, vec![node.to_owned()], Some(cause));
+        self.shared.recorder.record(process, kind, op, vec![node.to_owned()], Some(cause));
         if kind == Kind::Info {
             self.process = self.shared.process();
         }
         // Reconnecting to an overloaded node would only add load.
         if !busy {
-            self.line.close();
+            self.connection.close();
         }
         outcome
     }
@@ -152,71 +163,72 @@ impl Client {
     }
 
     /// Sends a new message to `node`. A `forbidden` message must never become visible.
-    pub async fn send(&mut self, node: &str, forbidden: bool) -> End {
+    pub async fn send(&mut self, node: &str, forbidden: bool) -> Outcome {
         let mid = self.next_mid();
         if forbidden {
             let never = Operation::Phase(Phase { name: format!("never {mid}") });
-            self.shared.recorder.remark(Role::Harness, never);
+            self.shared.recorder.record_event(Role::Harness, never);
         }
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
         // Each process is one producer with one request in flight.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
         let numbers = ProducerNumbers { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
-        let call = |place| Operation::Send(Send { mid: mid.clone(), place });
-        let process = self.begin(call(None), node);
-        let filling = self.filling;
+        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let process = self.begin(op(None), node);
+        let padding = self.padding;
         let sent = match self.session(node).await {
-            Ok(session) => session.send_to(queue, numbers, &mid, body::encode(&mid, filling)).await,
-            Err(miss) => Err(miss),
+            Ok(session) => session.send_to(queue, numbers, &mid, body::encode(&mid, padding)).await,
+            Err(error) => Err(error),
         };
         match sent {
             Ok(offset) => {
-                let place = Some(Place { queue: Some(queue), offset });
-                self.shared.recorder.record(process, Kind::Ok, call(place), vec![node.to_owned()], None);
-                End::Done
+                let position = Some(QueuePosition { queue: Some(queue), offset });
+                self.shared.recorder.record(process, Kind::Ok, op(position), vec![node.to_owned()], None);
+                Outcome::Ok
             }
-            Err(miss) => self.missed(process, call(None), node, miss),
+            Err(error) => self.record_failure(process, op(None), node, error),
         }
     }
 
     /// Receives up to 16 messages.
-    pub async fn receive(&mut self, node: &str) -> (End, Vec<Handed>) {
+    pub async fn receive(&mut self, node: &str) -> (Outcome, Vec<ReceivedMessage>) {
         let group = self.shared.group.clone();
         let invisible_ms = u64::try_from(INVISIBLE.as_millis()).unwrap_or(u64::MAX);
-        let call =
-            |messages, cut| Operation::Receive(Receive { group: group.clone(), invisible_ms, messages, cut });
-        let process = self.begin(call(Vec::new(), false), node);
-        let came = match self.session(node).await {
-            Ok(session) => session.receive(&group, 16, INVISIBLE).await,
-            Err(miss) => Err(miss),
+        let op = |messages, truncated| {
+            Operation::Receive(Receive { group: group.clone(), invisible_ms, messages, truncated })
         };
-        match came {
-            Ok(answer) => {
-                let seen = answer.messages.iter().map(|message| message.delivery.clone()).collect();
-                let call = call(seen, answer.cut);
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                (End::Done, answer.messages)
+        let process = self.begin(op(Vec::new(), false), node);
+        let result = match self.session(node).await {
+            Ok(session) => session.receive(&group, 16, INVISIBLE).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(response) => {
+                let seen = response.messages.iter().map(|message| message.delivery.clone()).collect();
+                let op = op(seen, response.truncated);
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                (Outcome::Ok, response.messages)
             }
-            Err(miss) => (self.missed(process, call(Vec::new(), false), node, miss), Vec::new()),
+            Err(error) => (self.record_failure(process, op(Vec::new(), false), node, error), Vec::new()),
         }
     }
 
     /// Acknowledges a delivery.
-    pub async fn ack(&mut self, node: &str, message: &Handed) -> End {
+    pub async fn ack(&mut self, node: &str, message: &ReceivedMessage) -> Outcome {
         let group = self.shared.group.clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let call = Operation::Ack(Ack { group: group.clone(), mid, attempt });
-        let process = self.begin(call.clone(), node);
+        let op = Operation::Ack(Ack { group: group.clone(), mid, attempt });
+        let process = self.begin(op.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,
-            Err(miss) => Err(miss),
+            Err(error) => Err(error),
         };
         match acked {
             Ok(()) => {
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                End::Done
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                Outcome::Ok
             }
-            Err(miss) => self.missed(process, call, node, miss),
+            Err(error) => self.record_failure(process, op, node, error),
         }
     }
 }

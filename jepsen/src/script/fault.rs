@@ -8,12 +8,12 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::client::Client;
-use super::runner::{Done, PAUSE, Play, RECOVERY, Stop};
+use super::runner::{POLL_INTERVAL, RECOVERY_TIMEOUT, Runner, StepError, StepResult};
 use super::step::Step;
 use crate::cluster::{Joining, Machines, Signal};
 use crate::setup;
 use crate::sys::rot;
-use crate::sys::trace::{Syncs, Trace};
+use crate::sys::trace::{SyncFault, Trace};
 use crate::workload::log::Member;
 
 /// Free space left by `fill`. At the default disk size, usage is then above the watermark for rejecting
@@ -22,10 +22,10 @@ pub(super) const LEFT_MIB: u64 = 24;
 /// Maximum delay between two machines of a `reboot`.
 const REBOOT_PAUSE: Duration = Duration::from_millis(300);
 /// Maximum time between a broker's syncs under load.
-const SYNC_LIMIT: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Play {
-    pub(super) async fn fault(&mut self, step: &Step) -> Done {
+impl Runner {
+    pub(super) async fn fault(&mut self, step: &Step) -> StepResult {
         let cluster = Arc::clone(&self.cluster);
         let machines = cluster.machines()?;
         let (disk, site) = (
@@ -33,7 +33,7 @@ impl Play {
             |node: &str| Machines::site(&self.broker(node)?),
         );
         match step {
-            Step::Cut { a, b } => machines.switch().cut(site(a)?, site(b)?)?,
+            Step::Partition { a, b } => machines.switch().partition(site(a)?, site(b)?)?,
             Step::Connect { a, b } => machines.switch().connect(site(a)?, site(b)?)?,
             Step::Isolate { node } => machines.switch().isolate(site(node)?)?,
             Step::Heal => machines.switch().heal_all()?,
@@ -52,7 +52,7 @@ impl Play {
             Step::Die { node } => disk(node)?.shut_down()?,
             Step::BadSync { node } => self.bad_sync(&self.broker(node)?).await?,
             Step::LoseSyncs { node } => self.lose_syncs(&self.broker(node)?).await?,
-            Step::Mend { node } => self.mend(&self.broker(node)?).await?,
+            Step::RepairDisk { node } => self.repair_disk(&self.broker(node)?).await?,
             Step::Wipe { node } => disk(node)?.wipe()?,
             Step::Restart { node } => {
                 let node = self.broker(node)?;
@@ -64,9 +64,9 @@ impl Play {
             Step::Reboot { nodes } => self.reboot(&self.brokers(nodes)?).await?,
             Step::Rot { node, part } => {
                 let node = self.broker(node)?;
-                let group = machines.disk(&node)?.folder().join(setup::BROKER_GROUP);
+                let group = machines.disk(&node)?.dir().join(setup::BROKER_GROUP);
                 let location = rot::flip(&group, *part, &mut self.random)?;
-                self.note("file", &node, "probe", Some(true), location);
+                self.record_fault("file", &node, "probe", Some(true), location);
             }
             Step::Power { nodes, torn } => self.cut_power(&self.brokers(nodes)?, *torn).await?,
             Step::Kill { nodes } => {
@@ -93,13 +93,19 @@ impl Play {
         Ok(())
     }
 
-    async fn change_members(&mut self, step: &Step) -> Done {
+    async fn change_members(&mut self, step: &Step) -> StepResult {
         match step {
             Step::Join { node } => self.join(node).await?,
             Step::Remove { node } => {
                 let node = self.broker(node)?;
-                self.admin_with_retry(&["removeMember", "--brokerName", setup::BROKER_GROUP, "--member", &node])
-                    .await?;
+                self.admin_with_retry(&[
+                    "removeMember",
+                    "--brokerName",
+                    setup::BROKER_GROUP,
+                    "--member",
+                    &node,
+                ])
+                .await?;
             }
             Step::Replace { node } => {
                 let node = self.broker(node)?;
@@ -123,15 +129,15 @@ impl Play {
         let torn = torn.then_some(&mut self.random);
         let cuts = self.cluster.power_cut(&names, torn).await?;
         let text: Vec<_> = cuts.iter().map(ToString::to_string).collect();
-        let bit = cuts.iter().any(|cut| cut.lost > 0);
+        let took_effect = cuts.iter().any(|cut| cut.lost > 0);
         // The traced processes have exited.
         self.traces.clear();
-        self.note("power", &brokers.join(" "), "probe", Some(bit), text.join("; "));
+        self.record_fault("power", &brokers.join(" "), "probe", Some(took_effect), text.join("; "));
         self.down.extend(nodes);
         Ok(())
     }
 
-    pub(super) async fn start(&mut self, brokers: &[String]) -> Done {
+    pub(super) async fn start(&mut self, brokers: &[String]) -> StepResult {
         let mut order = brokers.to_vec();
         order.shuffle(&mut self.random);
         for node in order.iter().flat_map(|broker| Self::machine(broker)) {
@@ -141,50 +147,54 @@ impl Play {
         Ok(())
     }
 
-    pub(super) async fn bad_sync(&self, node: &str) -> Done {
+    pub(super) async fn bad_sync(&self, node: &str) -> StepResult {
         let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
-        let trace = Trace::attach(process.pid, Syncs::Fail).await?;
+        let trace = Trace::attach(process.pid, SyncFault::Fail).await?;
         // Something must be written for a sync to fail.
         let mut client = Client::new(&self.shared);
         for (node, _) in self.cluster.brokers.iter().cycle().take(12) {
             client.send(node, false).await;
-            if trace.bit() {
+            if trace.has_injected() {
                 break;
             }
         }
-        let bit = trace.bit();
+        let took_effect = trace.has_injected();
         trace.detach().await?;
-        self.note("sync-error", node, "probe", Some(bit), String::new());
-        if bit { Ok(()) } else { Err(Stop::Unmet(format!("no sync of {node} failed"))) }
+        self.record_fault("sync-error", node, "probe", Some(took_effect), String::new());
+        if took_effect { Ok(()) } else { Err(StepError::Unmet(format!("no sync of {node} failed"))) }
     }
 
     /// Starts losing the syncs of `node`, and waits until the background load triggers one.
-    async fn lose_syncs(&mut self, node: &str) -> Done {
+    async fn lose_syncs(&mut self, node: &str) -> StepResult {
         let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
-        let trace = Trace::attach(process.pid, Syncs::Lose).await?;
-        let end = Instant::now() + SYNC_LIMIT;
-        while !trace.bit() && Instant::now() < end {
-            tokio::time::sleep(PAUSE).await;
+        let trace = Trace::attach(process.pid, SyncFault::Lose).await?;
+        let end = Instant::now() + SYNC_TIMEOUT;
+        while !trace.has_injected() && Instant::now() < end {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let bit = trace.bit();
-        self.note("sync-error", node, "probe", Some(bit), String::new());
+        let took_effect = trace.has_injected();
+        self.record_fault("sync-error", node, "probe", Some(took_effect), String::new());
         self.traces.push(trace);
-        if bit { Ok(()) } else { Err(Stop::Unmet(format!("no sync of {node} failed within {SYNC_LIMIT:?}"))) }
+        if took_effect {
+            Ok(())
+        } else {
+            Err(StepError::Unmet(format!("no sync of {node} failed within {SYNC_TIMEOUT:?}")))
+        }
     }
 
     /// Retries an `mqadmin` command, which is rejected while an earlier membership change is in progress.
-    async fn admin_with_retry(&self, arguments: &[&str]) -> Done {
-        let end = Instant::now() + RECOVERY;
+    async fn admin_with_retry(&self, arguments: &[&str]) -> StepResult {
+        let end = Instant::now() + RECOVERY_TIMEOUT;
         while let Err(problem) = self.cluster.mqadmin(arguments).await {
             if Instant::now() > end {
-                return Err(Stop::Broken("unavailable", format!("{problem:#}")));
+                return Err(StepError::Violation("unavailable", format!("{problem:#}")));
             }
-            tokio::time::sleep(PAUSE * 5).await;
+            tokio::time::sleep(POLL_INTERVAL * 5).await;
         }
         Ok(())
     }
 
-    async fn join(&mut self, node: &str) -> Done {
+    async fn join(&mut self, node: &str) -> StepResult {
         let Joining { client, api, raft } = self.cluster.start_joining(node).await?;
         let group = ["--brokerName", setup::BROKER_GROUP];
         let add = ["addMember", group[0], group[1], "--node", node, "--raftAddr", &raft];
@@ -198,7 +208,7 @@ impl Play {
     async fn slow_sync(&mut self, brokers: &[String]) -> anyhow::Result<()> {
         for broker in brokers {
             let process = self.cluster.process(broker).with_context(|| format!("{broker} does not run"))?;
-            self.traces.push(Trace::attach(process.pid, Syncs::Late).await?);
+            self.traces.push(Trace::attach(process.pid, SyncFault::Late).await?);
         }
         Ok(())
     }
@@ -219,11 +229,11 @@ impl Play {
         Ok(())
     }
 
-    pub(super) async fn mend(&mut self, node: &str) -> Done {
+    pub(super) async fn repair_disk(&mut self, node: &str) -> StepResult {
         self.cluster.signal(node, Signal::KILL);
         self.cluster.wait_for_exit(node).await?;
         self.down.insert(node.to_owned());
-        self.cluster.machines()?.disk(node)?.revive()?;
+        self.cluster.machines()?.disk(node)?.remount()?;
         Ok(())
     }
 }

@@ -25,12 +25,12 @@ use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
 use crate::history::record::{Header, SCHEMA};
 use crate::history::{History, Recorder};
+use crate::rpc::Target;
 use crate::run::watch;
 use crate::setup;
 use crate::verdict;
-use crate::wire::Target;
 use client::Shared;
-use runner::Play;
+use runner::Runner;
 use step::Step;
 
 const TOPIC: &str = "jepsen-script";
@@ -114,7 +114,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let recorder = Recorder::create(&settings.out.join("history.jsonl"), header(&settings, &cluster, &run))?;
     let target = Target { topic: TOPIC.into(), broker_group: setup::BROKER_GROUP.into() };
     let shared = Shared::new(run, cluster.clients.clone(), target, GROUP.into(), recorder.clone());
-    let mut runner = Play::new(Arc::clone(&cluster), Arc::clone(&observer), Arc::new(shared), settings.seed);
+    let mut runner =
+        Runner::new(Arc::clone(&cluster), Arc::clone(&observer), Arc::new(shared), settings.seed);
 
     let stop = Arc::new(AtomicBool::new(false));
     let mut monitor = JoinSet::new();

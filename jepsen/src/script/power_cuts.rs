@@ -77,7 +77,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
         let began = Instant::now();
         let exit = run_batch(settings, cuts, seed, &out)?;
         let seconds = began.elapsed().as_secs();
-        ledger.add(&RunRecord { cell: TEST_CASE, seed: Some(seed), count: cuts, seconds, exit })?;
+        ledger.add(&RunRecord { test_case: TEST_CASE, seed: Some(seed), count: cuts, seconds, exit })?;
         if exit != i32::from(verdict::VALID) {
             println!("kept     {}", out.display());
             return Ok(ExitCode::from(u8::try_from(exit).unwrap_or(verdict::HARNESS_FAILURE)));

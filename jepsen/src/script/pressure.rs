@@ -11,8 +11,8 @@ use anyhow::Context;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::client::{Client, End};
-use super::runner::{Done, Play, Stop};
+use super::client::{Client, Outcome};
+use super::runner::{Runner, StepError, StepResult};
 use crate::sys::slow::SlowDisks;
 
 /// Write rate of each disk, in bytes per second.
@@ -34,32 +34,34 @@ const MEMORY_SLACK_PERCENT: u64 = 20;
 struct Counts {
     offered: u64,
     /// Sends acknowledged while load was being offered.
-    confirmed_meanwhile: u64,
-    confirmed: u64,
-    refused: u64,
+    acknowledged_under_load: u64,
+    acknowledged: u64,
+    rejected: u64,
     unknown: u64,
 }
 
 impl Counts {
-    fn record(&mut self, outcome: End) {
+    fn record(&mut self, outcome: Outcome) {
         match outcome {
-            End::Done => self.confirmed += 1,
-            End::Refused => self.refused += 1,
-            End::Open | End::Silent => self.unknown += 1,
+            Outcome::Ok => self.acknowledged += 1,
+            Outcome::Rejected => self.rejected += 1,
+            Outcome::Indeterminate | Outcome::NoResponse => self.unknown += 1,
         }
     }
 
     fn is_pressure(&self) -> bool {
-        self.confirmed_meanwhile > 0 && self.offered >= MIN_OVERLOAD_RATIO * self.confirmed_meanwhile
+        self.acknowledged_under_load > 0 && self.offered >= MIN_OVERLOAD_RATIO * self.acknowledged_under_load
     }
 }
 
 /// Starts sends at a fixed rate for `time`, passing `send` an idle sender if there is one.
-async fn offer<S, F>(filling: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
+async fn offer<S, F>(padding: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
 where
-    F: Future<Output = (S, End)>,
+    F: Future<Output = (S, Outcome)>,
 {
-    let mut ticks = tokio::time::interval(Duration::from_secs_f64(filling as f64 / (OFFERED_RATIO * DISK_BYTES_PER_SECOND) as f64));
+    let mut ticks = tokio::time::interval(Duration::from_secs_f64(
+        padding as f64 / (OFFERED_RATIO * DISK_BYTES_PER_SECOND) as f64,
+    ));
     let (mut counts, mut idle, mut in_flight) = (Counts::default(), Vec::new(), FuturesUnordered::new());
     let end = Instant::now() + time;
     while Instant::now() < end {
@@ -75,18 +77,18 @@ where
             }
         }
     }
-    counts.confirmed_meanwhile = counts.confirmed;
+    counts.acknowledged_under_load = counts.acknowledged;
     while let Some((_, outcome)) = in_flight.next().await {
         counts.record(outcome);
     }
     counts
 }
 
-impl Play {
+impl Runner {
     /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget, the term
     /// does not change, and nearly all failed sends are definite rejections.
-    pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, filling: usize) -> Done {
-        let leader = self.await_some_leader().await?;
+    pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, padding: usize) -> StepResult {
+        let leader = self.await_any_leader().await?;
         let term = self.view(&leader).await.map(|view| view.group.term);
         let (mut pids, mut disks) = (BTreeMap::new(), Vec::new());
         let machines = Arc::clone(&self.cluster);
@@ -96,11 +98,12 @@ impl Play {
             pids.insert(node.clone(), pid);
             disks.push((pid, machines.disk(node)?));
         }
-        let folders: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.folder())).collect();
-        let slow = SlowDisks::set(&folders, DISK_BYTES_PER_SECOND).map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
+        let dirs: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.dir())).collect();
+        let slow = SlowDisks::set(&dirs, DISK_BYTES_PER_SECOND)
+            .map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
-        let senders = offer(filling, time, |idle: Option<Client>| async move {
-            let mut client = idle.unwrap_or_else(|| Client::filled(shared, filling));
+        let senders = offer(padding, time, |idle: Option<Client>| async move {
+            let mut client = idle.unwrap_or_else(|| Client::filled(shared, padding));
             let outcome = client.send(to, false).await;
             (client, outcome)
         });
@@ -118,24 +121,27 @@ impl Play {
         };
         drop(slow);
         let after = self.view(&leader).await.map(|view| view.group.term);
-        let Counts { offered, confirmed_meanwhile, confirmed, refused, unknown } = counts;
+        let Counts { offered, acknowledged_under_load, acknowledged, rejected, unknown } = counts;
         let text = format!(
-            "{offered} sends of {filling} bytes in {time:?}, {confirmed_meanwhile} acknowledged under load, {confirmed} in total, \
-             {refused} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
+            "{offered} sends of {padding} bytes in {time:?}, {acknowledged_under_load} acknowledged under load, {acknowledged} in total, \
+             {rejected} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
-        self.note("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
+        self.record_fault("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
         if most.values().any(|most| *most > budget_mib + budget_mib * MEMORY_SLACK_PERCENT / 100) {
-            return Err(Stop::Broken("memory", text));
+            return Err(StepError::Violation("memory", text));
         }
         if after != term {
-            return Err(Stop::Broken("leader", format!("term {term:?} before, {after:?} after; {text}")));
+            return Err(StepError::Violation(
+                "leader",
+                format!("term {term:?} before, {after:?} after; {text}"),
+            ));
         }
         if unknown > offered / SENDS_PER_UNKNOWN {
-            return Err(Stop::Broken("untyped", text));
+            return Err(StepError::Violation("untyped", text));
         }
         if !counts.is_pressure() {
-            return Err(Stop::Unmet(format!("no pressure: {text}")));
+            return Err(StepError::Unmet(format!("no pressure: {text}")));
         }
         Ok(())
     }
@@ -161,11 +167,11 @@ mod tests {
             if !first.replace(false) {
                 tokio::time::sleep(3 * TIME).await;
             }
-            ((), End::Done)
+            ((), Outcome::Ok)
         };
         let counts = offer(128 << 10, TIME, slow_send).await;
-        assert!(counts.is_pressure() && counts.confirmed == counts.offered, "{counts:?}");
-        let counts = offer(128 << 10, TIME, |_| async { ((), End::Done) }).await;
+        assert!(counts.is_pressure() && counts.acknowledged == counts.offered, "{counts:?}");
+        let counts = offer(128 << 10, TIME, |_| async { ((), Outcome::Ok) }).await;
         assert!(!counts.is_pressure(), "everything is confirmed at once: {counts:?}");
     }
 

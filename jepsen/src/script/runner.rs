@@ -11,31 +11,31 @@ use rand_chacha::ChaCha8Rng;
 
 use super::client::{QUEUES, Shared};
 use super::step::{Role, Step};
-use super::transactions::Held;
+use super::transactions::OpenTransaction;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::stream;
 use crate::history::record::{Fault, Operation, Phase, Role as Author};
+use crate::rpc::ReceivedMessage;
 use crate::setup;
 use crate::sys::trace::Trace;
-use crate::wire::Handed;
 use crate::workload::log::{self, Load, Member};
 
 /// Time allowed for electing a leader and catching up.
-pub(super) const RECOVERY: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of sends that must succeed after recovery.
 const FINAL_SENDS: u64 = 20;
 /// Process numbers reserved per load, then the first numbers of the final phase.
 const LOAD_PROCESSES: u64 = 1_000_000;
 const PROBE_PROCESS: u64 = 90_000_000;
 const SCAN_PROCESS: u64 = 95_000_000;
-pub(super) const PAUSE: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The reason a step failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Stop {
+pub enum StepError {
     /// An assertion failed, which is an anomaly. The checker parses this message.
     #[error("broken {0}: {1}")]
-    Broken(&'static str, String),
+    Violation(&'static str, String),
     /// A precondition was not met, so the verdict is unknown.
     #[error("unmet: {0}")]
     Unmet(String),
@@ -44,10 +44,10 @@ pub enum Stop {
     Harness(#[from] anyhow::Error),
 }
 
-pub(super) type Done<T = ()> = Result<T, Stop>;
+pub(super) type StepResult<T = ()> = Result<T, StepError>;
 
 /// The state of a running script.
-pub struct Play {
+pub struct Runner {
     pub(super) cluster: Arc<Cluster>,
     pub(super) observer: Arc<Observer>,
     pub(super) shared: Arc<Shared>,
@@ -69,18 +69,18 @@ pub struct Play {
     /// Brokers excluded from the final phase.
     pub(super) gone: BTreeSet<String>,
     /// Deliveries that have not been acknowledged.
-    pub(super) handed: Vec<Handed>,
+    pub(super) deliveries: Vec<ReceivedMessage>,
     /// Open transactions.
-    pub(super) held: Vec<Held>,
+    pub(super) transactions: Vec<OpenTransaction>,
 }
 
-impl Play {
+impl Runner {
     /// Creates a runner.
     pub fn new(cluster: Arc<Cluster>, observer: Arc<Observer>, shared: Arc<Shared>, seed: u64) -> Self {
         let plan = log::Plan {
             run: shared.run.clone(),
             seed,
-            members: Member::of(&cluster.clients, &cluster.brokers),
+            members: Member::from_addresses(&cluster.clients, &cluster.brokers),
             target: shared.target.clone(),
             queues: QUEUES,
             rate: 0,
@@ -103,21 +103,28 @@ impl Play {
             ends: BTreeMap::new(),
             joined: Vec::new(),
             gone: BTreeSet::new(),
-            handed: Vec::new(),
-            held: Vec::new(),
+            deliveries: Vec::new(),
+            transactions: Vec::new(),
         }
     }
 
     /// Records the start of a phase.
     pub fn phase(&self, name: &str) {
-        self.shared.recorder.remark(Author::Harness, Operation::Phase(Phase { name: name.into() }));
+        self.shared.recorder.record_event(Author::Harness, Operation::Phase(Phase { name: name.into() }));
     }
 
     /// Records a fault event.
-    pub fn note(&self, class: &str, node: &str, step: &str, bit: Option<bool>, detail: String) {
+    pub fn record_fault(
+        &self,
+        class: &str,
+        node: &str,
+        step: &str,
+        took_effect: Option<bool>,
+        detail: String,
+    ) {
         let (class, target, node, step) = (class.into(), "script".into(), node.into(), step.into());
-        let fault = Fault { class, target, node, step, bit, detail };
-        self.shared.recorder.remark(Author::Nemesis, Operation::Fault(fault));
+        let fault = Fault { class, target, node, step, took_effect, detail };
+        self.shared.recorder.record_event(Author::Nemesis, Operation::Fault(fault));
     }
 
     /// Runs the steps until one fails, then always runs the final phase, where losses become visible.
@@ -125,7 +132,7 @@ impl Play {
         self.phase("main");
         for (text, step) in steps {
             println!("step     {text}");
-            self.note("script", "-", "step", None, text.clone());
+            self.record_fault("script", "-", "step", None, text.clone());
             let result = self.step(step).await;
             if !self.record_result(result)? {
                 break;
@@ -138,10 +145,10 @@ impl Play {
     }
 
     /// Records a failed step for the checkers. Returns whether the step succeeded.
-    fn record_result(&self, result: Done) -> anyhow::Result<bool> {
+    fn record_result(&self, result: StepResult) -> anyhow::Result<bool> {
         match result {
             Ok(()) => Ok(true),
-            Err(Stop::Harness(error)) => Err(error),
+            Err(StepError::Harness(error)) => Err(error),
             Err(stop) => {
                 println!("         {stop}");
                 self.phase(&stop.to_string());
@@ -150,13 +157,15 @@ impl Play {
         }
     }
 
-    pub(super) async fn step(&mut self, step: &Step) -> Done {
+    pub(super) async fn step(&mut self, step: &Step) -> StepResult {
         match step {
             // Applied before the cluster starts.
             Step::Set { .. } | Step::Disk { .. } => Ok(()),
             Step::Let { name, role } => self.bind_name(name, *role).await,
             Step::Send { count } => self.send(*count).await,
-            Step::SendRefused { count, node } => self.send_refused(*count, &self.broker(node)?).await,
+            Step::SendRejected { count, node } => {
+                self.assert_sends_rejected(*count, &self.broker(node)?).await
+            }
             Step::Load { rate } => {
                 let plan = log::Plan { rate: *rate, ..self.plan.clone() };
                 self.start_load(&plan)
@@ -172,7 +181,7 @@ impl Play {
             Step::Ack { count } => self.ack(*count).await,
             Step::Hold { count } => self.hold(*count).await,
             Step::End { count } => self.end(*count).await,
-            Step::Refused { service, node } => self.refused(*service, &self.broker(node)?).await,
+            Step::Rejected { service, node } => self.assert_rejected(*service, &self.broker(node)?).await,
             Step::AwaitLeader { nodes } => self.await_leader(&self.brokers(nodes)?).await,
             Step::AwaitOther { node } => {
                 let node = self.broker(node)?;
@@ -182,13 +191,13 @@ impl Play {
             Step::AwaitPurged { node } => self.await_purged(&self.broker(node)?).await,
             Step::AwaitSealed { node } => self.await_sealed(&self.broker(node)?).await,
             Step::AwaitCleaned => self.await_cleaned().await,
-            Step::AwaitNone { time } => self.await_none(*time).await,
+            Step::AwaitNone { time } => self.assert_no_leader(*time).await,
             Step::SplitVote { leader, candidate, voter } => {
                 let (l, a, v) = (self.broker(leader)?, self.broker(candidate)?, self.broker(voter)?);
                 if self.split_vote(&l, &a, &v).await? {
                     return Ok(());
                 }
-                Err(Stop::Unmet(format!("{a} was not elected with only the vote of {v}")))
+                Err(StepError::Unmet(format!("{a} was not elected with only the vote of {v}")))
             }
             Step::Gone { node } => {
                 let node = self.broker(node)?;
@@ -196,12 +205,12 @@ impl Play {
                 self.gone.insert(node);
                 Ok(())
             }
-            Step::AwaitWhole => self.wait_until_healthy().await,
+            Step::AwaitHealthy => self.wait_until_healthy().await,
             Step::AwaitExit { node, code } => self.await_exit(&self.broker(node)?, *code).await,
             Step::Pressure { time, budget_mib, body_kib } => {
                 self.pressure(*time, *budget_mib, *body_kib << 10).await
             }
-            Step::Confirmed { within } => self.confirmed(*within).await,
+            Step::Acknowledged { within } => self.assert_acknowledged(*within).await,
             Step::Lead { node } => self.lead(&self.broker(node)?).await,
             Step::Sleep { least, most } => {
                 let time = self.random.random_range(*least..=*most);
@@ -229,8 +238,8 @@ impl Play {
         words.iter().map(|word| self.broker(word)).collect()
     }
 
-    async fn bind_name(&mut self, name: &str, role: Role) -> Done {
-        let leader = self.await_some_leader().await?;
+    async fn bind_name(&mut self, name: &str, role: Role) -> StepResult {
+        let leader = self.await_any_leader().await?;
         let node = match role {
             Role::Leader => leader,
             Role::Follower => {
@@ -252,22 +261,22 @@ impl Play {
         self.plan.members.clone()
     }
 
-    fn start_load(&mut self, plan: &log::Plan) -> Done {
+    fn start_load(&mut self, plan: &log::Plan) -> StepResult {
         self.loads += LOAD_PROCESSES;
         self.load = Some(Load::start(plan, &self.shared.recorder, self.loads));
         Ok(())
     }
 
-    async fn stop_load(&mut self) -> Done {
+    async fn stop_load(&mut self) -> StepResult {
         if let Some(load) = self.load.take() {
-            println!("         {} sends confirmed by the load", load.confirmed());
+            println!("         {} sends confirmed by the load", load.acknowledged());
             load.stop().await?;
         }
         Ok(())
     }
 
     /// Heals all faults, then scans the topic and compares digests.
-    pub async fn final_phase(&mut self) -> Done {
+    pub async fn final_phase(&mut self) -> StepResult {
         self.phase("heal");
         self.traces.clear();
         let cluster = Arc::clone(&self.cluster);
@@ -283,32 +292,38 @@ impl Play {
             if !self.cluster.process(&node).is_some_and(|process| process.alive()) {
                 if !self.down.contains(&node) {
                     let code = self.cluster.exit_code(&node);
-                    self.note("none", &node, "crash", None, format!("not ended by this script: {code:?}"));
+                    self.record_fault(
+                        "none",
+                        &node,
+                        "crash",
+                        None,
+                        format!("not ended by this script: {code:?}"),
+                    );
                 }
                 self.cluster.start(&node).await?;
             }
         }
         self.phase("recovery");
-        self.observer = Arc::new(Observer::of(&self.cluster, &self.joined, &self.gone));
+        self.observer = Arc::new(Observer::with_members(&self.cluster, &self.joined, &self.gone));
         self.plan.members.retain(|member| !self.gone.contains(&member.node));
         self.wait_until_healthy().await?;
-        crate::wire_queue::await_forwarding(&self.plan.members, &self.plan.target).await;
+        crate::rpc::admin::await_forwarding(&self.plan.members, &self.plan.target).await;
         self.phase("final");
         let (plan, recorder) = (&self.plan, &self.shared.recorder);
-        let confirmed = log::probe(plan, recorder, PROBE_PROCESS, FINAL_SENDS).await;
+        let acknowledged = log::probe(plan, recorder, PROBE_PROCESS, FINAL_SENDS).await;
         let problems = log::scan_all(plan, recorder, SCAN_PROCESS).await;
         for problem in &problems {
             println!("scan     {problem}");
         }
-        if confirmed < FINAL_SENDS {
-            let text = format!("{confirmed} of {FINAL_SENDS} sends confirmed after the recovery");
-            return Err(Stop::Broken("unavailable", text));
+        if acknowledged < FINAL_SENDS {
+            let text = format!("{acknowledged} of {FINAL_SENDS} sends confirmed after the recovery");
+            return Err(StepError::Violation("unavailable", text));
         }
         // A node that failed its scan is unlikely to return a digest.
-        let limit = if problems.is_empty() { RECOVERY } else { RECOVERY / 6 };
+        let limit = if problems.is_empty() { RECOVERY_TIMEOUT } else { RECOVERY_TIMEOUT / 6 };
         let digest = self.observer.digest(setup::BROKER_GROUP, limit).await;
-        let digest = digest.map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
-        self.shared.recorder.remark(Author::Harness, Operation::Digest(digest));
+        let digest = digest.map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
+        self.shared.recorder.record_event(Author::Harness, Operation::Digest(digest));
         self.phase("end");
         Ok(())
     }

@@ -6,14 +6,14 @@
 //! | `disk NODE MIB` | sets a node's disk size before startup (default 512 MiB) |
 //! | `let NAME = leader\|follower` | binds NAME to the current leader, or to an unnamed follower |
 //! | `send COUNT` | sends sequentially through the leader until COUNT are acknowledged |
-//! | `send COUNT to NODE refused` | sends concurrently; none may be acknowledged or ever become visible |
+//! | `send COUNT to NODE rejected` | sends concurrently; none may be acknowledged or ever become visible |
 //! | `load RATE`, `load stop` | starts or stops background sends at RATE per second (0: unthrottled) |
 //! | `load RATE at NODE` | starts background sends from clients that know only NODE |
 //! | `receive COUNT` | receives messages and keeps their receipt handles |
 //! | `hold COUNT` | sends half messages through the leader until COUNT are acknowledged |
 //! | `end COUNT` | rolls back COUNT transactions; each must succeed despite earlier rejected commits |
 //! | `ack COUNT` | acknowledges COUNT received messages; each ack must succeed |
-//! | `refused send\|receive\|ack\|end\|read NODE` | asserts that NODE rejects the request before the timeout |
+//! | `rejected send\|receive\|ack\|end\|read NODE` | asserts that NODE rejects the request before the timeout |
 //! | `fill NODE...`, `empty NODE...` | fills the disks except for a few MiB, or frees them again |
 //! | `cut A B`, `connect A B`, `isolate A`, `heal` | creates or heals network partitions |
 //! | `power NODE...`, `power NODE... torn` | powers machines off simultaneously; `torn` keeps some unsynced sectors |
@@ -22,7 +22,7 @@
 //! | `freeze NODE`, `thaw NODE`, `die NODE` | makes the broker's disk hang, resume, or fail permanently |
 //! | `bad-sync NODE` | fails the broker's next sync |
 //! | `lose-syncs NODE` | until a power cut, syncs fail and retries falsely succeed; waits for the first failure |
-//! | `mend NODE` | kills the broker and remounts its failed disk with the contents at the time of failure |
+//! | `repair_disk NODE` | kills the broker and remounts its failed disk with the contents at the time of failure |
 //! | `slow-sync NODE...` | delays every sync by 150 ms until the next power cut |
 //! | `reboot NODE...` | kills and restarts each machine's processes, in random order |
 //! | `restart NODE` | kills the broker if it is running, and starts it |
@@ -41,7 +41,7 @@
 //! | `await leader NODE...`, `await whole` | waits for a ready leader among these, or for all nodes to catch up |
 //! | `await exit NODE CODE` | waits for the broker to exit with CODE |
 //! | `pressure TIME MIB KIB` | offers ten times the disk rate in KIB bodies; memory must stay within 120% of MIB |
-//! | `confirmed within TIME` | asserts that a send is acknowledged within TIME |
+//! | `acknowledged within TIME` | asserts that a send is acknowledged within TIME |
 //! | `lead NODE` | transfers leadership to NODE and waits for it |
 //! | `sleep TIME`, `sleep TIME..TIME` | sleeps, for a random time if given a range |
 //!
@@ -53,7 +53,7 @@ use std::time::Duration;
 
 use crate::sys::rot::Part;
 
-/// The request type in a `refused` step.
+/// The request type in a `rejected` step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
     /// A send, which must fail definitely.
@@ -85,7 +85,7 @@ pub enum Step {
     Disk { node: String, mib: u64 },
     Let { name: String, role: Role },
     Send { count: u32 },
-    SendRefused { count: u32, node: String },
+    SendRejected { count: u32, node: String },
     Load { rate: u32 },
     LoadAt { rate: u32, node: String },
     LoadStop,
@@ -95,8 +95,8 @@ pub enum Step {
     End { count: usize },
     Fill { nodes: Vec<String> },
     Empty { nodes: Vec<String> },
-    Refused { service: Service, node: String },
-    Cut { a: String, b: String },
+    Rejected { service: Service, node: String },
+    Partition { a: String, b: String },
     Connect { a: String, b: String },
     Isolate { node: String },
     Heal,
@@ -110,7 +110,7 @@ pub enum Step {
     Die { node: String },
     BadSync { node: String },
     LoseSyncs { node: String },
-    Mend { node: String },
+    RepairDisk { node: String },
     Wipe { node: String },
     Restart { node: String },
     SlowSync { nodes: Vec<String> },
@@ -127,10 +127,10 @@ pub enum Step {
     AwaitCleaned,
     AwaitNone { time: Duration },
     AwaitLeader { nodes: Vec<String> },
-    AwaitWhole,
+    AwaitHealthy,
     AwaitExit { node: String, code: i32 },
     Pressure { time: Duration, budget_mib: u64, body_kib: usize },
-    Confirmed { within: Duration },
+    Acknowledged { within: Duration },
     Lead { node: String },
     Sleep { least: Duration, most: Duration },
 }
@@ -174,7 +174,7 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["disk", node, mib] => Step::Disk { node: name(node), mib: number(mib)? },
         ["send", count] => Step::Send { count: number(count)? },
         ["send", count, "to", node, "refused"] => {
-            Step::SendRefused { count: number(count)?, node: name(node) }
+            Step::SendRejected { count: number(count)?, node: name(node) }
         }
         ["load", "stop"] => Step::LoadStop,
         ["load", rate] => Step::Load { rate: number(rate)? },
@@ -185,8 +185,8 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["end", count] => Step::End { count: number(count)? },
         ["fill", listed @ ..] => Step::Fill { nodes: nodes(listed)? },
         ["empty", listed @ ..] => Step::Empty { nodes: nodes(listed)? },
-        ["refused", service, node] => Step::Refused { service: self::service(service)?, node: name(node) },
-        ["cut", a, b] => Step::Cut { a: name(a), b: name(b) },
+        ["refused", service, node] => Step::Rejected { service: self::service(service)?, node: name(node) },
+        ["cut", a, b] => Step::Partition { a: name(a), b: name(b) },
         ["connect", a, b] => Step::Connect { a: name(a), b: name(b) },
         ["isolate", node] => Step::Isolate { node: name(node) },
         ["heal"] => Step::Heal,
@@ -201,7 +201,7 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["die", node] => Step::Die { node: name(node) },
         ["bad-sync", node] => Step::BadSync { node: name(node) },
         ["lose-syncs", node] => Step::LoseSyncs { node: name(node) },
-        ["mend", node] => Step::Mend { node: name(node) },
+        ["mend", node] => Step::RepairDisk { node: name(node) },
         ["wipe", node] => Step::Wipe { node: name(node) },
         ["slow-sync", listed @ ..] => Step::SlowSync { nodes: nodes(listed)? },
         ["reboot", listed @ ..] => Step::Reboot { nodes: nodes(listed)? },
@@ -217,13 +217,13 @@ fn step(words: &[&str]) -> Result<Step, String> {
         ["await", "sealed", node] => Step::AwaitSealed { node: name(node) },
         ["await", "cleaned"] => Step::AwaitCleaned,
         ["await", "none", time] => Step::AwaitNone { time: duration(time)? },
-        ["await", "whole"] => Step::AwaitWhole,
+        ["await", "whole"] => Step::AwaitHealthy,
         ["await", "leader", listed @ ..] => Step::AwaitLeader { nodes: nodes(listed)? },
         ["await", "exit", node, code] => Step::AwaitExit { node: name(node), code: number(code)? },
         ["pressure", time, mib, kib] => {
             Step::Pressure { time: duration(time)?, budget_mib: number(mib)?, body_kib: number(kib)? }
         }
-        ["confirmed", "within", time] => Step::Confirmed { within: duration(time)? },
+        ["confirmed", "within", time] => Step::Acknowledged { within: duration(time)? },
         ["lead", node] => Step::Lead { node: name(node) },
         ["sleep", range] => sleep(range)?,
         _ => return Err("unknown step; see jepsen/src/script/step.rs".into()),

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::v2;
 
-use super::client::{Client, End, QUEUES};
-use super::runner::{Done, PAUSE, Play, Stop};
+use super::client::{Client, Outcome, QUEUES};
+use super::runner::{POLL_INTERVAL, Runner, StepError, StepResult};
 use crate::body;
 use crate::cluster::Cluster;
-use crate::history::record::{End as Resolved, Hold, Kind, Operation};
+use crate::history::record::{End as EndTransaction, Hold, Kind, Operation};
+use crate::rpc::admin::QueueReader;
+use crate::rpc::pending::VisibleAt;
+use crate::rpc::{Session, Target};
 use crate::setup;
-use crate::wire::{Session, Target};
-use crate::wire_held::Until;
-use crate::wire_queue::QueueReader;
 
 const TOPIC: &str = "jepsen-script-t";
 /// Timeout of a `hold` or `end` step.
@@ -37,95 +37,102 @@ fn target() -> Target {
 
 impl Client {
     /// Begins a transaction.
-    async fn hold(&mut self, node: &str) -> (End, Option<OpenTransaction>) {
+    async fn hold(&mut self, node: &str) -> (Outcome, Option<OpenTransaction>) {
         let mid = self.next_mid();
-        let call = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
-        let process = self.begin(call.clone(), node);
-        let held = match self.session_of(node, &target()).await {
-            Ok(session) => session.hold(&mid, body::encode(&mid, 100), Until::End).await,
-            Err(miss) => Err(miss),
+        let op = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
+        let process = self.begin(op.clone(), node);
+        let sent = match self.session_of(node, &target()).await {
+            Ok(session) => session.send_pending(&mid, body::encode(&mid, 100), VisibleAt::End).await,
+            Err(error) => Err(error),
         };
-        match held {
+        match sent {
             Ok(transaction_id) => {
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                (End::Done, Some(OpenTransaction { mid, transaction_id }))
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                (Outcome::Ok, Some(OpenTransaction { mid, transaction_id }))
             }
-            Err(miss) => (self.missed(process, call, node, miss), None),
+            Err(error) => (self.record_failure(process, op, node, error), None),
         }
     }
 
     /// Commits or rolls back a transaction.
-    pub(super) async fn end(&mut self, node: &str, held: &OpenTransaction, commit: bool) -> End {
-        let call = Operation::End(Resolved { mid: held.mid.clone(), commit });
-        let process = self.begin(call.clone(), node);
+    pub(super) async fn end(&mut self, node: &str, transaction: &OpenTransaction, commit: bool) -> Outcome {
+        let op = Operation::End(EndTransaction { mid: transaction.mid.clone(), commit });
+        let process = self.begin(op.clone(), node);
         let session: Result<&mut Session, _> = self.session_of(node, &target()).await;
         let ended = match session {
-            Ok(session) => session.end(&held.mid, &held.transaction_id, commit).await,
-            Err(miss) => Err(miss),
+            Ok(session) => session.end(&transaction.mid, &transaction.transaction_id, commit).await,
+            Err(error) => Err(error),
         };
         match ended {
             Ok(()) => {
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                End::Done
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                Outcome::Ok
             }
-            Err(miss) => self.missed(process, call, node, miss),
+            Err(error) => self.record_failure(process, op, node, error),
         }
     }
 }
 
-impl Play {
-    pub(super) async fn hold(&mut self, count: usize) -> Done {
+impl Runner {
+    pub(super) async fn hold(&mut self, count: usize) -> StepResult {
         let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
-        while self.held.len() < count {
+        while self.transactions.len() < count {
             if Instant::now() > end {
-                let text =
-                    format!("{} of {count} half messages confirmed within {STEP_TIMEOUT:?}", self.held.len());
-                return Err(Stop::Broken("unavailable", text));
+                let text = format!(
+                    "{} of {count} half messages confirmed within {STEP_TIMEOUT:?}",
+                    self.transactions.len()
+                );
+                return Err(StepError::Violation("unavailable", text));
             }
-            let node = self.await_some_leader().await?;
-            self.held.extend(client.hold(&node).await.1);
+            let node = self.await_any_leader().await?;
+            self.transactions.extend(client.hold(&node).await.1);
         }
         Ok(())
     }
 
     /// Rolls back `count` transactions. The first resolution wins, so if a rejected commit took effect, the
     /// rollback fails and the message is visible.
-    pub(super) async fn end(&mut self, count: usize) -> Done {
+    pub(super) async fn end(&mut self, count: usize) -> StepResult {
         let (mut client, end) = (Client::new(&self.shared), Instant::now() + STEP_TIMEOUT);
         for _ in 0..count {
-            let held = self.held.pop().ok_or_else(|| Stop::Unmet("no transaction to end".into()))?;
+            let transaction =
+                self.transactions.pop().ok_or_else(|| StepError::Unmet("no transaction to end".into()))?;
             loop {
-                let node = self.await_some_leader().await?;
-                match client.end(&node, &held, false).await {
-                    End::Done => break,
-                    End::Refused if self.has_visible_message(&node).await? => {
-                        let text = format!("{} was committed although no commit was acknowledged", held.mid);
-                        return Err(Stop::Broken("served-cut-off", text));
+                let node = self.await_any_leader().await?;
+                match client.end(&node, &transaction, false).await {
+                    Outcome::Ok => break,
+                    Outcome::Rejected if self.has_visible_message(&node).await? => {
+                        let text =
+                            format!("{} was committed although no commit was acknowledged", transaction.mid);
+                        return Err(StepError::Violation("served-cut-off", text));
                     }
                     _ if Instant::now() > end => {
                         let text = format!("a rollback was not confirmed for {STEP_TIMEOUT:?}");
-                        return Err(Stop::Broken("unavailable", text));
+                        return Err(StepError::Violation("unavailable", text));
                     }
-                    _ => tokio::time::sleep(PAUSE).await,
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         }
-        let node = self.await_some_leader().await?;
+        let node = self.await_any_leader().await?;
         match self.has_visible_message(&node).await? {
-            true => Err(Stop::Broken("served-cut-off", "a transaction committed without an acknowledged commit".into())),
+            true => Err(StepError::Violation(
+                "served-cut-off",
+                "a transaction committed without an acknowledged commit".into(),
+            )),
             false => Ok(()),
         }
     }
 
     /// Returns whether the topic has a visible message.
-    async fn has_visible_message(&self, node: &str) -> Done<bool> {
+    async fn has_visible_message(&self, node: &str) -> StepResult<bool> {
         let member = self.plan.members.iter().find(|member| member.node == node);
-        let member = member.ok_or_else(|| Stop::Unmet(format!("{node} is no member")))?;
+        let member = member.ok_or_else(|| StepError::Unmet(format!("{node} is no member")))?;
         let mut reader = QueueReader::new(&member.api, &target());
         for queue in 0..QUEUES {
             let bounds = reader.bounds(queue, false).await;
-            let bounds =
-                bounds.map_err(|miss| Stop::Unmet(format!("failed to query offsets on {node}: {miss:?}")))?;
+            let bounds = bounds
+                .map_err(|error| StepError::Unmet(format!("failed to query offsets on {node}: {error:?}")))?;
             if bounds.max > 0 {
                 return Ok(true);
             }

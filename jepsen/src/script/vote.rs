@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use super::runner::Play;
+use super::runner::Runner;
 use crate::cluster::{Machines, NodeView, Signal};
+use crate::rpc::admin;
 use crate::setup;
-use crate::wire_queue;
 use crate::workload::log::Member;
 
 const ATTEMPTS: u32 = 20;
 /// Time allowed for starting an election or granting a vote. Vote requests time out after it.
 const ELECTION_STEP_TIMEOUT: Duration = Duration::from_millis(250);
 
-impl Play {
+impl Runner {
     /// Elects `candidate` with only the vote of `voter`, which then loses power without hearing from it
     /// again. The old leader never learns of the new term, and all three end up partitioned from each other.
     /// Returns `false` if no attempt succeeded.
@@ -27,7 +27,7 @@ impl Play {
             self.observer.wait_until_healthy(Duration::from_secs(30)).await?;
             let members = self.members();
             let Some(first) = members.iter().find(|member| member.node == leader) else { return Ok(false) };
-            wire_queue::lead(&members, setup::BROKER_GROUP, first, Instant::now() + Duration::from_secs(30))
+            admin::lead(&members, setup::BROKER_GROUP, first, Instant::now() + Duration::from_secs(30))
                 .await?;
         }
         Ok(false)
@@ -39,8 +39,8 @@ impl Play {
         let before = self.view(candidate).await.map_or(0, |view| view.group.term);
         // The candidate receives the transfer but cannot request the leader's vote; the voter cannot persist
         // its vote.
-        machines.switch().cut_one_way(c, l)?;
-        machines.switch().cut(l, v)?;
+        machines.switch().partition_one_way(c, l)?;
+        machines.switch().partition(l, v)?;
         machines.disk(voter)?.freeze()?;
         let members = self.members();
         let address = |node: &str| {
@@ -48,7 +48,7 @@ impl Play {
         };
         let (via, target) =
             (address(leader).unwrap_or_default(), self.view(candidate).await.map(|view| view.group.node_id));
-        let transfer = wire_queue::transfer(&via, setup::BROKER_GROUP, target.unwrap_or_default());
+        let transfer = admin::transfer(&via, setup::BROKER_GROUP, target.unwrap_or_default());
         let watched = async {
             let campaigning = self.term_above(candidate, before).await;
             // Pause the candidate while the vote reaches its socket and the remaining links are partitioned.

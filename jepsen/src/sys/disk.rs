@@ -57,7 +57,7 @@ pub struct Disk {
 
 impl Disk {
     /// Creates an image of `mib` MiB without reserved blocks and mounts it at a new directory.
-    pub fn make(image: &Path, mount: &Path, mib: u64) -> anyhow::Result<Self> {
+    pub fn create(image: &Path, mount: &Path, mib: u64) -> anyhow::Result<Self> {
         let file = File::create_new(image).with_context(|| image.display().to_string())?;
         file.set_len(mib << 20).context("size of the image")?;
         let name = image.display().to_string();
@@ -71,7 +71,7 @@ impl Disk {
     }
 
     /// Returns the mount point.
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.mount
     }
 
@@ -84,17 +84,16 @@ impl Disk {
 
     /// Shuts the file system down immediately. Unsynced data is lost and further access fails.
     pub fn shut_down(&self) -> anyhow::Result<()> {
-        let folder = File::open(&self.mount).with_context(|| self.mount.display().to_string())?;
+        let dir = File::open(&self.mount).with_context(|| self.mount.display().to_string())?;
         #[expect(unsafe_code, reason = "this ioctl has no safe wrapper")]
         // SAFETY: this opcode reads one u32 through the pointer, which is what Setter passes.
-        let done = unsafe {
-            rustix::ioctl::ioctl(&folder, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH))
-        };
+        let done =
+            unsafe { rustix::ioctl::ioctl(&dir, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH)) };
         done.with_context(|| format!("shutdown of {}", self.mount.display()))
     }
 
     /// Remounts the disk after [`Self::shut_down`]. No process may have it open.
-    pub fn revive(&self) -> anyhow::Result<()> {
+    pub fn remount(&self) -> anyhow::Result<()> {
         // The last thread of a killed process closes its files a moment after the process is gone.
         let end = Instant::now() + UNMOUNT_TIMEOUT;
         while let Err(problem) = tool("umount", &[&self.mount]) {
@@ -214,8 +213,8 @@ impl Disk {
 }
 
 /// Like [`lost_bytes`], but only for paths that have `dir` as a component.
-pub fn lost_below(folder: &str, before: &View, after: &View) -> u64 {
-    let inside = before.iter().filter(|(path, _)| path.iter().any(|name| name == folder));
+pub fn lost_below(dir: &str, before: &View, after: &View) -> u64 {
+    let inside = before.iter().filter(|(path, _)| path.iter().any(|name| name == dir));
     inside.map(|(path, old)| lost_of_file(old, after.get(path))).sum()
 }
 
@@ -234,8 +233,8 @@ fn lost_of_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
     (differing + old.len().saturating_sub(new.len())) as u64
 }
 
-fn collect(root: &Path, folder: &Path, view: &mut View) -> anyhow::Result<()> {
-    for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+fn collect(root: &Path, dir: &Path, view: &mut View) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();
         if path.is_dir() {
             collect(root, &path, view)?;

@@ -105,20 +105,20 @@ fn longest(files: Vec<PathBuf>) -> anyhow::Result<PathBuf> {
 }
 
 /// Lists all files under `dir`, sorted by path.
-fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).with_context(|| folder.display().to_string())? {
+fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
             let path = entry?.path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
                 found.push(path);
             }
         }
     }
     found.sort();
-    ensure!(!found.is_empty(), "{} holds no file", folder.display());
+    ensure!(!found.is_empty(), "{} holds no file", dir.display());
     Ok(found)
 }
 
@@ -130,20 +130,20 @@ mod tests {
 
     #[test]
     fn flips_one_bit_of_written_data() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let log = folder.path().join("commitlog");
+        let dir = tempfile::tempdir().expect("temporary folder");
+        let log = dir.path().join("commitlog");
         std::fs::create_dir(&log).expect("folder");
         let bytes: Vec<u8> = [vec![7; 1_000], vec![0; 3_000]].concat();
         for name in ["000", "001"] {
             write_new(&log.join(name), &bytes).expect("file");
         }
-        let location = flip(folder.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
+        let location = flip(dir.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
         assert!(location.ends_with("001"), "{location}");
         let now = std::fs::read(log.join("001")).expect("file");
         let changed: Vec<usize> = (0..bytes.len()).filter(|at| now[*at] != bytes[*at]).collect();
         assert_eq!(changed.len(), 1);
         assert!((249..750).contains(&changed[0]) && (now[changed[0]] ^ 7).is_power_of_two(), "{changed:?}");
         assert_eq!(std::fs::read(log.join("000")).expect("file"), bytes);
-        assert!(flip(folder.path(), Part::State, &mut stream(1, "rot")).is_err(), "there is none");
+        assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "there is none");
     }
 }

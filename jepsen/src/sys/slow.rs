@@ -11,7 +11,7 @@ const LIMIT: &str = "blkio.throttle.write_bps_device";
 /// A guard that throttles disk writes until dropped.
 #[derive(Debug)]
 pub struct SlowDisks {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Each process and its original cgroup.
     processes: Vec<(i32, PathBuf)>,
 }
@@ -25,15 +25,15 @@ impl SlowDisks {
         );
         // The pid alone is not unique: it is 1 in every sandbox. A group left by a killed run is reused.
         let namespace = std::fs::metadata("/proc/self/ns/pid").context("/proc/self/ns/pid")?.ino();
-        let folder = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        let mut slow = Self { folder, processes: Vec::new() };
+        let dir = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        let mut slow = Self { dir, processes: Vec::new() };
         for (pid, disk) in disks {
             let device = std::fs::metadata(disk).with_context(|| disk.display().to_string())?.dev();
             let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-            put(&slow.folder.join(LIMIT), &format!("{major}:{minor} {bytes_per_second}"))?;
+            put(&slow.dir.join(LIMIT), &format!("{major}:{minor} {bytes_per_second}"))?;
             let before = group_of(*pid)?;
-            put(&slow.folder.join("cgroup.procs"), &pid.to_string())?;
+            put(&slow.dir.join("cgroup.procs"), &pid.to_string())?;
             slow.processes.push((*pid, before));
         }
         Ok(slow)
@@ -46,8 +46,8 @@ impl Drop for SlowDisks {
             // Fails if the process has exited.
             let _ = put(&group.join("cgroup.procs"), &pid.to_string());
         }
-        if let Err(error) = std::fs::remove_dir(&self.folder) {
-            eprintln!("{}: {error}", self.folder.display());
+        if let Err(error) = std::fs::remove_dir(&self.dir) {
+            eprintln!("{}: {error}", self.dir.display());
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct Switch {
 
 impl Switch {
     /// Creates the bridge, sites 1 to `sites`, and an empty table of blocked pairs.
-    pub fn make(sites: u8) -> anyhow::Result<Self> {
+    pub fn create(sites: u8) -> anyhow::Result<Self> {
         tool("ip", &["link", "add", "mq0", "type", "bridge"])?;
         tool("ip", &["addr", "add", &format!("{NETWORK}.{HARNESS_SITE}/24"), "dev", "mq0"])?;
         tool("ip", &["link", "set", "mq0", "up"])?;
@@ -46,12 +46,12 @@ impl Switch {
     }
 
     /// Drops all packets from `from` to `to`.
-    pub fn cut_one_way(&self, from: u8, to: u8) -> anyhow::Result<()> {
+    pub fn partition_one_way(&self, from: u8, to: u8) -> anyhow::Result<()> {
         block(&[(from, to)])
     }
 
     /// Drops packets in both directions.
-    pub fn cut(&self, a: u8, b: u8) -> anyhow::Result<()> {
+    pub fn partition(&self, a: u8, b: u8) -> anyhow::Result<()> {
         block(&[(a, b), (b, a)])
     }
 

@@ -9,11 +9,11 @@ use tokio::process::{Child, Command};
 
 use super::sandbox::RUN;
 
-const ATTACH_LIMIT: Duration = Duration::from_secs(5);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A fault to inject into syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Syncs {
+pub enum SyncFault {
     /// The next sync of each thread fails with EIO.
     Fail,
     /// Every fdatasync fails with EIO and every fsync succeeds without writing, like a retry after Linux has
@@ -23,7 +23,7 @@ pub enum Syncs {
     Late,
 }
 
-impl Syncs {
+impl SyncFault {
     fn injections(self) -> &'static [&'static str] {
         match self {
             Self::Fail => &["inject=fsync,fdatasync:error=EIO:when=1"],
@@ -42,7 +42,7 @@ pub struct Trace {
 
 impl Trace {
     /// Attaches to all threads of a process.
-    pub async fn attach(pid: i32, syncs: Syncs) -> anyhow::Result<Self> {
+    pub async fn attach(pid: i32, syncs: SyncFault) -> anyhow::Result<Self> {
         let output = PathBuf::from(RUN).join(format!("strace-{pid}-{syncs:?}"));
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-e", "trace=fsync,fdatasync"]);
@@ -50,27 +50,27 @@ impl Trace {
         command.arg("-o").arg(&output).arg("-p").arg(pid.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
         let mut strace = command.spawn().context("cannot run strace")?;
-        let end = Instant::now() + ATTACH_LIMIT;
+        let end = Instant::now() + ATTACH_TIMEOUT;
         while !traced(pid) {
             if let Some(status) = strace.try_wait()? {
                 // The process may exit on its first failed sync before all threads are seen as traced.
                 ensure!(injected(&output), "strace cannot attach to {pid}: {status}");
                 break;
             }
-            ensure!(Instant::now() < end, "strace is not attached to {pid} after {ATTACH_LIMIT:?}");
+            ensure!(Instant::now() < end, "strace is not attached to {pid} after {ATTACH_TIMEOUT:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(Self { strace, output })
     }
 
     /// Returns whether a fault has been injected.
-    pub fn bit(&self) -> bool {
+    pub fn has_injected(&self) -> bool {
         injected(&self.output)
     }
 
     /// Detaches by killing strace.
     pub async fn detach(mut self) -> anyhow::Result<()> {
-        tokio::time::timeout(ATTACH_LIMIT, self.strace.kill()).await.context("strace does not end")??;
+        tokio::time::timeout(ATTACH_TIMEOUT, self.strace.kill()).await.context("strace does not end")??;
         Ok(())
     }
 }

@@ -9,11 +9,11 @@ use rand_chacha::ChaCha8Rng;
 use crate::generator::{ProcessNumber, stream};
 use crate::history::Recorder;
 use crate::history::record::{Cause, Kind, Operation, Process};
-use crate::wire::{Miss, Session, Target};
+use crate::rpc::{RequestError, Session, Target};
 
 /// A client's connection, to one node at a time.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct Connection {
     /// Prefix of the client id.
     name: String,
     /// Number of times the client has been replaced.
@@ -21,7 +21,7 @@ pub(crate) struct Line {
     open: Option<(usize, Session)>,
 }
 
-impl Line {
+impl Connection {
     /// Creates an unconnected client. Its id consists of `name`, the process number and the generation.
     pub(crate) fn new(name: String) -> Self {
         Self { name, generation: 0, open: None }
@@ -34,7 +34,7 @@ impl Line {
         address: &str,
         process: u64,
         target: &Target,
-    ) -> Result<&mut Session, Miss> {
+    ) -> Result<&mut Session, RequestError> {
         if self.open.as_ref().is_none_or(|(connected, _)| *connected != at) {
             self.open = None;
             let client_id = format!("{}-{process}-{}", self.name, self.generation);
@@ -54,29 +54,29 @@ impl Line {
 
 /// A logical client that records its operations.
 #[derive(Debug)]
-pub(super) struct Caller {
+pub(super) struct WorkloadClient {
     recorder: Recorder,
     process: ProcessNumber,
-    line: Line,
+    connection: Connection,
     /// This client's random stream.
     pub(super) random: ChaCha8Rng,
 }
 
-impl Caller {
+impl WorkloadClient {
     /// Creates a client; `name` selects its random stream.
     pub(super) fn new(recorder: &Recorder, run: &str, seed: u64, name: &str, process: ProcessNumber) -> Self {
-        let line = Line::new(format!("jepsen-{run}"));
-        Self { recorder: recorder.clone(), process, line, random: stream(seed, name) }
+        let connection = Connection::new(format!("jepsen-{run}"));
+        Self { recorder: recorder.clone(), process, connection, random: stream(seed, name) }
     }
 
     /// Chooses the node for the next request, usually the connected one.
     pub(super) fn choose(&mut self, nodes: usize) -> usize {
         let stay = self.random.random_bool(0.9);
         let fresh = self.random.random_range(0..nodes);
-        match &self.line.open {
+        match &self.connection.open {
             Some((at, _)) if stay => *at,
             _ => {
-                self.line.close();
+                self.connection.close();
                 fresh
             }
         }
@@ -88,14 +88,14 @@ impl Caller {
         at: usize,
         address: &str,
         target: &Target,
-    ) -> Result<&mut Session, Miss> {
-        self.line.session(at, address, self.process.get(), target).await
+    ) -> Result<&mut Session, RequestError> {
+        self.connection.session(at, address, self.process.get(), target).await
     }
 
     /// Disconnects and switches to a new client id.
     pub(super) fn renew(&mut self) {
-        self.line.close();
-        self.line.generation += 1;
+        self.connection.close();
+        self.connection.generation += 1;
     }
 
     /// Returns the process number, which changes after an indeterminate operation.
@@ -104,9 +104,9 @@ impl Caller {
     }
 
     /// Records an invocation.
-    pub(super) fn begin(&self, call: Operation, node: &str) -> Process {
+    pub(super) fn begin(&self, op: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process.get());
-        self.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
+        self.recorder.record(process, Kind::Invoke, op, vec![node.to_owned()], None);
         process
     }
 
@@ -115,24 +115,30 @@ impl Caller {
         &mut self,
         process: Process,
         kind: Kind,
-        call: Operation,
+        op: Operation,
         node: &str,
         cause: Option<Cause>,
     ) {
-        self.recorder.record(process, kind, call, vec![node.to_owned()], cause);
+        self.recorder.record(process, kind, op, vec![node.to_owned()], cause);
         if kind == Kind::Info {
             self.process.retire();
         }
     }
 
     /// Records a failed or indeterminate completion, disconnects and backs off.
-    pub(super) async fn missed(&mut self, process: Process, call: Operation, node: &str, miss: Miss) {
-        self.line.close();
-        let (kind, cause) = match miss {
-            Miss::Fail(cause) => (Kind::Fail, cause),
-            Miss::Unknown(cause) => (Kind::Info, cause),
+    pub(super) async fn record_failure(
+        &mut self,
+        process: Process,
+        op: Operation,
+        node: &str,
+        error: RequestError,
+    ) {
+        self.connection.close();
+        let (kind, cause) = match error {
+            RequestError::Fail(cause) => (Kind::Fail, cause),
+            RequestError::Unknown(cause) => (Kind::Info, cause),
         };
-        self.end(process, kind, call, node, Some(cause));
+        self.end(process, kind, op, node, Some(cause));
         let wait = self.random.random_range(20..120);
         tokio::time::sleep(Duration::from_millis(wait)).await;
     }

@@ -1,6 +1,6 @@
 //! Workloads: client operations against a cluster, recorded as a history.
 
-pub(crate) mod caller;
-pub mod held;
+pub(crate) mod client;
 pub mod log;
+pub mod pending;
 pub mod queue;

@@ -13,21 +13,21 @@ use rand::Rng;
 use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 
-use super::caller::Caller;
+use super::client::WorkloadClient;
 use super::log;
 use crate::body;
-use crate::generator::{Pace, ProcessNumber};
+use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
 use crate::history::record::{Check, End, Hold, Kind, Operation, Recall, Role};
-use crate::wire::{Miss, Session};
-use crate::wire_held::{Question, Questions, Until};
+use crate::rpc::pending::{CheckStream, TransactionCheck, VisibleAt};
+use crate::rpc::{RequestError, Session};
 
 /// First process numbers of readers and of check handlers, beyond those that senders reach.
 const READERS: u64 = 300_000;
 const CHECK_HANDLERS: u64 = 600_000;
 /// Workers that resolve transaction checks, per member.
 const RESOLVERS_PER_MEMBER: usize = 3;
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Checks are considered finished when none has arrived for this long.
 pub const QUIET: Duration = Duration::from_secs(5);
 /// Longest delay of a message.
@@ -35,7 +35,7 @@ const DELAY_MS_MAX: u64 = 6_000;
 
 /// The kind of pending message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum PendingKind {
     /// Delayed message.
     Delay,
     /// Half message.
@@ -48,7 +48,7 @@ pub struct Plan {
     /// Members, readers and senders. The senders produce pending messages.
     pub log: log::Plan,
     /// The kind of message to send.
-    pub what: What,
+    pub kind: PendingKind,
 }
 
 /// The outcome of a transaction, derived from its message id so that all producers agree.
@@ -78,17 +78,17 @@ struct Shared {
     last_check_ms: AtomicU64,
     /// Unresolved checks, and their message ids for deduplication. Queued here so that streams are read
     /// promptly: a check left in a broken stream is lost, yet the broker counts it.
-    questions: Mutex<(VecDeque<Question>, BTreeSet<String>)>,
+    checks: Mutex<(VecDeque<TransactionCheck>, BTreeSet<String>)>,
 }
 
 impl Shared {
-    fn on_check(&self, question: Question) {
+    fn on_check(&self, check: TransactionCheck) {
         let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_check_ms.fetch_max(elapsed, Ordering::Relaxed);
-        self.recorder.remark(Role::Harness, Operation::Check(Check { mid: question.mid.clone() }));
-        let mut questions = self.questions.lock();
-        if questions.1.insert(question.mid.clone()) {
-            questions.0.push_back(question);
+        self.recorder.record_event(Role::Harness, Operation::Check(Check { mid: check.mid.clone() }));
+        let mut checks = self.checks.lock();
+        if checks.1.insert(check.mid.clone()) {
+            checks.0.push_back(check);
         }
     }
 }
@@ -109,7 +109,7 @@ enum Action {
 
 struct Worker {
     shared: Arc<Shared>,
-    caller: Caller,
+    client: WorkloadClient,
     counter: u64,
     follow_ups: Vec<FollowUp>,
 }
@@ -118,72 +118,77 @@ impl Worker {
     fn new(shared: &Arc<Shared>, phase: &str, index: u64, (first, step): (u64, u64)) -> Self {
         let plan = &shared.plan.log;
         let process = ProcessNumber::new(first + index, step.max(1));
-        let caller =
-            Caller::new(&shared.recorder, &plan.run, plan.seed, &format!("held-{phase}-{index}"), process);
-        Self { shared: Arc::clone(shared), caller, counter: 0, follow_ups: Vec::new() }
+        let client = WorkloadClient::new(
+            &shared.recorder,
+            &plan.run,
+            plan.seed,
+            &format!("held-{phase}-{index}"),
+            process,
+        );
+        Self { shared: Arc::clone(shared), client, counter: 0, follow_ups: Vec::new() }
     }
 
     fn node(&self, at: usize) -> String {
         self.shared.plan.log.members[at].node.clone()
     }
 
-    async fn session(&mut self, at: usize) -> Result<&mut Session, Miss> {
+    async fn session(&mut self, at: usize) -> Result<&mut Session, RequestError> {
         let plan = &self.shared.plan.log;
-        self.caller.session(at, &plan.members[at].client, &plan.target).await
+        self.client.session(at, &plan.members[at].client, &plan.target).await
     }
 
     async fn run(mut self) {
         let plan = &self.shared.plan.log;
-        let (mut pace, mut born) = (Pace::new(plan.rate, plan.senders), Instant::now());
+        let (mut pacer, mut started) = (Pacer::new(plan.rate, plan.senders), Instant::now());
         while !self.shared.stop.load(Ordering::Relaxed) {
-            pace.turn(&mut self.caller.random).await;
-            let delay = match self.caller.random.random_range(0..100) {
+            pacer.wait(&mut self.client.random).await;
+            let delay = match self.client.random.random_range(0..100) {
                 0..5 => 0,
                 // Many in the same second.
-                5..50 => 1_000 * self.caller.random.random_range(1..=DELAY_MS_MAX / 1_000),
-                _ => self.caller.random.random_range(1..DELAY_MS_MAX),
+                5..50 => 1_000 * self.client.random.random_range(1..=DELAY_MS_MAX / 1_000),
+                _ => self.client.random.random_range(1..DELAY_MS_MAX),
             };
             self.hold(delay).await;
             while let Some(at) = self.follow_ups.iter().position(|next| next.at <= Instant::now()) {
-            let next = self.follow_ups.swap_remove(at);
-            self.perform(&next.mid, &next.handle, next.action).await;
+                let next = self.follow_ups.swap_remove(at);
+                self.perform(&next.mid, &next.handle, next.action).await;
             }
-            if born.elapsed() > Duration::from_secs(30) {
-                born = Instant::now();
-                self.caller.renew();
+            if started.elapsed() > Duration::from_secs(30) {
+                started = Instant::now();
+                self.client.renew();
             }
         }
     }
 
     /// Sends one message and schedules its follow-up. Returns its id and handle if acknowledged.
     async fn hold(&mut self, delay_ms: u64) -> Option<(String, String)> {
-        let at = self.caller.choose(self.shared.plan.log.members.len());
+        let at = self.client.choose(self.shared.plan.log.members.len());
         let node = self.node(at);
-        let mid = format!("{}-{}-{}", self.shared.plan.log.run, self.caller.process(), self.counter);
+        let mid = format!("{}-{}-{}", self.shared.plan.log.run, self.client.process(), self.counter);
         self.counter += 1;
-        let body = body::encode(&mid, self.caller.random.random_range(0..1_500));
-        let until = match self.shared.plan.what {
-            What::Delay => Until::Due(SystemClock::wall_now_ms() + delay_ms),
-            What::Transaction => Until::End,
+        let body = body::encode(&mid, self.client.random.random_range(0..1_500));
+        let until = match self.shared.plan.kind {
+            PendingKind::Delay => VisibleAt::Due(SystemClock::wall_now_ms() + delay_ms),
+            PendingKind::Transaction => VisibleAt::End,
         };
         let due_ms = match until {
-            Until::Due(ms) => Some(ms),
-            Until::End => None,
+            VisibleAt::Due(ms) => Some(ms),
+            VisibleAt::End => None,
         };
-        let call = Operation::Hold(Hold { mid: mid.clone(), due_ms });
-        let process = self.caller.begin(call.clone(), &node);
-        let held = match self.session(at).await {
-            Ok(session) => session.hold(&mid, body, until).await,
-            Err(miss) => Err(miss),
+        let op = Operation::Hold(Hold { mid: mid.clone(), due_ms });
+        let process = self.client.begin(op.clone(), &node);
+        let sent = match self.session(at).await {
+            Ok(session) => session.send_pending(&mid, body, until).await,
+            Err(error) => Err(error),
         };
-        match held {
+        match sent {
             Ok(handle) => {
-                self.caller.end(process, Kind::Ok, call, &node, None);
+                self.client.end(process, Kind::Ok, op, &node, None);
                 self.plan(&mid, &handle, delay_ms);
                 Some((mid, handle))
             }
-            Err(miss) => {
-                self.caller.missed(process, call, &node, miss).await;
+            Err(error) => {
+                self.client.record_failure(process, op, &node, error).await;
                 None
             }
         }
@@ -194,19 +199,19 @@ impl Worker {
             let at = Instant::now() + Duration::from_millis(after_ms);
             self.follow_ups.push(FollowUp { at, mid: mid.to_owned(), handle: handle.to_owned(), action });
         };
-        let dice: u32 = self.caller.random.random_range(0..100);
-        match (self.shared.plan.what, decision(mid)) {
+        let dice: u32 = self.client.random.random_range(0..100);
+        match (self.shared.plan.kind, decision(mid)) {
             // Recall before, at or shortly after the due time.
-            (What::Delay, _) if dice < 10 => {
-                add(self.caller.random.random_range(0..=delay_ms + 200), Action::Recall);
+            (PendingKind::Delay, _) if dice < 10 => {
+                add(self.client.random.random_range(0..=delay_ms + 200), Action::Recall);
             }
             // 30% are left to transaction checks.
-            (What::Transaction, Decision::Commit | Decision::Rollback) if dice < 70 => {
+            (PendingKind::Transaction, Decision::Commit | Decision::Rollback) if dice < 70 => {
                 let commit = decision(mid) == Decision::Commit;
-                let after = self.caller.random.random_range(0..1_000);
+                let after = self.client.random.random_range(0..1_000);
                 add(after, Action::End { commit });
                 if dice < 5 {
-                    add(after + self.caller.random.random_range(0..500), Action::End { commit: !commit });
+                    add(after + self.client.random.random_range(0..500), Action::End { commit: !commit });
                 }
             }
             _ => {}
@@ -215,25 +220,25 @@ impl Worker {
 
     /// Recalls a message or ends its transaction. Returns whether that succeeded.
     async fn perform(&mut self, mid: &str, handle: &str, action: Action) -> bool {
-        let at = self.caller.random.random_range(0..self.shared.plan.log.members.len());
+        let at = self.client.random.random_range(0..self.shared.plan.log.members.len());
         let node = self.node(at);
-        let call = match action {
+        let op = match action {
             Action::Recall => Operation::Recall(Recall { mid: mid.to_owned() }),
             Action::End { commit } => Operation::End(End { mid: mid.to_owned(), commit }),
         };
-        let process = self.caller.begin(call.clone(), &node);
+        let process = self.client.begin(op.clone(), &node);
         let done = match (self.session(at).await, action) {
             (Ok(session), Action::Recall) => session.recall(handle).await,
             (Ok(session), Action::End { commit }) => session.end(mid, handle, commit).await,
-            (Err(miss), _) => Err(miss),
+            (Err(error), _) => Err(error),
         };
         match done {
             Ok(()) => {
-                self.caller.end(process, Kind::Ok, call, &node, None);
+                self.client.end(process, Kind::Ok, op, &node, None);
                 true
             }
-            Err(miss) => {
-                self.caller.missed(process, call, &node, miss).await;
+            Err(error) => {
+                self.client.record_failure(process, op, &node, error).await;
                 false
             }
         }
@@ -241,21 +246,21 @@ impl Worker {
 
     /// Receives transaction checks as a producer connected to `member`.
     async fn receive_checks(mut self, member: usize) {
-        let mut stream: Option<Questions> = None;
+        let mut stream: Option<CheckStream> = None;
         while !self.shared.stop.load(Ordering::Relaxed) {
             let Some(open) = &mut stream else {
-                self.caller.renew();
+                self.client.renew();
                 stream = match self.session(member).await {
-                    Ok(session) => session.questions().await.ok(),
+                    Ok(session) => session.open_check_stream().await.ok(),
                     Err(_) => None,
                 };
                 if stream.is_none() {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 continue;
             };
             match open.next().await {
-                Ok(Some(question)) => self.shared.on_check(question),
+                Ok(Some(check)) => self.shared.on_check(check),
                 Ok(None) => {}
                 Err(_) => stream = None,
             }
@@ -265,17 +270,21 @@ impl Worker {
     /// Resolves queued transaction checks.
     async fn resolve_checks(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let question = self.shared.questions.lock().0.pop_front();
-            let Some(Question { mid, transaction_id }) = question else {
-                tokio::time::sleep(PAUSE / 5).await;
+            let check = self.shared.checks.lock().0.pop_front();
+            let Some(TransactionCheck { mid, transaction_id }) = check else {
+                tokio::time::sleep(POLL_INTERVAL / 5).await;
                 continue;
             };
             match decision(&mid) {
-                Decision::Commit => drop(self.perform(&mid, &transaction_id, Action::End { commit: true }).await),
-                Decision::Rollback => drop(self.perform(&mid, &transaction_id, Action::End { commit: false }).await),
+                Decision::Commit => {
+                    drop(self.perform(&mid, &transaction_id, Action::End { commit: true }).await)
+                }
+                Decision::Rollback => {
+                    drop(self.perform(&mid, &transaction_id, Action::End { commit: false }).await)
+                }
                 Decision::Never => {}
             }
-            self.shared.questions.lock().1.remove(&mid);
+            self.shared.checks.lock().1.remove(&mid);
         }
     }
 }
@@ -306,13 +315,13 @@ impl Load {
             stop: AtomicBool::new(false),
             started: Instant::now(),
             last_check_ms: AtomicU64::new(0),
-            questions: Mutex::default(),
+            checks: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
         for index in 0..senders {
             tasks.spawn(Worker::new(&shared, phase, index, (first, senders)).run());
         }
-        if plan.what == What::Transaction {
+        if plan.kind == PendingKind::Transaction {
             let members = plan.log.members.len();
             let numbers = (first + CHECK_HANDLERS, (members * (1 + RESOLVERS_PER_MEMBER)) as u64);
             let mut workers =
@@ -332,16 +341,16 @@ impl Load {
     /// Sends `count` messages that become visible within about a second. Returns how many were acknowledged.
     pub async fn probe(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, (first_process, 1));
-        let mut confirmed = 0;
+        let mut acknowledged = 0;
         for _ in 0..count {
             let Some((mid, handle)) = worker.hold(1_000).await else { continue };
             worker.follow_ups.clear();
-            confirmed += u64::from(match self.shared.plan.what {
-                What::Delay => true,
-                What::Transaction => worker.perform(&mid, &handle, Action::End { commit: true }).await,
+            acknowledged += u64::from(match self.shared.plan.kind {
+                PendingKind::Delay => true,
+                PendingKind::Transaction => worker.perform(&mid, &handle, Action::End { commit: true }).await,
             });
         }
-        confirmed
+        acknowledged
     }
 
     /// Waits until all delayed messages are due and checks have stopped. Returns `false` after `limit`.
@@ -349,14 +358,15 @@ impl Load {
         let least = Duration::from_millis(DELAY_MS_MAX) + Duration::from_secs(2);
         let began = Instant::now();
         loop {
-            let last_check = self.shared.started + Duration::from_millis(self.shared.last_check_ms.load(Ordering::Relaxed));
+            let last_check = self.shared.started
+                + Duration::from_millis(self.shared.last_check_ms.load(Ordering::Relaxed));
             if began.elapsed() >= least && last_check.elapsed() >= QUIET {
                 return true;
             }
             if began.elapsed() > limit {
                 return false;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

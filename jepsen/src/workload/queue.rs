@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use rand::Rng;
 use tokio::task::JoinSet;
 
-use super::caller::Caller;
+use super::client::WorkloadClient;
 use crate::body;
-use crate::generator::{Pace, ProcessNumber};
+use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Ack, Kind, Operation, Place, Process, Receive, Send};
-use crate::wire::{Handed, Miss, Session, Target};
+use crate::history::record::{Ack, Kind, Operation, Process, QueuePosition, Receive, Send};
+use crate::rpc::{ReceivedMessage, RequestError, Session, Target};
 
 /// Workload parameters.
 #[derive(Debug, Clone)]
@@ -73,7 +73,7 @@ impl Shared {
     }
 
     /// Records deliveries to a group.
-    fn record_deliveries(&self, group: usize, messages: &[Handed]) {
+    fn record_deliveries(&self, group: usize, messages: &[ReceivedMessage]) {
         let now = self.elapsed_ms();
         self.newest[group].store(now, Ordering::Relaxed);
         let mut known = self.known.lock();
@@ -92,7 +92,7 @@ impl Shared {
 /// A logical client that restarts about every 30 s.
 struct Worker {
     shared: Arc<Shared>,
-    caller: Caller,
+    client: WorkloadClient,
     counter: u64,
 }
 
@@ -101,107 +101,108 @@ impl Worker {
         let plan = &shared.plan;
         let process = ProcessNumber::new(first_process + index, plan.workers());
         let name = format!("{phase}-worker-{index}");
-        let caller = Caller::new(&shared.recorder, &plan.run, plan.seed, &name, process);
-        Self { shared: Arc::clone(shared), caller, counter: 0 }
+        let client = WorkloadClient::new(&shared.recorder, &plan.run, plan.seed, &name, process);
+        Self { shared: Arc::clone(shared), client, counter: 0 }
     }
 
-    async fn session(&mut self, node: usize) -> Result<&mut Session, Miss> {
+    async fn session(&mut self, node: usize) -> Result<&mut Session, RequestError> {
         let plan = &self.shared.plan;
-        self.caller.session(node, &plan.nodes[node].1, &plan.target).await
+        self.client.session(node, &plan.nodes[node].1, &plan.target).await
     }
 
     fn choose_node(&mut self) -> usize {
-        self.caller.choose(self.shared.plan.nodes.len())
+        self.client.choose(self.shared.plan.nodes.len())
     }
 
     fn node(&self, node: usize) -> String {
         self.shared.plan.nodes[node].0.clone()
     }
 
-    fn begin(&self, call: Operation, node: usize) -> Process {
-        self.caller.begin(call, &self.node(node))
+    fn begin(&self, op: Operation, node: usize) -> Process {
+        self.client.begin(op, &self.node(node))
     }
 
-    fn done(&mut self, process: Process, call: Operation, node: usize) {
+    fn done(&mut self, process: Process, op: Operation, node: usize) {
         let node = self.node(node);
-        self.caller.end(process, Kind::Ok, call, &node, None);
+        self.client.end(process, Kind::Ok, op, &node, None);
     }
 
-    async fn missed(&mut self, process: Process, call: Operation, node: usize, miss: Miss) {
+    async fn record_failure(&mut self, process: Process, op: Operation, node: usize, error: RequestError) {
         let node = self.node(node);
-        self.caller.missed(process, call, &node, miss).await;
+        self.client.record_failure(process, op, &node, error).await;
     }
 
     async fn send(&mut self) -> bool {
         let node = self.choose_node();
-        let mid = format!("{}-{}-{}", self.shared.plan.run, self.caller.process(), self.counter);
+        let mid = format!("{}-{}-{}", self.shared.plan.run, self.client.process(), self.counter);
         self.counter += 1;
-        let filling = if self.caller.random.random_bool(0.05) {
+        let padding = if self.client.random.random_bool(0.05) {
             60_000
         } else {
-            self.caller.random.random_range(0..1_500)
+            self.client.random.random_range(0..1_500)
         };
-        let body = body::encode(&mid, filling);
-        let call = |place| Operation::Send(Send { mid: mid.clone(), place });
-        let process = self.begin(call(None), node);
+        let body = body::encode(&mid, padding);
+        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let process = self.begin(op(None), node);
         let sent = match self.session(node).await {
             Ok(session) => session.send(&mid, body).await,
-            Err(miss) => Err(miss),
+            Err(error) => Err(error),
         };
         match sent {
             Ok(offset) => {
-                self.done(process, call(Some(Place { queue: None, offset })), node);
+                self.done(process, op(Some(QueuePosition { queue: None, offset })), node);
                 true
             }
-            Err(miss) => {
-                self.missed(process, call(None), node, miss).await;
+            Err(error) => {
+                self.record_failure(process, op(None), node, error).await;
                 false
             }
         }
     }
 
-    async fn receive(&mut self, group: usize) -> Vec<Handed> {
+    async fn receive(&mut self, group: usize) -> Vec<ReceivedMessage> {
         let node = self.choose_node();
         let (name, invisible) = (self.shared.plan.groups[group].clone(), self.shared.plan.invisible);
         let invisible_ms = u64::try_from(invisible.as_millis()).unwrap_or(u64::MAX);
-        let call =
-            |messages, cut| Operation::Receive(Receive { group: name.clone(), invisible_ms, messages, cut });
-        let process = self.begin(call(Vec::new(), false), node);
-        let came = match self.session(node).await {
-            Ok(session) => session.receive(&name, 16, invisible).await,
-            Err(miss) => Err(miss),
+        let op = |messages, truncated| {
+            Operation::Receive(Receive { group: name.clone(), invisible_ms, messages, truncated })
         };
-        match came {
-            Ok(answer) => {
-                if answer.cut || !answer.messages.is_empty() {
-                    self.shared.record_deliveries(group, &answer.messages);
+        let process = self.begin(op(Vec::new(), false), node);
+        let result = match self.session(node).await {
+            Ok(session) => session.receive(&name, 16, invisible).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(response) => {
+                if response.truncated || !response.messages.is_empty() {
+                    self.shared.record_deliveries(group, &response.messages);
                 }
-                let deliveries = answer.messages.iter().map(|message| message.delivery.clone()).collect();
-                self.done(process, call(deliveries, answer.cut), node);
-                answer.messages
+                let deliveries = response.messages.iter().map(|message| message.delivery.clone()).collect();
+                self.done(process, op(deliveries, response.truncated), node);
+                response.messages
             }
-            Err(miss) => {
+            Err(error) => {
                 // A lost response may have carried messages, which reappear after the invisible duration.
                 self.shared.newest[group].store(self.shared.elapsed_ms(), Ordering::Relaxed);
-                self.missed(process, call(Vec::new(), false), node, miss).await;
+                self.record_failure(process, op(Vec::new(), false), node, error).await;
                 Vec::new()
             }
         }
     }
 
-    async fn ack(&mut self, group: usize, message: &Handed) {
+    async fn ack(&mut self, group: usize, message: &ReceivedMessage) {
         let node = self.choose_node();
         let group = self.shared.plan.groups[group].clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let call = Operation::Ack(Ack { group: group.clone(), mid, attempt });
-        let process = self.begin(call.clone(), node);
+        let op = Operation::Ack(Ack { group: group.clone(), mid, attempt });
+        let process = self.begin(op.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,
-            Err(miss) => Err(miss),
+            Err(error) => Err(error),
         };
         match acked {
-            Ok(()) => self.done(process, call, node),
-            Err(miss) => self.missed(process, call, node, miss).await,
+            Ok(()) => self.done(process, op, node),
+            Err(error) => self.record_failure(process, op, node, error).await,
         }
     }
 
@@ -209,38 +210,38 @@ impl Worker {
     fn crash_sometimes(&mut self, since: &mut Instant) {
         if since.elapsed() > Duration::from_secs(30) {
             *since = Instant::now();
-            self.caller.renew();
+            self.client.renew();
         }
     }
 
     async fn send_loop(mut self) {
         let plan = &self.shared.plan;
-        let (mut pace, mut born) = (Pace::new(plan.rate, plan.senders), Instant::now());
+        let (mut pacer, mut started) = (Pacer::new(plan.rate, plan.senders), Instant::now());
         while !self.shared.stopped() {
-            pace.turn(&mut self.caller.random).await;
+            pacer.wait(&mut self.client.random).await;
             self.send().await;
-            self.crash_sometimes(&mut born);
+            self.crash_sometimes(&mut started);
         }
     }
 
     /// Consumes until stopped. Unless `ack_all` is set, 8% of deliveries expire, 2% are acked twice and 2%
     /// crash the client before the ack.
     async fn consume_loop(mut self, group: usize, ack_all: bool) {
-        let mut born = Instant::now();
+        let mut started = Instant::now();
         while !self.shared.stopped() {
             for message in self.receive(group).await {
-                let choice: u32 = if ack_all { 0 } else { self.caller.random.random_range(0..100) };
+                let choice: u32 = if ack_all { 0 } else { self.client.random.random_range(0..100) };
                 match choice {
                     0..88 => self.ack(group, &message).await,
                     88..90 => {
                         self.ack(group, &message).await;
                         self.ack(group, &message).await;
                     }
-                    90..92 => self.caller.renew(),
+                    90..92 => self.client.renew(),
                     _ => {}
                 }
             }
-            self.crash_sometimes(&mut born);
+            self.crash_sometimes(&mut started);
         }
     }
 }
@@ -303,11 +304,11 @@ impl Load {
     /// Sends `count` messages sequentially during the drain. Returns how many were acknowledged.
     pub async fn send(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, first_process);
-        let mut confirmed = 0;
+        let mut acknowledged = 0;
         for _ in 0..count {
-            confirmed += u64::from(worker.send().await);
+            acknowledged += u64::from(worker.send().await);
         }
-        confirmed
+        acknowledged
     }
 
     /// Stops all workers after their current operation.

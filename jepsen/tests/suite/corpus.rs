@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 use mq_jepsen::checker::check;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Cause, Header, Kind, Operation, Place, Process, Pull, Pulled, Range, Record, SCHEMA, Seen, Send,
+    Bounds, Cause, Header, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range,
+    Record, SCHEMA, Send,
 };
 
 const MS: u64 = 1_000_000;
@@ -92,8 +93,8 @@ impl Reader {
     fn event(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         match words {
             ["send", mid, queue_id] => {
-                let call = Operation::Send(Send { mid: (*mid).into(), place: None });
-                self.begin(process, call, queue(queue_id)?);
+                let op = Operation::Send(Send { mid: (*mid).into(), position: None });
+                self.begin(process, op, queue(queue_id)?);
             }
             ["pull", queue_id, from, options @ ..] => {
                 let mut pull = Pull {
@@ -102,7 +103,7 @@ impl Reader {
                     replica: None,
                     seek: options.contains(&"seek"),
                     scan: None,
-                    answer: None,
+                    response: None,
                 };
                 for pair in options.windows(2) {
                     match pair {
@@ -123,72 +124,73 @@ impl Reader {
         Ok(())
     }
 
-    fn begin(&mut self, process: u64, call: Operation, queue_id: u32) {
-        self.open.insert(process, (call.clone(), queue_id));
-        self.add(process, Kind::Invoke, call);
+    fn begin(&mut self, process: u64, op: Operation, queue_id: u32) {
+        self.open.insert(process, (op.clone(), queue_id));
+        self.add(process, Kind::Invoke, op);
     }
 
     fn end(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
-        let (mut call, queue_id) =
+        let (mut op, queue_id) =
             self.open.remove(&process).ok_or(format!("process {process} has no open call"))?;
         let kind = match words {
             ["fail"] => Kind::Fail,
             ["unknown"] => Kind::Info,
             _ => Kind::Ok,
         };
-        match (&mut call, words) {
+        match (&mut op, words) {
             (_, ["fail" | "unknown"]) => {}
             (Operation::Send(send), ["ok", offset]) => {
-                send.place = Some(Place { queue: Some(queue_id), offset: number(offset)? });
+                send.position = Some(QueuePosition { queue: Some(queue_id), offset: number(offset)? });
             }
             (Operation::Pull(pull), ["got", min, max, records @ ..]) => {
                 let (min, max) = (number(min)?, number(max)?);
                 let from = pull.from.max(min);
                 let records = (from..).zip(records).filter(|(_, word)| **word != "_");
                 let records = records.map(|(offset, word)| seen(offset, word)).collect::<Result<_, _>>()?;
-                pull.answer = Some(Pulled { min, max, records });
+                pull.response = Some(PullResult { min, max, records });
             }
             (Operation::Bounds(bounds), ["range", min, max]) => {
                 bounds.range = Some(Range { min: number(min)?, max: number(max)? });
             }
             _ => return Err(format!("`{}` does not end that call", words.join(" "))),
         }
-        self.add(process, kind, call);
+        self.add(process, kind, op);
         Ok(())
     }
 
-    fn add(&mut self, process: u64, ty: Kind, call: Operation) {
+    fn add(&mut self, process: u64, ty: Kind, op: Operation) {
         let err = match ty {
             Kind::Fail => Some(Cause { code: "50002".into(), msg: String::new() }),
             Kind::Info => Some(Cause { code: "deadline".into(), msg: String::new() }),
             Kind::Invoke | Kind::Ok => None,
         };
         let (i, p) = (self.records.len() as u64, Process::Worker(process));
-        self.records.push(Record { i, t: self.now, w: 0, p, ty, call, n: vec![], err });
+        self.records.push(Record { i, t: self.now, w: 0, p, ty, op, n: vec![], err });
     }
 }
 
-fn seen(offset: u64, word: &str) -> Result<Seen, String> {
+fn seen(offset: u64, word: &str) -> Result<PulledRecord, String> {
     let (mid, time) = word.split_once('@').ok_or(format!("`{word}` is no MID@TIME"))?;
     let intact = !mid.ends_with('!');
-    Ok(Seen { offset, mid: mid.trim_end_matches('!').into(), store_time: number(time)?, intact })
+    Ok(PulledRecord { offset, mid: mid.trim_end_matches('!').into(), store_time: number(time)?, intact })
 }
 
-fn files(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/log").join(folder);
-    let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+fn files(dir: &str) -> Vec<PathBuf> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/log").join(dir);
+    let entries = std::fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     entries.map(|entry| entry.expect("an entry").path()).collect()
 }
 
-fn check_cases(folder: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
+fn check_cases(dir: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
     let mut cases = Vec::new();
-    for path in files(folder) {
+    for path in files(dir) {
         let text = std::fs::read_to_string(&path).expect("readable");
         let Case { expected, history } =
             case(&text).unwrap_or_else(|problem| panic!("{}: {problem}", path.display()));
         let report = check(&history).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        let found: BTreeSet<String> = report.findings.iter().map(|finding| finding.name.to_owned()).collect();
-        assert_eq!(found, expected, "{}: {:?}", path.display(), report.findings);
+        let found: BTreeSet<String> =
+            report.anomalies.iter().map(|anomaly| anomaly.name.to_owned()).collect();
+        assert_eq!(found, expected, "{}: {:?}", path.display(), report.anomalies);
         cases.push((path, expected));
     }
     cases

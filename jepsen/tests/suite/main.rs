@@ -2,7 +2,7 @@
 
 mod corpus;
 mod sandbox;
-mod simulated_histories;
 mod simulated_log;
 mod simulated_pending;
+mod simulated_queue;
 mod support;

@@ -27,7 +27,7 @@ fn run_inside(test: &str) {
 
 #[test]
 fn partitions_affect_only_their_links_and_heal() {
-    run_inside("sandbox::inside_cuts");
+    run_inside("sandbox::inside_partitions");
 }
 
 #[test]
@@ -71,9 +71,9 @@ fn inside_listener() {
 
 #[tokio::test]
 #[ignore = "runs inside the sandbox"]
-async fn inside_cuts() {
+async fn inside_partitions() {
     sandbox::set_up().expect("sandbox");
-    let switch = Switch::make(3).expect("switch");
+    let switch = Switch::create(3).expect("switch");
     assert!(NETWORK.starts_with("198.18."));
     let _listening: Vec<Listening> = (1..=3).map(listener).collect();
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
@@ -92,7 +92,7 @@ async fn inside_cuts() {
     for (from, to) in [(1, 2), (3, 1), (2, 3)] {
         assert!(switch.connects(from, to, 4_000).await.expect("probe"), "{from} to {to} after the heal");
     }
-    switch.cut(2, 3).expect("cut");
+    switch.partition(2, 3).expect("cut");
     assert!(!switch.connects(2, 3, 4_000).await.expect("probe"));
     assert!(switch.connects(1, 3, 4_000).await.expect("probe"), "another pair");
     switch.heal_all().expect("heal");
@@ -101,26 +101,26 @@ async fn inside_cuts() {
 
 fn disk() -> Disk {
     sandbox::set_up().expect("sandbox");
-    Disk::make(Path::new("/run/image"), Path::new("/run/disk"), 64).expect("disk")
+    Disk::create(Path::new("/run/image"), Path::new("/run/disk"), 64).expect("disk")
 }
 
 #[test]
 #[ignore = "runs inside the sandbox"]
 fn inside_power_cut() {
     let disk = disk();
-    let path = disk.folder().join("log");
+    let path = disk.dir().join("log");
     let mut file = File::create_new(&path).expect("file");
     file.write_all(&[0; 8_192]).expect("zeroes");
     file.sync_all().expect("sync");
     std::os::unix::fs::FileExt::write_all_at(&file, &[1; 4_096], 0).expect("first half");
     file.sync_data().expect("sync");
     std::os::unix::fs::FileExt::write_all_at(&file, &[2; 4_096], 4_096).expect("second half");
-    std::fs::write(disk.folder().join("new"), b"never synced").expect("a new file");
+    std::fs::write(disk.dir().join("new"), b"never synced").expect("a new file");
     let before = disk.view().expect("view");
     disk.shut_down().expect("shutdown");
-    assert!(std::fs::write(disk.folder().join("after"), b"x").is_err(), "a dead disk takes nothing");
+    assert!(std::fs::write(disk.dir().join("after"), b"x").is_err(), "a dead disk takes nothing");
     drop(file);
-    disk.revive().expect("mount");
+    disk.remount().expect("mount");
     let after = disk.view().expect("view");
     assert_eq!(lost_bytes(&before, &after), 4_096 + 12, "the unsynced half and the new file");
     assert_eq!(std::fs::read(&path).expect("file")[..4_096], [1; 4_096], "what was synced stays");
@@ -134,7 +134,7 @@ fn inside_power_cut() {
 #[ignore = "runs inside the sandbox"]
 fn inside_frozen_and_full() {
     let disk = disk();
-    let path = disk.folder().join("log");
+    let path = disk.dir().join("log");
     disk.freeze().expect("freeze");
     let (sender, done) = std::sync::mpsc::channel();
     let writer = std::thread::spawn(move || {
@@ -146,8 +146,8 @@ fn inside_frozen_and_full() {
     assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(true), "goes on when thawed");
     writer.join().expect("writer");
     disk.fill(0).expect("fill");
-    let error = std::fs::write(disk.folder().join("more"), vec![1; 4 << 20]).expect_err("no space");
+    let error = std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect_err("no space");
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     disk.empty().expect("space is back");
-    std::fs::write(disk.folder().join("more"), vec![1; 4 << 20]).expect("fits again");
+    std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect("fits again");
 }

@@ -5,7 +5,8 @@ use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Cause, Kind, Operation, Place, Process, Pull, Pulled, Range, Record, Seen, Send,
+    Bounds, Cause, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range, Record,
+    Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -22,7 +23,7 @@ struct Simulation {
     random: ChaCha8Rng,
     now: u64,
     process: u64,
-    queues: [Vec<Seen>; QUEUES as usize],
+    queues: [Vec<PulledRecord>; QUEUES as usize],
     min: [u64; QUEUES as usize],
     /// Next offset that each replica has dispatched, per queue; never decreases.
     replicas: [[u64; QUEUES as usize]; 3],
@@ -46,7 +47,7 @@ impl Simulation {
     }
 
     /// Records an operation. Those of a fixed `process` are kept short so that they do not overlap.
-    fn call(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
+    fn record_op(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
         let process = process.unwrap_or_else(|| {
             self.process += 1;
             self.process
@@ -58,7 +59,7 @@ impl Simulation {
             msg: String::new(),
         });
         let (before, after) = (self.random.random_range(1..width), self.random.random_range(1..width));
-        let record = |t, ty, call, err| Record { i: 0, t, w: 0, p, ty, call, n: vec![], err };
+        let record = |t, ty, op, err| Record { i: 0, t, w: 0, p, ty, op, n: vec![], err };
         self.records.push(record(self.now - before, Kind::Invoke, begin, None));
         self.records.push(record(self.now + after, ty, end, err));
     }
@@ -66,28 +67,28 @@ impl Simulation {
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
         let queue = self.random.random_range(0..QUEUES);
-        let begin = Operation::Send(Send { mid: mid.clone(), place: None });
+        let begin = Operation::Send(Send { mid: mid.clone(), position: None });
         let dice = self.random.random_range(0..100);
         let list = &mut self.queues[queue as usize];
         let offset = list.len() as u64;
         if dice < 87 {
-            list.push(Seen { offset, mid: mid.clone(), store_time: self.now / MS, intact: true });
+            list.push(PulledRecord { offset, mid: mid.clone(), store_time: self.now / MS, intact: true });
         }
         match dice {
             0..80 => {
-                let place = Some(Place { queue: Some(queue), offset });
-                self.call(None, begin, Kind::Ok, Operation::Send(Send { mid, place }));
+                let position = Some(QueuePosition { queue: Some(queue), offset });
+                self.record_op(None, begin, Kind::Ok, Operation::Send(Send { mid, position }));
             }
-            80..92 => self.call(None, begin.clone(), Kind::Info, begin),
-            _ => self.call(None, begin.clone(), Kind::Fail, begin),
+            80..92 => self.record_op(None, begin.clone(), Kind::Info, begin),
+            _ => self.record_op(None, begin.clone(), Kind::Fail, begin),
         }
     }
 
-    fn answer(&self, queue: u32, from: u64, end: u64) -> Pulled {
+    fn response(&self, queue: u32, from: u64, end: u64) -> PullResult {
         let (min, list) = (self.min[queue as usize], &self.queues[queue as usize]);
         let begin = from.max(min).min(end);
         let records = &list[begin as usize..end.min(begin + 7) as usize];
-        Pulled { min, max: end, records: records.to_vec() }
+        PullResult { min, max: end, records: records.to_vec() }
     }
 
     fn end(&self, queue: u32) -> u64 {
@@ -97,12 +98,13 @@ impl Simulation {
     /// Advances a queue's tailing reader through the leader.
     fn follow(&mut self, queue: u32) {
         let (process, from) = self.readers[queue as usize];
-        let answer = self.answer(queue, from, self.end(queue));
-        let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
+        let response = self.response(queue, from, self.end(queue));
+        let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
         self.readers[queue as usize].1 = next;
-        let pull =
-            |answer| Operation::Pull(Pull { queue, from, replica: None, seek: false, scan: None, answer });
-        self.call(Some(process), pull(None), Kind::Ok, pull(Some(answer)));
+        let pull = |response| {
+            Operation::Pull(Pull { queue, from, replica: None, seek: false, scan: None, response })
+        };
+        self.record_op(Some(process), pull(None), Kind::Ok, pull(Some(response)));
     }
 
     /// Pulls from a replica, which may be stale.
@@ -113,11 +115,11 @@ impl Simulation {
         self.replicas[node][queue as usize] = end;
         let from = self.random.random_range(0..=end);
         let replica = Some(NODES[node].to_owned());
-        let answer = self.answer(queue, from, end);
-        let pull = |answer| {
-            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, answer })
+        let response = self.response(queue, from, end);
+        let pull = |response| {
+            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, response })
         };
-        self.call(None, pull(None), Kind::Ok, pull(Some(answer)));
+        self.record_op(None, pull(None), Kind::Ok, pull(Some(response)));
     }
 
     fn bounds(&mut self) {
@@ -125,9 +127,9 @@ impl Simulation {
         let range = Range { min: self.min[queue as usize], max: self.end(queue) };
         let bounds = |range| Operation::Bounds(Bounds { queue, replica: None, range });
         if self.random.random_bool(0.1) {
-            return self.call(None, bounds(None), Kind::Fail, bounds(None));
+            return self.record_op(None, bounds(None), Kind::Fail, bounds(None));
         }
-        self.call(None, bounds(None), Kind::Ok, bounds(Some(range)));
+        self.record_op(None, bounds(None), Kind::Ok, bounds(Some(range)));
     }
 
     fn scan(&mut self) {
@@ -136,13 +138,20 @@ impl Simulation {
                 let (mut from, mut seek) = (0, true);
                 loop {
                     self.now += MS;
-                    let answer = self.answer(queue, from, self.end(queue));
-                    let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
+                    let response = self.response(queue, from, self.end(queue));
+                    let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
                     let scan = Some(node.to_owned());
-                    let pull = |answer| {
-                        Operation::Pull(Pull { queue, from, replica: None, seek, scan: scan.clone(), answer })
+                    let pull = |response| {
+                        Operation::Pull(Pull {
+                            queue,
+                            from,
+                            replica: None,
+                            seek,
+                            scan: scan.clone(),
+                            response,
+                        })
                     };
-                    self.call(Some(number), pull(None), Kind::Ok, pull(Some(answer)));
+                    self.record_op(Some(number), pull(None), Kind::Ok, pull(Some(response)));
                     (from, seek) = (next, false);
                     if next >= self.end(queue) {
                         break;
@@ -187,46 +196,46 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 
 fn pulls(history: &mut History) -> impl Iterator<Item = (&mut u64, &mut Pull)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
-        match &mut record.call {
+        match &mut record.op {
             Operation::Pull(pull) => Some((&mut record.t, pull)),
             _ => None,
         }
     })
 }
 
-fn answers(history: &mut History) -> impl Iterator<Item = (u32, Option<String>, &mut Pulled)> {
+fn responses(history: &mut History) -> impl Iterator<Item = (u32, Option<String>, &mut PullResult)> {
     pulls(history).filter_map(|(_, pull)| {
         let (queue, scan) = (pull.queue, pull.scan.clone());
-        pull.answer.as_mut().map(|answer| (queue, scan, answer))
+        pull.response.as_mut().map(|response| (queue, scan, response))
     })
 }
 
 /// Returns (queue, offset, id) of an acknowledged message in the middle of the scan through b1.
 fn victim(history: &mut History) -> Option<(u32, u64, String)> {
-    let confirmed: Vec<String> = history
+    let acknowledged: Vec<String> = history
         .records
         .iter()
         .filter(|record| record.ty == Kind::Ok)
-        .filter_map(|record| match &record.call {
+        .filter_map(|record| match &record.op {
             Operation::Send(send) => Some(send.mid.clone()),
             _ => None,
         })
         .collect();
     let mut scanned: Vec<(u32, u64, String)> = Vec::new();
-    for (queue, scan, answer) in answers(history) {
+    for (queue, scan, response) in responses(history) {
         if scan.as_deref() == Some("b1") {
-            scanned.extend(answer.records.iter().map(|seen| (queue, seen.offset, seen.mid.clone())));
+            scanned.extend(response.records.iter().map(|seen| (queue, seen.offset, seen.mid.clone())));
         }
     }
-    scanned.retain(|(_, _, mid)| confirmed.contains(mid));
+    scanned.retain(|(_, _, mid)| acknowledged.contains(mid));
     (scanned.len() > 4).then(|| scanned.swap_remove(scanned.len() / 2))
 }
 
 /// Applies `change` to every read of one acknowledged message.
-fn everywhere(history: &mut History, change: impl Fn(&mut Seen)) -> bool {
+fn everywhere(history: &mut History, change: impl Fn(&mut PulledRecord)) -> bool {
     let Some((_, _, mid)) = victim(history) else { return false };
-    for (_, _, answer) in answers(history) {
-        answer.records.iter_mut().filter(|seen| seen.mid == mid).for_each(&change);
+    for (_, _, response) in responses(history) {
+        response.records.iter_mut().filter(|seen| seen.mid == mid).for_each(&change);
     }
     true
 }
@@ -235,7 +244,7 @@ fn everywhere(history: &mut History, change: impl Fn(&mut Seen)) -> bool {
 fn a_correct_log_has_no_anomalies() {
     for seed in 0..SEEDS {
         let report = check(&simulated(seed)).expect("keeps the rules");
-        assert!(report.findings.is_empty(), "seed {seed}: {:?}", report.findings);
+        assert!(report.anomalies.is_empty(), "seed {seed}: {:?}", report.anomalies);
         let scans: Vec<_> = report.missing.iter().filter(|line| line.contains("scan")).collect();
         assert!(scans.is_empty(), "seed {seed}: {scans:?}");
     }
@@ -248,18 +257,18 @@ fn an_acknowledged_tail_missing_on_one_leader_is_lost() {
             .records
             .iter()
             .filter(|record| record.ty == Kind::Ok)
-            .filter_map(|record| match &record.call {
-                Operation::Send(Send { mid, place: Some(place) }) => {
-                    Some((place.queue?, place.offset, mid.clone()))
+            .filter_map(|record| match &record.op {
+                Operation::Send(Send { mid, position: Some(position) }) => {
+                    Some((position.queue?, position.offset, mid.clone()))
                 }
                 _ => None,
             })
             .collect();
         let Some((queue, tail, _)) = sends.into_iter().max() else { return false };
-        for (queue_id, scan, answer) in answers(history) {
+        for (queue_id, scan, response) in responses(history) {
             if queue_id == queue && scan.as_deref() == Some("b2") {
-                answer.records.retain(|seen| seen.offset < tail);
-                answer.max = tail;
+                response.records.retain(|seen| seen.offset < tail);
+                response.max = tail;
             }
         }
         true
@@ -271,9 +280,9 @@ fn a_replaced_message_is_lost_and_diverges() {
     for expected in ["lost", "divergence"] {
         mutated(expected, |history| {
             let Some((_, _, mid)) = victim(history) else { return false };
-            for (_, scan, answer) in answers(history) {
+            for (_, scan, response) in responses(history) {
                 if scan.as_deref() == Some("b3") {
-                    answer.records.iter_mut().filter(|seen| seen.mid == mid).for_each(|seen| {
+                    response.records.iter_mut().filter(|seen| seen.mid == mid).for_each(|seen| {
                         seen.mid = "m-other".into();
                     });
                 }
@@ -287,9 +296,9 @@ fn a_replaced_message_is_lost_and_diverges() {
 fn one_replica_with_another_store_time_diverges() {
     mutated("divergence", |history| {
         let Some((_, _, mid)) = victim(history) else { return false };
-        for (_, scan, answer) in answers(history) {
+        for (_, scan, response) in responses(history) {
             if scan.as_deref() == Some("b3") {
-                answer
+                response
                     .records
                     .iter_mut()
                     .filter(|seen| seen.mid == mid)
@@ -305,10 +314,10 @@ fn a_message_acknowledged_at_another_offset_is_a_duplicate_offset() {
     mutated("duplicate-offset", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if let Operation::Send(Send { mid, place: Some(place) }) = &mut record.call
+            if let Operation::Send(Send { mid, position: Some(position) }) = &mut record.op
                 && *mid == victim
             {
-                place.offset += 1_000;
+                position.offset += 1_000;
             }
         }
         true
@@ -330,7 +339,7 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if matches!(&record.call, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.op, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -344,8 +353,9 @@ fn a_falling_store_time_is_found() {
     mutated("store-time", |history| {
         let Some((queue, offset, _)) = victim(history) else { return false };
         // The first observed record has no predecessor, so any store time is valid for it.
-        let before = answers(history)
-            .any(|(queue_id, _, answer)| queue_id == queue && answer.records.iter().any(|seen| seen.offset < offset));
+        let before = responses(history).any(|(queue_id, _, response)| {
+            queue_id == queue && response.records.iter().any(|seen| seen.offset < offset)
+        });
         before && everywhere(history, |seen| seen.store_time = 1)
     });
 }
@@ -353,8 +363,8 @@ fn a_falling_store_time_is_found() {
 #[test]
 fn a_response_that_skips_a_record_has_a_hole() {
     mutated("hole", |history| {
-        let long = answers(history).find(|(_, _, answer)| answer.records.len() > 2);
-        long.map(|(_, _, answer)| answer.records.remove(1)).is_some()
+        let long = responses(history).find(|(_, _, response)| response.records.len() > 2);
+        long.map(|(_, _, response)| response.records.remove(1)).is_some()
     });
 }
 
@@ -362,20 +372,20 @@ fn a_response_that_skips_a_record_has_a_hole() {
 fn a_pull_that_skips_its_first_offset_has_a_hole() {
     mutated("hole", |history| {
         let mut followed = pulls(history).filter(|(_, pull)| !pull.seek && pull.scan.is_none());
-        let Some((_, pull)) =
-            followed.find(|(_, pull)| pull.answer.as_ref().is_some_and(|answer| answer.records.len() > 1))
+        let Some((_, pull)) = followed
+            .find(|(_, pull)| pull.response.as_ref().is_some_and(|response| response.records.len() > 1))
         else {
             return false;
         };
-        pull.answer.as_mut().is_some_and(|answer| !answer.records.remove(0).mid.is_empty())
+        pull.response.as_mut().is_some_and(|response| !response.records.remove(0).mid.is_empty())
     });
 }
 
 #[test]
 fn an_empty_response_in_the_middle_of_a_queue_is_a_hole() {
     mutated("hole", |history| {
-        let filled = answers(history).find(|(_, _, answer)| !answer.records.is_empty());
-        filled.map(|(_, _, answer)| answer.records.clear()).is_some()
+        let filled = responses(history).find(|(_, _, response)| !response.records.is_empty());
+        filled.map(|(_, _, response)| response.records.clear()).is_some()
     });
 }
 
@@ -383,15 +393,15 @@ fn an_empty_response_in_the_middle_of_a_queue_is_a_hole() {
 fn a_pull_sequence_that_jumps_back_is_out_of_order() {
     mutated("order", |history| {
         let mut followed = pulls(history).filter(|(_, pull)| !pull.seek && pull.scan.is_none());
-        let Some(answer) = followed.find_map(|(_, pull)| {
+        let Some(response) = followed.find_map(|(_, pull)| {
             let from = pull.from;
-            pull.answer
+            pull.response
                 .as_mut()
                 .filter(|a| from > a.min && a.records.first().is_some_and(|s| s.offset == from))
         }) else {
             return false;
         };
-        answer.records[0].offset -= 1;
+        response.records[0].offset -= 1;
         true
     });
 }
@@ -404,8 +414,8 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
             .records
             .iter()
             .filter(|record| record.ty == Kind::Ok)
-            .filter_map(|record| match &record.call {
-                Operation::Send(Send { mid, place: Some(Place { queue: Some(0), offset }) }) => {
+            .filter_map(|record| match &record.op {
+                Operation::Send(Send { mid, position: Some(QueuePosition { queue: Some(0), offset }) }) => {
                     Some((record.t, *offset, mid.clone()))
                 }
                 _ => None,
@@ -423,14 +433,16 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
             }
         };
         for record in &mut history.records {
-            match &mut record.call {
-                Operation::Send(Send { mid, place: Some(place) }) if *mid == first.2 => {
-                    debug_assert_eq!(place.offset, first.1);
-                    place.offset = last.1;
+            match &mut record.op {
+                Operation::Send(Send { mid, position: Some(position) }) if *mid == first.2 => {
+                    debug_assert_eq!(position.offset, first.1);
+                    position.offset = last.1;
                 }
-                Operation::Send(Send { mid, place: Some(place) }) if *mid == last.2 => place.offset = first.1,
-                Operation::Pull(Pull { answer: Some(answer), .. }) => {
-                    answer.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
+                Operation::Send(Send { mid, position: Some(position) }) if *mid == last.2 => {
+                    position.offset = first.1
+                }
+                Operation::Pull(Pull { response: Some(response), .. }) => {
+                    response.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
                 }
                 _ => {}
             }
@@ -444,7 +456,7 @@ fn a_max_offset_below_an_acknowledged_send_is_stale() {
     mutated("stale-read", |history| {
         let last =
             history.records.iter_mut().rev().filter(|record| record.ty == Kind::Ok).find_map(|record| {
-                match &mut record.call {
+                match &mut record.op {
                     Operation::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
                     _ => None,
                 }
@@ -457,7 +469,7 @@ fn a_max_offset_below_an_acknowledged_send_is_stale() {
 fn a_missing_or_incomplete_scan_is_reported() {
     let mut history = simulated(1);
     history.records.retain(
-        |record| !matches!(&record.call, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
+        |record| !matches!(&record.op, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
     );
     let history = self::history("log", 1, &[], &NODES, history.records);
     let missing = check(&history).expect("keeps the rules").missing;
@@ -465,7 +477,7 @@ fn a_missing_or_incomplete_scan_is_reported() {
 
     let mut history = simulated(1);
     let last = pulls(&mut history).filter(|(_, pull)| pull.scan.is_some()).last();
-    last.and_then(|(_, pull)| pull.answer.as_mut()).expect("the scan ended").max += 5;
+    last.and_then(|(_, pull)| pull.response.as_mut()).expect("the scan ended").max += 5;
     let missing = check(&history).expect("keeps the rules").missing;
     assert!(missing.iter().any(|line| line.contains("through b3 ended at")), "{missing:?}");
 }

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Cause, Check, End, Hold, Kind, Operation, Phase, Process, Pull, Pulled, Recall, Record, Role, Seen,
+    Cause, Check, End, Hold, Kind, Operation, Phase, Process, Pull, PullResult, PulledRecord, Recall, Record,
+    Role,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::support::{findings, history, mutated};
+use crate::support::{anomalies, history, mutated};
 
 const MS: u64 = 1_000_000;
 /// Wall time at the start, in ms.
@@ -38,22 +39,22 @@ impl Simulation {
         Self { random, now: 1_000, process: 0, visible: vec![], waiting: vec![], records: vec![] }
     }
 
-    fn add(&mut self, ms: u64, p: Process, ty: Kind, call: Operation) {
+    fn add(&mut self, ms: u64, p: Process, ty: Kind, op: Operation) {
         let err = (ty == Kind::Fail).then(|| Cause { code: "40401".into(), msg: String::new() });
         let w = (WALL_MS + ms) * MS;
-        self.records.push(Record { i: 0, t: ms * MS, w, p, ty, call, n: vec![], err });
+        self.records.push(Record { i: 0, t: ms * MS, w, p, ty, op, n: vec![], err });
     }
 
     /// Records an operation that takes effect now.
-    fn call(&mut self, begin: Operation, ty: Kind, end: Operation) {
+    fn record_op(&mut self, begin: Operation, ty: Kind, end: Operation) {
         self.process += 1;
         let (before, after) = (self.random.random_range(1..20), self.random.random_range(1..20));
         self.add(self.now - before, Process::Worker(self.process), Kind::Invoke, begin);
         self.add(self.now + after, Process::Worker(self.process), ty, end);
     }
 
-    fn simple(&mut self, call: &Operation, ty: Kind) {
-        self.call(call.clone(), ty, call.clone());
+    fn simple(&mut self, op: &Operation, ty: Kind) {
+        self.record_op(op.clone(), ty, op.clone());
     }
 
     /// Advances time and makes due messages visible.
@@ -69,24 +70,24 @@ impl Simulation {
     }
 
     fn pull(&mut self, scan: Option<&str>) {
-        let pull = |answer| {
+        let pull = |response| {
             Operation::Pull(Pull {
                 queue: 0,
                 from: 0,
                 replica: None,
                 seek: true,
                 scan: scan.map(str::to_owned),
-                answer,
+                response,
             })
         };
-        let records = (0..).zip(&self.visible).map(|(offset, (mid, store_time))| Seen {
+        let records = (0..).zip(&self.visible).map(|(offset, (mid, store_time))| PulledRecord {
             offset,
             mid: mid.clone(),
             store_time: *store_time,
             intact: true,
         });
-        let pulled = Pulled { min: 0, max: self.visible.len() as u64, records: records.collect() };
-        self.call(pull(None), Kind::Ok, pull(Some(pulled)));
+        let pulled = PullResult { min: 0, max: self.visible.len() as u64, records: records.collect() };
+        self.record_op(pull(None), Kind::Ok, pull(Some(pulled)));
     }
 
     fn phase(&mut self, name: &str) {
@@ -162,8 +163,8 @@ fn transactions(seed: u64) -> History {
         let end = |commit| Operation::End(End { mid: mid.clone(), commit });
         let checked = ty == Kind::Info || simulation.random.random_bool(0.3);
         if checked {
-            let call = Operation::Check(Check { mid: mid.clone() });
-            simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
+            let op = Operation::Check(Check { mid: mid.clone() });
+            simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, op);
             simulation.advance(50);
             // The producer does not know the outcome.
             if simulation.random.random_bool(0.2) {
@@ -182,8 +183,8 @@ fn transactions(seed: u64) -> History {
         }
         if !known && simulation.random.random_bool(0.5) {
             // A check may follow an indeterminate end.
-            let call = Operation::Check(Check { mid: mid.clone() });
-            simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, call);
+            let op = Operation::Check(Check { mid: mid.clone() });
+            simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, op);
         }
         simulation.advance(40);
         simulation.pull(None);
@@ -195,7 +196,7 @@ fn transactions(seed: u64) -> History {
 fn a_correct_broker_has_no_anomalies() {
     for seed in 0..2 * SEEDS {
         for history in [delay(seed), transactions(seed)] {
-            assert_eq!(findings(&history), [], "{} {seed}", history.header.workload);
+            assert_eq!(anomalies(&history), [], "{} {seed}", history.header.workload);
         }
     }
 }
@@ -204,7 +205,7 @@ fn a_correct_broker_has_no_anomalies() {
 fn scanned(history: &History) -> BTreeMap<String, u64> {
     let mut seen = BTreeMap::new();
     for record in &history.records {
-        if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &record.call {
+        if let Operation::Pull(Pull { response: Some(pulled), .. }) = &record.op {
             for found in &pulled.records {
                 seen.entry(found.mid.clone()).or_insert(record.i);
             }
@@ -224,7 +225,7 @@ fn visible_before_the_due_time_is_early() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::Hold(hold) = &mut record.call
+            if let Operation::Hold(hold) = &mut record.op
                 && seen.contains_key(&hold.mid)
             {
                 hold.due_ms = Some(WALL_MS + 3_600_000);
@@ -240,7 +241,7 @@ fn visible_long_after_the_due_time_without_faults_is_late() {
     mutated("late", SEEDS, delay, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call {
+            if let Operation::Pull(Pull { response: Some(pulled), .. }) = &mut record.op {
                 pulled.records.iter_mut().for_each(|seen| seen.store_time += 60_000);
                 changed |= !pulled.records.is_empty();
             }
@@ -252,7 +253,7 @@ fn visible_long_after_the_due_time_without_faults_is_late() {
 /// Removes a message from every response and closes the gap.
 fn remove_message(history: &mut History, mid: &str) {
     for record in &mut history.records {
-        if let Operation::Pull(Pull { answer: Some(pulled), .. }) = &mut record.call
+        if let Operation::Pull(Pull { response: Some(pulled), .. }) = &mut record.op
             && let Some(at) = pulled.records.iter().position(|seen| seen.mid == mid)
         {
             pulled.records.remove(at);
@@ -268,9 +269,9 @@ fn acknowledged_but_missing_at_the_end_is_lost() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else {
+        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         remove_message(history, &hold.mid);
@@ -279,9 +280,9 @@ fn acknowledged_but_missing_at_the_end_is_lost() {
     mutated("lost", SEEDS, transactions, |history| {
         let found = find(
             history,
-            |record| matches!(&record.call, Operation::End(end) if record.ty == Kind::Ok && end.commit),
+            |record| matches!(&record.op, Operation::End(end) if record.ty == Kind::Ok && end.commit),
         );
-        let Some(Operation::End(end)) = found.map(|at| history.records[at].call.clone()) else {
+        let Some(Operation::End(end)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         remove_message(history, &end.mid);
@@ -295,15 +296,15 @@ fn visible_after_a_recall_is_resurrected() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].call.clone()) else {
+        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         let last = history.records[history.records.len() - 1].clone();
         for ty in [Kind::Invoke, Kind::Ok] {
-            let (p, call) = (Process::Worker(999), Operation::Recall(Recall { mid: hold.mid.clone() }));
-            history.records.push(Record { p, ty, call, err: None, ..last.clone() });
+            let (p, op) = (Process::Worker(999), Operation::Recall(Recall { mid: hold.mid.clone() }));
+            history.records.push(Record { p, ty, op, err: None, ..last.clone() });
         }
         true
     });
@@ -315,7 +316,7 @@ fn seen_without_a_commit_is_visible_early_and_after_a_rollback_too() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::End(end) = &mut record.call
+            if let Operation::End(end) = &mut record.op
                 && seen.contains_key(&end.mid)
             {
                 end.commit = false;
@@ -333,7 +334,7 @@ fn successful_commit_and_rollback_are_a_double_resolution() {
     mutated("double-resolution", SEEDS, transactions, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if matches!(record.call, Operation::End(_)) && record.ty != Kind::Invoke {
+            if matches!(record.op, Operation::End(_)) && record.ty != Kind::Invoke {
                 changed |= record.ty == Kind::Fail;
                 (record.ty, record.err) = (Kind::Ok, None);
             }
@@ -345,14 +346,13 @@ fn successful_commit_and_rollback_are_a_double_resolution() {
 #[test]
 fn a_late_or_missing_transaction_check_is_found() {
     mutated("checked-after-end", SEEDS, transactions, |history| {
-        let found =
-            find(history, |record| matches!(&record.call, Operation::End(_)) && record.ty == Kind::Ok);
-        let Some(Operation::End(end)) = found.map(|at| history.records[at].call.clone()) else {
+        let found = find(history, |record| matches!(&record.op, Operation::End(_)) && record.ty == Kind::Ok);
+        let Some(Operation::End(end)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         let last = history.records[history.records.len() - 1].clone();
         let (p, ty) = (Process::Role(Role::Harness), Kind::Info);
-        history.records.push(Record { p, ty, call: Operation::Check(Check { mid: end.mid }), ..last });
+        history.records.push(Record { p, ty, op: Operation::Check(Check { mid: end.mid }), ..last });
         true
     });
     mutated("unchecked", 2 * SEEDS, transactions, |history| {
@@ -360,15 +360,15 @@ fn a_late_or_missing_transaction_check_is_found() {
             .records
             .iter()
             .filter(|record| matches!(record.ty, Kind::Ok | Kind::Info))
-            .filter_map(|record| match &record.call {
+            .filter_map(|record| match &record.op {
                 Operation::End(end) => Some(end.mid.clone()),
                 _ => None,
             })
             .collect();
         let open = history.records.iter().any(|record| {
-            matches!(&record.call, Operation::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
+            matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
         });
-        history.records.retain(|record| !matches!(record.call, Operation::Check(_)));
+        history.records.retain(|record| !matches!(record.op, Operation::Check(_)));
         open
     });
 }

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Ack, Cause, Delivery, Kind, Operation, Phase, Place, Process, Receive, Record, Role, Send,
+    Ack, Cause, Delivery, Kind, Operation, Phase, Process, QueuePosition, Receive, Record, Role, Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::support::{self, findings, history};
+use crate::support::{self, anomalies, history};
 
 const MS: u64 = 1_000_000;
 const INVISIBLE_MS: u64 = 10_000;
@@ -52,20 +52,20 @@ impl Simulation {
         Self { random, now: 1_000 * MS, process: 0, stored, next: [0; 2], in_flight, records }
     }
 
-    fn call(&mut self, begin: Operation, ty: Kind, end: Operation, code: &str) {
+    fn record_op(&mut self, begin: Operation, ty: Kind, end: Operation, code: &str) {
         self.process += 1;
         let p = Process::Worker(self.process);
         let err = (ty != Kind::Ok).then(|| Cause { code: code.into(), msg: String::new() });
         let before = self.random.random_range(1..200) * MS;
         let after = self.random.random_range(1..200) * MS;
-        let record = |t, ty, call, err| Record { i: 0, t, w: 0, p, ty, call, n: vec![], err };
+        let record = |t, ty, op, err| Record { i: 0, t, w: 0, p, ty, op, n: vec![], err };
         self.records.push(record(self.now - before, Kind::Invoke, begin, None));
         self.records.push(record(self.now + after, ty, end, err));
     }
 
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
-        let begin = Operation::Send(Send { mid: mid.clone(), place: None });
+        let begin = Operation::Send(Send { mid: mid.clone(), position: None });
         let dice = self.random.random_range(0..100);
         let (queue, stores) = (self.random.random_range(0..2u32), dice < 87);
         let offset = self.next[queue as usize];
@@ -75,11 +75,11 @@ impl Simulation {
         }
         match dice {
             0..80 => {
-                let place = Some(Place { queue: None, offset });
-                self.call(begin, Kind::Ok, Operation::Send(Send { mid, place }), "");
+                let position = Some(QueuePosition { queue: None, offset });
+                self.record_op(begin, Kind::Ok, Operation::Send(Send { mid, position }), "");
             }
-            80..92 => self.call(begin.clone(), Kind::Info, begin, "deadline"),
-            _ => self.call(begin.clone(), Kind::Fail, begin, "50002"),
+            80..92 => self.record_op(begin.clone(), Kind::Info, begin, "deadline"),
+            _ => self.record_op(begin.clone(), Kind::Fail, begin, "50002"),
         }
     }
 
@@ -108,14 +108,14 @@ impl Simulation {
                 group: GROUPS[group].into(),
                 invisible_ms: INVISIBLE_MS,
                 messages,
-                cut: false,
+                truncated: false,
             })
         };
         if known {
             self.in_flight.extend(taken);
-            self.call(receive(vec![]), Kind::Ok, receive(messages), "");
+            self.record_op(receive(vec![]), Kind::Ok, receive(messages), "");
         } else {
-            self.call(receive(vec![]), Kind::Info, receive(vec![]), "deadline");
+            self.record_op(receive(vec![]), Kind::Info, receive(vec![]), "deadline");
         }
     }
 
@@ -126,20 +126,20 @@ impl Simulation {
         let (group, at, attempt) = self.in_flight.remove(self.random.random_range(0..self.in_flight.len()));
         let now = self.now;
         let stored = &mut self.stored[at];
-        let call = Operation::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
+        let op = Operation::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
         let progress = &mut stored.progress[group];
         if !progress.acked && (progress.attempt != attempt || progress.free_at <= now) {
-            return self.call(call.clone(), Kind::Fail, call, "40013");
+            return self.record_op(op.clone(), Kind::Fail, op, "40013");
         }
         match self.random.random_range(0..100) {
             0..8 if !certain => {
                 progress.acked = true;
-                self.call(call.clone(), Kind::Info, call, "deadline");
+                self.record_op(op.clone(), Kind::Info, op, "deadline");
             }
-            8..16 if !certain => self.call(call.clone(), Kind::Info, call, "grpc-14"),
+            8..16 if !certain => self.record_op(op.clone(), Kind::Info, op, "grpc-14"),
             _ => {
                 progress.acked = true;
-                self.call(call.clone(), Kind::Ok, call, "");
+                self.record_op(op.clone(), Kind::Ok, op, "");
             }
         }
     }
@@ -168,9 +168,9 @@ impl Simulation {
         }
         self.records.sort_by_key(|record| record.t);
         let t = self.records.last().map_or(0, |record| record.t);
-        let call = Operation::Phase(Phase { name: "drained".into() });
+        let op = Operation::Phase(Phase { name: "drained".into() });
         let p = Process::Role(Role::Harness);
-        self.records.push(Record { i: 0, t, w: 0, p, ty: Kind::Info, call, n: vec![], err: None });
+        self.records.push(Record { i: 0, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
         history("queue", seed, &GROUPS, &[], self.records)
     }
 }
@@ -183,9 +183,9 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
     support::mutated(expected, SEEDS, simulated, change);
 }
 
-fn confirmed(history: &History) -> BTreeMap<String, u64> {
+fn acknowledged(history: &History) -> BTreeMap<String, u64> {
     let ok = history.records.iter().filter(|record| record.ty == Kind::Ok);
-    ok.filter_map(|record| match &record.call {
+    ok.filter_map(|record| match &record.op {
         Operation::Send(send) => Some((send.mid.clone(), record.t)),
         _ => None,
     })
@@ -194,7 +194,7 @@ fn confirmed(history: &History) -> BTreeMap<String, u64> {
 
 fn receives(history: &mut History) -> impl Iterator<Item = (u64, &mut Receive)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
-        match &mut record.call {
+        match &mut record.op {
             Operation::Receive(receive) => Some((record.t, receive)),
             _ => None,
         }
@@ -204,15 +204,15 @@ fn receives(history: &mut History) -> impl Iterator<Item = (u64, &mut Receive)> 
 #[test]
 fn a_correct_queue_has_no_anomalies() {
     for seed in 0..SEEDS {
-        let findings = findings(&simulated(seed));
-        assert!(findings.is_empty(), "seed {seed}: {findings:?}");
+        let anomalies = anomalies(&simulated(seed));
+        assert!(anomalies.is_empty(), "seed {seed}: {anomalies:?}");
     }
 }
 
 #[test]
 fn an_acknowledged_message_missing_in_one_group_is_lost() {
     mutated("lost", |history| {
-        let Some(victim) = confirmed(history).into_keys().next() else { return false };
+        let Some(victim) = acknowledged(history).into_keys().next() else { return false };
         for (_, receive) in receives(history).filter(|(_, receive)| receive.group == "h") {
             receive.messages.retain(|message| message.mid != victim);
         }
@@ -234,9 +234,9 @@ fn a_message_from_nowhere_is_a_phantom() {
 #[test]
 fn a_delivered_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
-        let Some(victim) = confirmed(history).into_keys().next() else { return false };
+        let Some(victim) = acknowledged(history).into_keys().next() else { return false };
         for record in &mut history.records {
-            if matches!(&record.call, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.op, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -268,7 +268,7 @@ fn a_delivery_after_the_ack_is_a_resurrection() {
     mutated("resurrected", |history| {
         let acked = history.records.iter().filter(|record| record.ty == Kind::Ok);
         let Some((t, ack)) = acked
-            .filter_map(|record| match &record.call {
+            .filter_map(|record| match &record.op {
                 Operation::Ack(ack) => Some((record.t, ack.clone())),
                 _ => None,
             })
@@ -292,7 +292,7 @@ fn acknowledged_offsets_in_the_wrong_order_are_found() {
         for (_, receive) in receives(history).filter(|(_, receive)| receive.group == "g") {
             mids.extend(receive.messages.iter().filter(|m| m.queue == 0).map(|m| (m.offset, m.mid.clone())));
         }
-        let ok = confirmed(history);
+        let ok = acknowledged(history);
         mids.retain(|(_, mid)| ok.contains_key(mid));
         mids.sort();
         let (Some(first), Some(last)) = (mids.first().cloned(), mids.last().cloned()) else { return false };
@@ -307,8 +307,8 @@ fn acknowledged_offsets_in_the_wrong_order_are_found() {
             }
         };
         for record in &mut history.records {
-            match &mut record.call {
-                Operation::Send(Send { mid, place: Some(place) }) => swap(mid, &mut place.offset),
+            match &mut record.op {
+                Operation::Send(Send { mid, position: Some(position) }) => swap(mid, &mut position.offset),
                 Operation::Receive(receive) => {
                     receive.messages.iter_mut().for_each(|message| swap(&message.mid, &mut message.offset));
                 }

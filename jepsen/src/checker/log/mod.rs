@@ -21,22 +21,22 @@ mod sequence;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Anomaly;
-use crate::history::record::{Operation as Values, Pull, Pulled, Seen};
+use crate::history::record::{Operation as Values, Pull, PullResult, PulledRecord};
 use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
-type Place = (u32, u64);
+type QueuePosition = (u32, u64);
 
 /// A successful pull.
 #[derive(Debug, Clone, Copy)]
 struct PullResponse<'a> {
-    call: &'a Operation,
+    op: &'a Operation,
     pull: &'a Pull,
-    pulled: &'a Pulled,
+    pulled: &'a PullResult,
 }
 
 impl<'a> PullResponse<'a> {
-    fn seen(self) -> impl Iterator<Item = (Place, &'a Seen)> {
+    fn seen(self) -> impl Iterator<Item = (QueuePosition, &'a PulledRecord)> {
         self.pulled.records.iter().map(move |seen| ((self.pull.queue, seen.offset), seen))
     }
 
@@ -54,7 +54,7 @@ impl<'a> PullResponse<'a> {
 /// A send that did not definitely fail.
 #[derive(Debug, Clone, Copy)]
 struct Sent<'a> {
-    call: &'a Operation,
+    op: &'a Operation,
     mid: &'a str,
     /// The queue and offset returned to the producer, if acknowledged.
     reported: Option<(Option<u32>, u64)>,
@@ -63,12 +63,12 @@ struct Sent<'a> {
 /// Returns the anomalies specific to the log workload.
 pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     let (responses, sends) = (responses(operations), sends(operations));
-    let (places, mut findings) = offsets::check(operations, &responses, &sends);
-    findings.extend(sequence::check(&responses));
-    findings.extend(order::sends(&sends, &places));
-    findings.extend(order::bounds(operations, &sends));
-    findings.extend(scan::lost(&responses, &sends));
-    findings
+    let (positions, mut anomalies) = offsets::check(operations, &responses, &sends);
+    anomalies.extend(sequence::check(&responses));
+    anomalies.extend(order::sends(&sends, &positions));
+    anomalies.extend(order::bounds(operations, &sends));
+    anomalies.extend(scan::lost(&responses, &sends));
+    anomalies
 }
 
 /// Describes the queues that were not completely scanned through each of `nodes`.
@@ -79,11 +79,11 @@ pub fn missing(nodes: &[String], operations: &[Operation]) -> Vec<String> {
 /// Returns statistics for the summary.
 pub fn notes(operations: &[Operation]) -> Vec<String> {
     let responses = responses(operations);
-    let local = responses.iter().filter(|answer| answer.pull.replica.is_some());
-    let behind = local.clone().filter(|answer| answer.pulled.records.is_empty()).count();
+    let local = responses.iter().filter(|response| response.pull.replica.is_some());
+    let behind = local.clone().filter(|response| response.pulled.records.is_empty()).count();
     let unknown: Vec<_> = sends(operations).into_iter().filter(|sent| sent.reported.is_none()).collect();
     let seen: std::collections::BTreeSet<&str> =
-        responses.iter().flat_map(|answer| answer.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
+        responses.iter().flat_map(|response| response.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
     let stored = unknown.iter().filter(|sent| seen.contains(sent.mid)).count();
     vec![
         format!("sends with unknown outcome: {}, of these stored: {stored}", unknown.len()),
@@ -94,10 +94,10 @@ pub fn notes(operations: &[Operation]) -> Vec<String> {
 /// Returns (completion time, record index, store time) of the first read of each message.
 pub(super) fn first_seen(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, u64)> {
     let mut first: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
-    for answer in responses(operations) {
-        let end = answer.call.end.unwrap_or(u64::MAX);
-        for (_, seen) in answer.seen() {
-            let found = (end, answer.call.invoked, seen.store_time);
+    for response in responses(operations) {
+        let end = response.op.end.unwrap_or(u64::MAX);
+        for (_, seen) in response.seen() {
+            let found = (end, response.op.invoked, seen.store_time);
             let known = first.entry(&seen.mid).or_insert(found);
             *known = found.min(*known);
         }
@@ -113,9 +113,9 @@ pub(super) fn complete_scans(operations: &[Operation]) -> BTreeMap<&str, (u64, u
 fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
     operations
         .iter()
-        .filter(|call| call.outcome == Outcome::Ok)
-        .filter_map(|call| match &call.values {
-            Values::Pull(pull) => pull.answer.as_ref().map(|pulled| PullResponse { call, pull, pulled }),
+        .filter(|op| op.outcome == Outcome::Ok)
+        .filter_map(|op| match &op.values {
+            Values::Pull(pull) => pull.response.as_ref().map(|pulled| PullResponse { op, pull, pulled }),
             _ => None,
         })
         .collect()
@@ -124,19 +124,23 @@ fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
 fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
     operations
         .iter()
-        .filter(|call| call.outcome != Outcome::Fail)
-        .filter_map(|call| match &call.values {
+        .filter(|op| op.outcome != Outcome::Fail)
+        .filter_map(|op| match &op.values {
             Values::Send(send) => {
-                let place = send.place.filter(|_| call.outcome == Outcome::Ok);
-                Some(Sent { call, mid: &send.mid, reported: place.map(|place| (place.queue, place.offset)) })
+                let position = send.position.filter(|_| op.outcome == Outcome::Ok);
+                Some(Sent {
+                    op,
+                    mid: &send.mid,
+                    reported: position.map(|position| (position.queue, position.offset)),
+                })
             }
             // Its offset is assigned only when it becomes visible.
-            Values::Hold(hold) => Some(Sent { call, mid: &hold.mid, reported: None }),
+            Values::Hold(hold) => Some(Sent { op, mid: &hold.mid, reported: None }),
             _ => None,
         })
         .collect()
 }
 
-fn describe((queue, offset): Place) -> String {
+fn describe((queue, offset): QueuePosition) -> String {
     format!("queue {queue} offset {offset}")
 }

@@ -2,30 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use super::{Place, Sent, responses};
+use super::{QueuePosition, Sent, responses};
 use crate::checker::Anomaly;
 use crate::history::record::Operation as Values;
 use crate::history::{Operation, Outcome};
 
 /// A send whose offset is known from its response or from a pull.
 struct StoredSend<'a> {
-    call: &'a Operation,
+    op: &'a Operation,
     mid: &'a str,
     offset: u64,
-    confirmed: bool,
+    acknowledged: bool,
 }
 
 /// Checks each send's offset against the largest one acknowledged in its queue before it was invoked. An
 /// indeterminate send may be stored at any later time, so it never counts as the earlier one.
-pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<Anomaly> {
-    let mut findings = Vec::new();
-    for (queue, list) in by_queue(sends, places) {
-        let mut ended: Vec<&StoredSend<'_>> = list.iter().filter(|sent| sent.confirmed).collect();
-        ended.sort_by_key(|sent| sent.call.end);
+pub(super) fn sends(sends: &[Sent<'_>], positions: &BTreeMap<&str, QueuePosition>) -> Vec<Anomaly> {
+    let mut anomalies = Vec::new();
+    for (queue, list) in by_queue(sends, positions) {
+        let mut ended: Vec<&StoredSend<'_>> = list.iter().filter(|sent| sent.acknowledged).collect();
+        ended.sort_by_key(|sent| sent.op.end);
         let mut ended = ended.into_iter().peekable();
         let mut largest: Option<&StoredSend<'_>> = None;
         for sent in &list {
-            while let Some(before) = ended.next_if(|before| before.call.ended_before(sent.call)) {
+            while let Some(before) = ended.next_if(|before| before.op.ended_before(sent.op)) {
                 if largest.is_none_or(|most| before.offset > most.offset) {
                     largest = Some(before);
                 }
@@ -35,28 +35,31 @@ pub(super) fn sends(sends: &[Sent<'_>], places: &BTreeMap<&str, Place>) -> Vec<A
                     "queue {queue}: {} got offset {}, but {}, acknowledged before it began, has {}",
                     sent.mid, sent.offset, most.mid, most.offset
                 );
-                findings.push(Anomaly::new("order", text, [most.call.invoked, sent.call.invoked]));
+                anomalies.push(Anomaly::new("order", text, [most.op.invoked, sent.op.invoked]));
             }
         }
     }
-    findings
+    anomalies
 }
 
-fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<u32, Vec<StoredSend<'a>>> {
+fn by_queue<'a>(
+    sends: &[Sent<'a>],
+    positions: &BTreeMap<&str, QueuePosition>,
+) -> BTreeMap<u32, Vec<StoredSend<'a>>> {
     let mut queues: BTreeMap<u32, Vec<StoredSend<'a>>> = BTreeMap::new();
     for sent in sends {
-        let known = places.get(sent.mid);
-        let place = match sent.reported {
-            Some((queue, offset)) => queue.or(known.map(|place| place.0)).map(|queue| (queue, offset)),
+        let known = positions.get(sent.mid);
+        let position = match sent.reported {
+            Some((queue, offset)) => queue.or(known.map(|position| position.0)).map(|queue| (queue, offset)),
             None => known.copied(),
         };
-        if let Some((queue, offset)) = place {
-            let confirmed = sent.reported.is_some();
+        if let Some((queue, offset)) = position {
+            let acknowledged = sent.reported.is_some();
             queues.entry(queue).or_default().push(StoredSend {
-                call: sent.call,
+                op: sent.op,
                 mid: sent.mid,
                 offset,
-                confirmed,
+                acknowledged,
             });
         }
     }
@@ -65,7 +68,7 @@ fn by_queue<'a>(sends: &[Sent<'a>], places: &BTreeMap<&str, Place>) -> BTreeMap<
 
 /// A lower bound on a queue's max offset, with the operation that established it.
 struct Floor<'a> {
-    call: &'a Operation,
+    op: &'a Operation,
     queue: u32,
     end: u64,
 }
@@ -75,46 +78,47 @@ struct Floor<'a> {
 pub(super) fn bounds(operations: &[Operation], sends: &[Sent<'_>]) -> Vec<Anomaly> {
     let reads = reads(operations);
     let reported = sends.iter().filter_map(|sent| match sent.reported {
-        Some((Some(queue), offset)) => Some(Floor { call: sent.call, queue, end: offset.saturating_add(1) }),
+        Some((Some(queue), offset)) => Some(Floor { op: sent.op, queue, end: offset.saturating_add(1) }),
         _ => None,
     });
     let seen = reads.iter().map(|read| Floor { ..*read });
     let mut floors: Vec<Floor<'_>> = reported.chain(seen).collect();
-    floors.sort_by_key(|floor| floor.call.end);
+    floors.sort_by_key(|floor| floor.op.end);
     let mut floors = floors.into_iter().peekable();
     let mut highest: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for read in &reads {
-        while let Some(floor) = floors.next_if(|floor| floor.call.ended_before(read.call)) {
+        while let Some(floor) = floors.next_if(|floor| floor.op.ended_before(read.op)) {
             let most = highest.entry(floor.queue).or_default();
             if floor.end > most.0 {
-                *most = (floor.end, floor.call.invoked);
+                *most = (floor.end, floor.op.invoked);
             }
         }
         let (least, record) = highest.get(&read.queue).copied().unwrap_or_default();
         if read.end < least {
             let text = format!("queue {}: max offset {} after {least} was known", read.queue, read.end);
-            findings.push(Anomaly::new("stale-read", text, [record, read.call.invoked]));
+            anomalies.push(Anomaly::new("stale-read", text, [record, read.op.invoked]));
         }
     }
-    findings
+    anomalies
 }
 
 /// Returns the max offsets read through the leader, in invocation order.
 fn reads(operations: &[Operation]) -> Vec<Floor<'_>> {
     let pulls = responses(operations);
-    let pulls = pulls.iter().filter(|answer| answer.pull.replica.is_none() && answer.pull.scan.is_none());
+    let pulls =
+        pulls.iter().filter(|response| response.pull.replica.is_none() && response.pull.scan.is_none());
     let mut reads: Vec<Floor<'_>> = pulls
-        .map(|answer| Floor { call: answer.call, queue: answer.pull.queue, end: answer.pulled.max })
+        .map(|response| Floor { op: response.op, queue: response.pull.queue, end: response.pulled.max })
         .collect();
-    for call in operations.iter().filter(|call| call.outcome == Outcome::Ok) {
-        if let Values::Bounds(bounds) = &call.values
+    for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
+        if let Values::Bounds(bounds) = &op.values
             && bounds.replica.is_none()
             && let Some(range) = bounds.range
         {
-            reads.push(Floor { call, queue: bounds.queue, end: range.max });
+            reads.push(Floor { op, queue: bounds.queue, end: range.max });
         }
     }
-    reads.sort_by_key(|read| read.call.start);
+    reads.sort_by_key(|read| read.op.start);
     reads
 }

@@ -25,28 +25,30 @@ impl Scan<'_> {
 
 fn scans<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
     let mut scans: BTreeMap<(&str, u32), Scan<'_>> = BTreeMap::new();
-    for answer in responses {
-        let Some(node) = answer.pull.scan.as_deref() else { continue };
-        let scan = scans.entry((node, answer.pull.queue)).or_insert(Scan {
-            start: answer.call.start,
-            record: answer.call.invoked,
-            min: answer.pulled.min,
+    for response in responses {
+        let Some(node) = response.pull.scan.as_deref() else { continue };
+        let scan = scans.entry((node, response.pull.queue)).or_insert(Scan {
+            start: response.op.start,
+            record: response.op.invoked,
+            min: response.pulled.min,
             next: 0,
             max: 0,
             mids: BTreeSet::new(),
         });
         // Records purged by retention during the scan are not lost.
-        scan.min = scan.min.max(answer.pulled.min);
-        scan.next = scan.next.max(answer.next());
-        scan.max = answer.pulled.max;
-        scan.mids.extend(answer.seen().map(|(_, seen)| seen.mid.as_str()));
+        scan.min = scan.min.max(response.pulled.min);
+        scan.next = scan.next.max(response.next());
+        scan.max = response.pulled.max;
+        scan.mids.extend(response.seen().map(|(_, seen)| seen.mid.as_str()));
     }
     scans
 }
 
 /// Returns (start time, a record index, message ids) for each node that completely scanned all pulled queues.
-pub(super) fn complete_by_node<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
-    let queues: BTreeSet<u32> = responses.iter().map(|answer| answer.pull.queue).collect();
+pub(super) fn complete_by_node<'a>(
+    responses: &[PullResponse<'a>],
+) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
+    let queues: BTreeSet<u32> = responses.iter().map(|response| response.pull.queue).collect();
     let scans = scans(responses);
     let nodes: BTreeSet<&str> = scans.keys().map(|(node, _)| *node).collect();
     let complete_by_node = nodes.into_iter().filter_map(|node| {
@@ -65,23 +67,23 @@ pub(super) fn complete_by_node<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<&
 /// Returns one anomaly per lost message, naming the first leader that is missing it.
 pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<Anomaly> {
     let scans = scans(responses);
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for sent in sends {
         let Some((Some(queue), offset)) = sent.reported else { continue };
-        let lacking = scans.iter().find(|((_, scanned_queue), scan)| {
+        let missing_from = scans.iter().find(|((_, scanned_queue), scan)| {
             let reached = scan.complete() || offset < scan.next;
-            let due = sent.call.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
+            let due = sent.op.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
             *scanned_queue == queue && due && reached && !scan.mids.contains(sent.mid)
         });
-        if let Some(((node, _), scan)) = lacking {
+        if let Some(((node, _), scan)) = missing_from {
             let text = format!(
                 "{} was acknowledged at queue {queue} offset {offset} and is not on {node}",
                 sent.mid
             );
-            findings.push(Anomaly::new("lost", text, [sent.call.invoked, scan.record]));
+            anomalies.push(Anomaly::new("lost", text, [sent.op.invoked, scan.record]));
         }
     }
-    findings
+    anomalies
 }
 
 /// Describes queues with acknowledged sends that were not completely scanned through each of `nodes`.
@@ -108,7 +110,7 @@ pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes:
     // No scan can account for a send that was acknowledged without a queue number.
     let without_queue = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
     if without_queue > 0 {
-        missing.push(format!("{nowhere} acknowledged sends have no queue number"));
+        missing.push(format!("{without_queue} acknowledged sends have no queue number"));
     }
     missing
 }

@@ -12,15 +12,15 @@ use std::time::Instant;
 
 use tokio::task::JoinSet;
 
-use super::caller::Caller;
+use super::client::WorkloadClient;
 use crate::generator::ProcessNumber;
 use crate::history::Recorder;
-use crate::wire::Target;
-use crate::wire_queue::QueueReader;
+use crate::rpc::Target;
+use crate::rpc::admin::QueueReader;
 use read::Reader;
 use send::Sender;
 
-pub use scan::{LEAD_LIMIT, scan_as_leader, scan_replica};
+pub use scan::{TRANSFER_TIMEOUT, scan_as_leader, scan_replica};
 
 /// A member of the broker group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ struct Shared {
     plan: Plan,
     recorder: Recorder,
     stop: AtomicBool,
-    confirmed: AtomicU64,
+    acknowledged: AtomicU64,
 }
 
 impl Shared {
@@ -87,9 +87,15 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn caller(&self, phase: &str, index: u64, first_process: u64) -> Caller {
+    fn client(&self, phase: &str, index: u64, first_process: u64) -> WorkloadClient {
         let process = ProcessNumber::new(first_process + index, self.plan.workers().max(1));
-        Caller::new(&self.recorder, &self.plan.run, self.plan.seed, &format!("log-{phase}-{index}"), process)
+        WorkloadClient::new(
+            &self.recorder,
+            &self.plan.run,
+            self.plan.seed,
+            &format!("log-{phase}-{index}"),
+            process,
+        )
     }
 
     fn readers(&self) -> Vec<QueueReader> {
@@ -112,33 +118,33 @@ impl Load {
             plan: plan.clone(),
             recorder: recorder.clone(),
             stop: AtomicBool::new(false),
-            confirmed: AtomicU64::new(0),
+            acknowledged: AtomicU64::new(0),
         });
         let mut tasks = JoinSet::new();
         let phase = format!("main-{first_process}");
         for index in 0..plan.senders {
-            tasks.spawn(Sender::new(&shared, shared.caller(&phase, index, first_process)).run());
+            tasks.spawn(Sender::new(&shared, shared.client(&phase, index, first_process)).run());
         }
         for index in 0..plan.readers {
-            let caller = shared.caller(&phase, plan.senders + index, first_process);
-            let reader = Reader::new(&shared, caller, index);
+            let client = shared.client(&phase, plan.senders + index, first_process);
+            let reader = Reader::new(&shared, client, index);
             match index % 3 {
                 0 => tasks.spawn(reader.follow(false)),
                 1 => tasks.spawn(reader.follow(true)),
-                _ => tasks.spawn(reader.ask()),
+                _ => tasks.spawn(reader.query_offsets()),
             };
         }
         Self { shared, tasks }
     }
 
     /// Returns the number of acknowledged sends.
-    pub fn confirmed(&self) -> u64 {
-        self.shared.confirmed.load(Ordering::Relaxed)
+    pub fn acknowledged(&self) -> u64 {
+        self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
     /// Waits for `count` acknowledged sends in total. Returns `false` on timeout.
-    pub async fn await_confirmed(&self, count: u64, end: Instant) -> bool {
-        while self.confirmed() < count {
+    pub async fn await_acknowledged(&self, count: u64, end: Instant) -> bool {
+        while self.acknowledged() < count {
             if Instant::now() > end {
                 return false;
             }
@@ -165,16 +171,16 @@ pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: 
         plan: quiet,
         recorder: recorder.clone(),
         stop: AtomicBool::new(false),
-        confirmed: AtomicU64::new(0),
+        acknowledged: AtomicU64::new(0),
     });
-    let mut sender = Sender::new(&shared, shared.caller("probe", 0, first_process));
-    let mut reader = Reader::new(&shared, shared.caller("probe", 1, first_process), 0);
-    let mut confirmed = 0;
+    let mut sender = Sender::new(&shared, shared.client("probe", 0, first_process));
+    let mut reader = Reader::new(&shared, shared.client("probe", 1, first_process), 0);
+    let mut acknowledged = 0;
     for _ in 0..count {
-        confirmed += u64::from(sender.send().await);
-        reader.ask_once().await;
+        acknowledged += u64::from(sender.send().await);
+        reader.query_offsets_once().await;
     }
-    confirmed
+    acknowledged
 }
 
 /// Scans every queue through each member as leader, then from each replica. Uses two process numbers per

@@ -9,16 +9,16 @@ use rand::Rng;
 
 use super::Shared;
 use crate::history::record::{Bounds, Kind, Operation, Pull};
-use crate::wire_queue::QueueReader;
-use crate::workload::caller::Caller;
+use crate::rpc::admin::QueueReader;
+use crate::workload::client::WorkloadClient;
 
 /// Maximum records per pull.
 const BATCH: u32 = 32;
-const PAUSE: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 pub(super) struct Reader {
     shared: Arc<Shared>,
-    caller: Caller,
+    client: WorkloadClient,
     members: Vec<QueueReader>,
     /// Next offset to pull, per queue.
     next: BTreeMap<u32, u64>,
@@ -27,9 +27,9 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(shared: &Arc<Shared>, caller: Caller, index: u64) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>, client: WorkloadClient, index: u64) -> Self {
         let members = shared.readers();
-        Self { shared: Arc::clone(shared), caller, members, next: BTreeMap::new(), first: index / 3 }
+        Self { shared: Arc::clone(shared), client, members, next: BTreeMap::new(), first: index / 3 }
     }
 
     /// Tails all queues in turn from their start, on the leader or on replicas.
@@ -41,10 +41,10 @@ impl Reader {
             }
             let queue = u32::try_from(turn % u64::from(queues)).unwrap_or(0);
             if !self.pull(queue, replicas).await {
-                tokio::time::sleep(PAUSE / 4).await;
+                tokio::time::sleep(POLL_INTERVAL / 4).await;
             }
             // Occasionally rewind, like a consumer whose offset was reset.
-            if self.caller.random.random_bool(0.01) {
+            if self.client.random.random_bool(0.01) {
                 self.next.remove(&queue);
             }
         }
@@ -52,50 +52,50 @@ impl Reader {
 
     /// Pulls once. Returns `false` if the response was empty.
     async fn pull(&mut self, queue: u32, replicas: bool) -> bool {
-        let at = self.caller.random.random_range(0..self.members.len());
+        let at = self.client.random.random_range(0..self.members.len());
         let node = self.shared.plan.members[at].node.clone();
         let known = self.next.get(&queue).copied();
         let (from, seek) = (known.unwrap_or(0), known.is_none());
         let replica = replicas.then(|| node.clone());
-        let call = |answer| {
-            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, answer })
+        let op = |response| {
+            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, response })
         };
-        let process = self.caller.begin(call(None), &node);
+        let process = self.client.begin(op(None), &node);
         match self.members[at].pull(queue, from, BATCH, replicas).await {
             Ok(page) => {
                 // Must match the checker: continue after the last record, or at this pull's effective start.
                 let last = page.pulled.records.last().map(|seen| seen.offset.saturating_add(1));
                 self.next.insert(queue, last.unwrap_or_else(|| from.max(page.pulled.min)));
                 let progressed = last.is_some();
-                self.caller.end(process, Kind::Ok, call(Some(page.pulled)), &node, None);
+                self.client.end(process, Kind::Ok, op(Some(page.pulled)), &node, None);
                 progressed
             }
-            Err(miss) => {
-                self.caller.missed(process, call(None), &node, miss.without_effect()).await;
+            Err(error) => {
+                self.client.record_failure(process, op(None), &node, error.into_definite()).await;
                 true
             }
         }
     }
 
     /// Queries queue offsets until stopped, mostly from the leader.
-    pub(super) async fn ask(mut self) {
+    pub(super) async fn query_offsets(mut self) {
         while !self.shared.stopped() {
-            self.ask_once().await;
-            tokio::time::sleep(PAUSE).await;
+            self.query_offsets_once().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Queries the offsets of one queue.
-    pub(super) async fn ask_once(&mut self) {
-        let at = self.caller.random.random_range(0..self.members.len());
+    pub(super) async fn query_offsets_once(&mut self) {
+        let at = self.client.random.random_range(0..self.members.len());
         let node = self.shared.plan.members[at].node.clone();
-        let queue = self.caller.random.random_range(0..self.shared.plan.queues);
-        let replica = self.caller.random.random_bool(0.2).then(|| node.clone());
-        let call = |range| Operation::Bounds(Bounds { queue, replica: replica.clone(), range });
-        let process = self.caller.begin(call(None), &node);
+        let queue = self.client.random.random_range(0..self.shared.plan.queues);
+        let replica = self.client.random.random_bool(0.2).then(|| node.clone());
+        let op = |range| Operation::Bounds(Bounds { queue, replica: replica.clone(), range });
+        let process = self.client.begin(op(None), &node);
         match self.members[at].bounds(queue, replica.is_some()).await {
-            Ok(range) => self.caller.end(process, Kind::Ok, call(Some(range)), &node, None),
-            Err(miss) => self.caller.missed(process, call(None), &node, miss.without_effect()).await,
+            Ok(range) => self.client.end(process, Kind::Ok, op(Some(range)), &node, None),
+            Err(error) => self.client.record_failure(process, op(None), &node, error.into_definite()).await,
         }
     }
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use super::{Member, Plan};
 use crate::generator::ProcessNumber;
 use crate::history::Recorder;
-use crate::history::record::{Kind, Operation, Pull, Pulled};
-use crate::wire_queue::{QueueReader, lead};
-use crate::workload::caller::Caller;
+use crate::history::record::{Kind, Operation, Pull, PullResult};
+use crate::rpc::admin::{QueueReader, lead};
+use crate::workload::client::WorkloadClient;
 
 /// Time for a node to become leader.
-pub const LEAD_LIMIT: Duration = Duration::from_secs(30);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Records per pull; 0 means as many as fit in a response.
 const BATCH: u32 = 0;
 /// Maximum pulls per scan that fail or are served by another leader.
@@ -50,7 +50,7 @@ async fn scan_all(
         loop {
             let mut leader = None;
             if as_leader {
-                let end = Instant::now() + LEAD_LIMIT;
+                let end = Instant::now() + TRANSFER_TIMEOUT;
                 let led = lead(&plan.members, &plan.target.broker_group, member, end).await;
                 leader = Some(led.map_err(|problem| format!("{} does not lead: {problem:#}", member.node))?);
             }
@@ -67,54 +67,55 @@ async fn scan_all(
     Ok(())
 }
 
-fn next(pulled: &Pulled, from: u64) -> u64 {
+fn next(pulled: &PullResult, from: u64) -> u64 {
     pulled.records.last().map_or_else(|| from.max(pulled.min), |last| last.offset.saturating_add(1))
 }
 
 struct Scan<'a> {
     member: &'a Member,
     reader: QueueReader,
-    caller: Caller,
+    client: WorkloadClient,
     as_leader: bool,
 }
 
 impl<'a> Scan<'a> {
     fn new(plan: &Plan, recorder: &Recorder, member: &'a Member, process: u64, as_leader: bool) -> Self {
         let name = format!("log-scan-{}-{as_leader}", member.node);
-        let caller = Caller::new(recorder, &plan.run, plan.seed, &name, ProcessNumber::new(process, 1));
+        let client =
+            WorkloadClient::new(recorder, &plan.run, plan.seed, &name, ProcessNumber::new(process, 1));
         let reader = QueueReader::new(&member.api, &plan.target);
-        Self { member, reader, caller, as_leader }
+        Self { member, reader, client, as_leader }
     }
 
     /// Pulls one page. Returns `None` if that fails or `leader` did not serve it; the latter is recorded as
     /// an ordinary pull.
-    async fn page(&mut self, queue: u32, from: u64, seek: bool, leader: Option<u64>) -> Option<Pulled> {
+    async fn page(&mut self, queue: u32, from: u64, seek: bool, leader: Option<u64>) -> Option<PullResult> {
         let node = &self.member.node;
-        let call = |scan: bool, seek, answer| {
+        let op = |scan: bool, seek, response| {
             Operation::Pull(Pull {
                 queue,
                 from,
                 replica: (!self.as_leader).then(|| node.clone()),
                 seek,
                 scan: scan.then(|| node.clone()),
-                answer,
+                response,
             })
         };
-        let process = self.caller.begin(call(self.as_leader, seek, None), node);
+        let process = self.client.begin(op(self.as_leader, seek, None), node);
         match self.reader.pull(queue, from, BATCH, !self.as_leader).await {
             Ok(page) if leader.is_none_or(|leader| leader == page.node_id) => {
-                let end = call(self.as_leader, seek, Some(page.pulled.clone()));
-                self.caller.end(process, Kind::Ok, end, node, None);
+                let end = op(self.as_leader, seek, Some(page.pulled.clone()));
+                self.client.end(process, Kind::Ok, end, node, None);
                 Some(page.pulled)
             }
             Ok(page) => {
-                let end = call(false, true, Some(page.pulled));
-                self.caller.end(process, Kind::Ok, end, node, None);
+                let end = op(false, true, Some(page.pulled));
+                self.client.end(process, Kind::Ok, end, node, None);
                 None
             }
-            Err(miss) => {
-                let end = call(self.as_leader, seek, None);
-                self.caller.missed(process, end, node, miss.without_effect()).await;
+            Err(error) => {
+                let end = op(self.as_leader, seek, None);
+                self.client.record_failure(process, end, node, error.into_definite()).await;
                 None
             }
         }

@@ -32,8 +32,8 @@ pub fn history(
 }
 
 /// Returns the anomalies in a history.
-pub fn findings(history: &History) -> Vec<Anomaly> {
-    check(history).expect("the simulation keeps the rules of histories").findings
+pub fn anomalies(history: &History) -> Vec<Anomaly> {
+    check(history).expect("the simulation keeps the rules of histories").anomalies
 }
 
 /// Applies `change` to each seed's history and asserts that `expected` is found. `change` returns `false` to
@@ -54,7 +54,7 @@ pub fn mutated(
         for (i, record) in (0..).zip(&mut history.records) {
             record.i = i;
         }
-        let names: Vec<_> = findings(&history).into_iter().map(|finding| finding.name).collect();
+        let names: Vec<_> = anomalies(&history).into_iter().map(|anomaly| anomaly.name).collect();
         assert!(names.contains(&expected), "seed {seed}: {expected} is not among {names:?}");
     }
     assert!(changed > seeds / 2, "only {changed} of {seeds} histories offered something to change");
