@@ -149,10 +149,10 @@ async fn round(
     // The measurement is meaningless without a leader change.
     ensure!(next.group.term > leader.group.term, "{} was not the leader when signalled", leader.node);
     let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Acknowledged { .. })).count();
-    let (gap, _) = longest_gap(&sent).context("fewer than two confirmed sends")?;
+    let (gap, _) = longest_gap(&sent).context("fewer than two acknowledged sends")?;
     let gap = Duration::from_nanos(gap);
     println!(
-        "round {number}: {} (term {}) to {} (term {}): longest gap {gap:.0?}, {failed} of {} not confirmed",
+        "round {number}: {} (term {}) to {} (term {}): longest gap {gap:.0?}, {failed} of {} not acknowledged",
         leader.node,
         leader.group.term,
         next.node,
@@ -165,15 +165,15 @@ async fn round(
 async fn inject(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     match fault {
         Fault::Kill => drop(cluster.kill(node).await?),
-        Fault::Stop => ensure!(cluster.signal(node, Signal::STOP), "{node} is gone"),
-        Fault::Terminate => ensure!(cluster.signal(node, Signal::TERM), "{node} is gone"),
+        Fault::Stop => ensure!(cluster.signal(node, Signal::STOP), "{node} is not running"),
+        Fault::Terminate => ensure!(cluster.signal(node, Signal::TERM), "{node} is not running"),
     }
     Ok(())
 }
 
 async fn heal(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     match fault {
-        Fault::Stop => ensure!(cluster.signal(node, Signal::CONT), "{node} is gone"),
+        Fault::Stop => ensure!(cluster.signal(node, Signal::CONT), "{node} is not running"),
         Fault::Kill | Fault::Terminate => {
             cluster.wait_for_exit(node).await?;
             cluster.start(node).await?;

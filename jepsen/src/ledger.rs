@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn counts_only_passing_runs_of_the_commit() {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         assert_eq!(ledger(dir.path(), "a").count("cuts").expect("no ledger yet"), 0);
         for (commit, test_case, count, exit) in [
             ("a", "cuts", 10, 0),
@@ -160,9 +160,9 @@ mod tests {
 
     #[test]
     fn a_malformed_line_is_reported_with_its_number() {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let ledger = ledger(dir.path(), "a");
         crate::setup::write_new(ledger.path(), b"{}\n").expect("written");
-        assert!(format!("{:#}", ledger.counts().expect_err("no line of it")).contains("line 1"));
+        assert!(format!("{:#}", ledger.counts().expect_err("malformed line")).contains("line 1"));
     }
 }

@@ -193,7 +193,7 @@ fn results(file: &Path) -> anyhow::Result<RunResult> {
 
 fn format_anomalies(anomalies: &BTreeSet<String>) -> String {
     if anomalies.is_empty() {
-        return "no finding".into();
+        return "no anomaly".into();
     }
     anomalies.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }

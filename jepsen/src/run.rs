@@ -126,7 +126,7 @@ pub struct Settings {
 pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     std::fs::create_dir_all(&settings.out)
-        .with_context(|| format!("cannot make {}", settings.out.display()))?;
+        .with_context(|| format!("cannot create {}", settings.out.display()))?;
     let run = format!("{:08x}", stream(settings.seed, "run").random::<u32>() ^ std::process::id());
     let scanned: &[&str] = match settings.workload {
         Workload::Queue => &[],
@@ -365,7 +365,7 @@ impl Phases<'_> {
         };
         if acknowledged < FINAL_OPERATIONS {
             self.phase(&format!(
-                "failed: {acknowledged} of {FINAL_OPERATIONS} sends confirmed after the recovery"
+                "failed: {acknowledged} of {FINAL_OPERATIONS} sends acknowledged after the recovery"
             ));
         }
         let digest = self.observer.digest(setup::BROKER_GROUP, RECOVERY_TIMEOUT).await?;

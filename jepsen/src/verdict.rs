@@ -52,7 +52,7 @@ pub fn summary(history: &History, report: &Report) -> String {
     let (anomalies, missing) = (report.anomalies.len(), report.missing.len());
     let _ = write!(
         text,
-        "verdict  {word} ({} records, {anomalies} findings, {missing} missing)",
+        "verdict  {word} ({} records, {anomalies} anomalies, {missing} missing)",
         history.records.len()
     );
     text

@@ -154,7 +154,7 @@ mod tests {
         history.header.planned_sends = 60;
         let (records, end) = (history.records.len() as u64, "complete".into());
         history.footer = Some(Footer { records, duration_ns: 0, end, sha256: String::new() });
-        let report = check(&history).expect("a script keeps the rules");
+        let report = check(&history).expect("well-formed history");
         (report.verdict, report.missing)
     }
 

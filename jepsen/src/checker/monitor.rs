@@ -3,9 +3,9 @@
 //! | anomaly | guarantee |
 //! |---|---|
 //! | `two-leaders` | a term of a group has at most one leader |
-//! | `term-falls` | the term of a node never falls, also across restarts |
-//! | `applied-ahead` | a node applies what is committed, never more |
-//! | `divergence` | digests of all members are equal after the heal |
+//! | `term-falls` | a node's term never decreases, even across restarts |
+//! | `applied-ahead` | a node never applies uncommitted entries |
+//! | `divergence` | all members have equal digests after faults are healed |
 //! | `recovery` | the cluster becomes healthy within the timeout after faults are healed |
 //! | `crash` | no process exits unless it was killed |
 

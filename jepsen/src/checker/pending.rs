@@ -243,7 +243,8 @@ pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
         })
         .collect();
     late.sort_unstable();
-    let mut notes = vec![format!("messages sent as pending: {}, of these visible: {visible}", messages.len())];
+    let mut notes =
+        vec![format!("messages sent as pending: {}, of these visible: {visible}", messages.len())];
     if let (Some(median), Some(max)) = (late.get(late.len() / 2), late.last()) {
         let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
         notes.push(format!("visible after due time: median {median} ms, max {max} ms; {over} over a second"));

@@ -3,10 +3,10 @@
 //! | anomaly | guarantee |
 //! |---|---|
 //! | `lost` | every acknowledged send is delivered to each group |
-//! | `phantom` | nothing is delivered that was never sent |
-//! | `aborted-read` | nothing is delivered whose send certainly failed |
-//! | `corrupt` | a delivered body is what was sent |
-//! | `resurrected` | no delivery begins after an OK ack of that message and group ended |
+//! | `phantom` | every delivered message was sent |
+//! | `aborted-read` | a definitely failed send is never delivered |
+//! | `corrupt` | a delivered body equals the one sent |
+//! | `resurrected` | a message is never redelivered to a group after a successful ack |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,7 @@ fn unexpected_messages(sends: &BTreeMap<&str, &Operation>, deliveries: &[Deliver
         let mid = delivered.message.mid.as_str();
         let at = delivered.op.invoked;
         let found = if !delivered.message.intact {
-            Some(Anomaly::new("corrupt", format!("the body of {mid} is not what was sent"), [at]))
+            Some(Anomaly::new("corrupt", format!("the body of {mid} differs from the one sent"), [at]))
         } else {
             match sends.get(mid) {
                 None => Some(Anomaly::new("phantom", format!("{mid} was delivered, but never sent"), [at])),

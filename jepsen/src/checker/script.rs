@@ -99,9 +99,9 @@ mod tests {
 
     #[test]
     fn failed_assertions_become_named_anomalies() {
-        let found = check(&history(&["main", "broken hang: b1 did not answer", "broken new: x"]).records);
+        let found = check(&history(&["main", "broken hang: b1 did not respond", "broken new: x"]).records);
         let found: Vec<_> = found.iter().map(|f| (f.name, f.text.as_str())).collect();
-        assert_eq!(found, [("hang", "b1 did not answer"), ("broken", "x")]);
+        assert_eq!(found, [("hang", "b1 did not respond"), ("broken", "x")]);
     }
 
     #[test]

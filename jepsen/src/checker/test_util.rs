@@ -51,7 +51,7 @@ impl HistoryBuilder {
             let p = Process::Role(Role::Harness);
             history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
         }
-        check(&history).expect("a script keeps the rules").anomalies
+        check(&history).expect("well-formed history").anomalies
     }
 
     pub(crate) fn history(&self) -> History {

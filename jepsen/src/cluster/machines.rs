@@ -96,8 +96,8 @@ impl Machines {
     /// Returns the site of a node, which is the number in its name.
     pub fn site(node: &str) -> anyhow::Result<u8> {
         let site = node.get(1..).and_then(|number| number.parse().ok());
-        let site = site.with_context(|| format!("`{node}` is no node"))?;
-        ensure!((1..=SITES).contains(&site), "there is no site for {node}, only {SITES}");
+        let site = site.with_context(|| format!("invalid node name `{node}`"))?;
+        ensure!((1..=SITES).contains(&site), "no site for {node}: the sandbox has {SITES}");
         Ok(site)
     }
 

@@ -57,7 +57,7 @@ pub struct Joining {
 pub struct Cluster {
     script: PathBuf,
     dir: PathBuf,
-    /// Brokers and the addresses where clients reach them.
+    /// Brokers and their client addresses.
     pub clients: Vec<(String, String)>,
     /// Brokers and their API addresses.
     pub brokers: Vec<(String, String)>,
@@ -139,7 +139,7 @@ impl Cluster {
         command.args(arguments).arg("--dir").arg(&self.dir).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(Duration::from_secs(120), command.output())
             .await
-            .with_context(|| format!("{} {arguments:?} did not end within 120 s", self.script.display()))?
+            .with_context(|| format!("{} {arguments:?} timed out after 120 s", self.script.display()))?
             .with_context(|| format!("cannot run {}", self.script.display()))?;
         if !output.status.success() {
             let error = String::from_utf8_lossy(&output.stderr);
@@ -173,7 +173,7 @@ impl Cluster {
         self.process(node).is_some_and(|process| process.signal(signal))
     }
 
-    /// Kills a node and waits until its process is gone.
+    /// Kills a node and waits for it to exit.
     pub async fn kill(&self, node: &str) -> anyhow::Result<NodeProcess> {
         let process = self.process(node).with_context(|| format!("{node} has no recorded process"))?;
         ensure!(process.signal(Signal::KILL), "{node} (pid {}) is not running", process.pid);
@@ -181,7 +181,7 @@ impl Cluster {
         Ok(process)
     }
 
-    /// Waits until a killed node's process is gone.
+    /// Waits for a killed node to exit.
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
         let end = Instant::now() + SIGNAL_TIMEOUT;
         while Instant::now() < end {
@@ -245,7 +245,7 @@ impl Cluster {
         crate::sys::tool("cp", &["--archive", "--sparse=always", &from, &to]).map(drop)
     }
 
-    /// Starts a node that does not run; does not wait until it is ready.
+    /// Starts a stopped node without waiting for it to be ready.
     pub async fn start(&self, node: &str) -> anyhow::Result<()> {
         self.script(&["start".into(), node.into(), "--wait".into(), "0".into()]).await.map(drop)
     }
@@ -273,7 +273,7 @@ impl Cluster {
         command.arg("--namesrv").arg(names.join(",")).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(ADMIN_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("mqadmin {arguments:?} did not end within {ADMIN_TIMEOUT:?}"))?
+            .with_context(|| format!("mqadmin {arguments:?} timed out after {ADMIN_TIMEOUT:?}"))?
             .context("cannot run mqadmin")?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "mqadmin {}: {}", arguments.join(" "), error.trim_end());

@@ -304,7 +304,7 @@ mod tests {
         let follower = view("b3", 3, 5, 2);
         let found = leader_of(&[old.clone(), new.clone(), follower], 3).expect("b2 and b3 agree");
         assert_eq!(found.node, "b2");
-        assert!(leader_of(&[old, new], 3).is_none(), "each is alone");
+        assert!(leader_of(&[old, new], 3).is_none(), "neither has a majority");
     }
 
     #[test]
@@ -319,7 +319,7 @@ mod tests {
         assert!(difference(&other).contains("queue 1/1/0"));
         assert!(
             !difference(&[("b1".to_owned(), ReadDigestResponse::default())]).is_empty(),
-            "nothing compared"
+            "empty digests must not count as equal"
         );
     }
 }

@@ -66,7 +66,7 @@ mod tests {
     use std::process::Command;
 
     fn sleeping() -> (std::process::Child, NodeProcess) {
-        let child = Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
+        let child = Command::new("sleep").arg("60").spawn().expect("spawn sleep");
         let pid = i32::try_from(child.id()).expect("a pid");
         let (_, started) = state_of(pid).expect("just started");
         (child, NodeProcess { pid, started })

@@ -65,10 +65,10 @@ impl FullLoad {
             problem = ended?.or(problem);
         }
         if let Some(problem) = problem {
-            println!("load     not all were confirmed: {problem}");
+            println!("load     some sends failed: {problem}");
         }
         let acknowledged = self.acknowledged.load(Ordering::Relaxed);
-        Ok(format!("{acknowledged} sends of {BODY} bytes confirmed in {time:.1?} before"))
+        Ok(format!("{acknowledged} sends of {BODY} bytes acknowledged in {time:.1?}"))
     }
 }
 

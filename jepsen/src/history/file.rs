@@ -266,16 +266,16 @@ mod tests {
 
     #[test]
     fn history_round_trips() {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let (path, history) = written(dir.path());
         assert_eq!(History::read(&path).expect("readable"), history);
-        assert_eq!(history.operations().expect("keeps the rules").len(), 1);
+        assert_eq!(history.operations().expect("well-formed history").len(), 1);
         assert!(Recorder::create(&path, header()).is_err(), "an old history is never overwritten");
     }
 
     #[test]
     fn a_changed_record_and_a_missing_line_are_noticed() {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let (path, history) = written(dir.path());
         let text = std::fs::read_to_string(&path).expect("readable");
         let changed = dir.path().join("changed.jsonl");

@@ -130,7 +130,7 @@ mod tests {
     fn pairs_operations_and_leaves_pending_ones_unknown() {
         let records =
             [record(0, 5, 1, Kind::Invoke), record(1, 6, 2, Kind::Invoke), record(2, 9, 1, Kind::Ok)];
-        let operations = operations(&records).expect("keeps all rules");
+        let operations = operations(&records).expect("well-formed history");
         assert_eq!(operations.len(), 2);
         assert_eq!((operations[0].outcome, operations[0].end), (Outcome::Ok, Some(9)));
         assert_eq!((operations[1].outcome, operations[1].end), (Outcome::Unknown, None));

@@ -368,7 +368,7 @@ pub struct Digest {
 pub struct Header {
     /// [`SCHEMA`].
     pub schema: u32,
-    /// Random text that marks the messages of this run.
+    /// Random run id, embedded in every message.
     pub run: String,
     /// Seed of content and schedule.
     pub seed: u64,

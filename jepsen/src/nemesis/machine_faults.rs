@@ -84,7 +84,7 @@ impl Nemesis {
             _ => cuts.iter().any(|cut| cut.lost > 0),
         };
         let texts: Vec<_> = cuts.iter().map(ToString::to_string).collect();
-        let detail = format!("{}; all answer again: {responsive}", texts.join("; "));
+        let detail = format!("{}; all responsive: {responsive}", texts.join("; "));
         self.record_fault(planned, node, "probe", Some(took_effect && responsive), &detail);
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
@@ -157,7 +157,7 @@ impl Nemesis {
         duration: Duration,
     ) -> anyhow::Result<()> {
         let Some(process) = self.cluster.process(node) else {
-            self.record_fault(planned, node, "skip", None, "the process does not run");
+            self.record_fault(planned, node, "skip", None, "the process is not running");
             return Ok(());
         };
         let trace = Trace::attach(process.pid, SyncFault::Fail).await?;
@@ -169,7 +169,7 @@ impl Nemesis {
         let took_effect = trace.has_injected();
         trace.detach().await?;
         if !took_effect {
-            self.record_fault(planned, node, "probe", Some(false), "no sync was due");
+            self.record_fault(planned, node, "probe", Some(false), "no sync occurred");
             self.record_fault(planned, node, "stop", None, "");
             return Ok(());
         }
@@ -192,7 +192,7 @@ impl Nemesis {
             node,
             "probe",
             Some(responsive),
-            &format!("ended with {code:?}, answers again: {responsive}"),
+            &format!("exited with {code:?}, responsive: {responsive}"),
         );
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
@@ -220,7 +220,7 @@ impl Nemesis {
             node,
             "probe",
             Some(responsive),
-            &format!("{location}; answers again: {responsive}"),
+            &format!("{location}; responsive: {responsive}"),
         );
         self.record_fault(planned, node, "stop", None, "");
         Ok(())

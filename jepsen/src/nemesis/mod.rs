@@ -125,7 +125,7 @@ impl Nemesis {
         tokio::time::sleep(duration).await;
         self.cluster.start(node).await?;
         let responsive = self.wait_until_responsive(node, Duration::from_secs(20)).await;
-        let detail = format!("pid {} gone, answers again: {responsive}", process.pid);
+        let detail = format!("pid {} gone, responsive: {responsive}", process.pid);
         self.record_fault(planned, node, "probe", Some(responsive), &detail);
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
@@ -148,7 +148,7 @@ impl Nemesis {
         for node in &nodes {
             responsive &= self.wait_until_responsive(node, Duration::from_secs(20)).await;
         }
-        let detail = format!("{} of {} killed, all answer again: {responsive}", hit.len(), nodes.len());
+        let detail = format!("{} of {} killed, all responsive: {responsive}", hit.len(), nodes.len());
         self.record_fault(planned, "all", "probe", Some(responsive), &detail);
         self.record_fault(planned, "all", "stop", None, "");
         Ok(())
@@ -157,7 +157,7 @@ impl Nemesis {
     async fn pause(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
         self.record_fault(planned, node, "start", None, "SIGSTOP");
         if !self.cluster.signal(node, Signal::STOP) {
-            self.record_fault(planned, node, "skip", None, "the process does not run");
+            self.record_fault(planned, node, "skip", None, "the process is not running");
             return Ok(());
         }
         let began = Instant::now();

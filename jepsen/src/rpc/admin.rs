@@ -92,7 +92,7 @@ pub async fn await_forwarding(members: &[Member], target: &Target) {
     for member in members {
         let mut reader = QueueReader::new(&member.api, target);
         while reader.bounds(0, false).await.is_err() && Instant::now() < end {
-            println!("recovery {} does not reach the leader yet", member.node);
+            println!("recovery {} cannot reach the leader yet", member.node);
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -122,15 +122,15 @@ pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant
 }
 
 async fn status(address: &str, group: &str) -> anyhow::Result<GroupStatus> {
-    let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
+    let mut client = client(address).map_err(|_| anyhow::anyhow!("invalid address {address}"))?;
     let request = with_deadline(GetStatusRequest { group: group.to_owned() });
     let response = client.get_status(request).await.context(address.to_owned())?.into_inner();
-    response.groups.into_iter().next().with_context(|| format!("{address} is no member of {group}"))
+    response.groups.into_iter().next().with_context(|| format!("{address} is not a member of {group}"))
 }
 
 /// Requests a leadership transfer through the member at `address`.
 pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result<()> {
-    let mut client = client(address).map_err(|_| anyhow::anyhow!("{address} is no address"))?;
+    let mut client = client(address).map_err(|_| anyhow::anyhow!("invalid address {address}"))?;
     let mut request = Request::new(TransferLeadershipRequest { group: group.to_owned(), target });
     request.set_timeout(2 * REQUEST_TIMEOUT);
     let response = client.transfer_leadership(request).await.context(address.to_owned())?.into_inner();

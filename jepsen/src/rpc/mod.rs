@@ -117,7 +117,7 @@ impl Session {
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         let channel = tokio::time::timeout(2 * CONNECT_TIMEOUT, endpoint.connect())
             .await
-            .map_err(|_| RequestError::connect("no connection in time"))?
+            .map_err(|_| RequestError::connect("connect timed out"))?
             .map_err(|error| RequestError::connect(describe(&error)))?;
         let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
         Ok(Self { client: MessagingServiceClient::new(channel), client_id, target: target.clone() })
@@ -150,7 +150,7 @@ impl Session {
     ) -> Result<u64, RequestError> {
         let mut request = self.send_request(mid, body, i32::try_from(queue).unwrap_or(i32::MAX));
         let numbers =
-            numbers.to_string().parse().map_err(|_| RequestError::connect("numbers are not ASCII"))?;
+            numbers.to_string().parse().map_err(|_| RequestError::connect("producer header is not ASCII"))?;
         request.metadata_mut().insert(mq_protocol::headers::PRODUCER, numbers);
         self.submit_send(request).await
     }
@@ -232,7 +232,7 @@ impl Session {
         let (mut messages, mut status, mut complete) = (Vec::new(), None, false);
         while let Some(item) = stream.message().await.map_err(|status| RequestError::broken(&status))? {
             match item.content {
-                Some(Content::Status(status)) => status = Some(status),
+                Some(Content::Status(received)) => status = Some(received),
                 Some(Content::Message(message)) => messages.push(parse_delivery(message)),
                 Some(Content::DeliveryTimestamp(_)) => complete = true,
                 None => {}

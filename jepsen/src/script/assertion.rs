@@ -90,7 +90,7 @@ impl Runner {
         for (node, _) in self.cluster.brokers.iter().cycle() {
             let sent = tokio::time::timeout(Duration::from_secs(4), client.send(node, false)).await;
             if sent == Ok(Outcome::Ok) {
-                println!("         confirmed after {:.1} s", begin.elapsed().as_secs_f64());
+                println!("         acknowledged after {:.1} s", begin.elapsed().as_secs_f64());
                 return Ok(());
             }
             if begin.elapsed() > within {
@@ -98,16 +98,17 @@ impl Runner {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(StepError::Violation("unavailable", format!("no send was confirmed within {within:?}")))
+        Err(StepError::Violation("unavailable", format!("no send was acknowledged within {within:?}")))
     }
 
     pub(super) async fn lead(&self, node: &str) -> StepResult {
         let member = self.plan.members.iter().find(|member| member.node == node);
-        let member = member.with_context(|| format!("{node} is no member"))?;
+        let member = member.with_context(|| format!("{node} is not a member"))?;
         let end = Instant::now() + RECOVERY_TIMEOUT;
         let led = admin::lead(&self.plan.members, setup::BROKER_GROUP, member, end).await;
-        led.map(drop)
-            .map_err(|problem| StepError::Violation("recovery", format!("{node} does not lead: {problem:#}")))
+        led.map(drop).map_err(|problem| {
+            StepError::Violation("recovery", format!("{node} did not become leader: {problem:#}"))
+        })
     }
 
     pub(super) async fn send(&self, count: u32) -> StepResult {
@@ -120,7 +121,7 @@ impl Runner {
                 continue;
             }
             if Instant::now() > end {
-                let text = format!("{acknowledged} of {count} sends confirmed within {STEP_TIMEOUT:?}");
+                let text = format!("{acknowledged} of {count} sends acknowledged within {STEP_TIMEOUT:?}");
                 return Err(StepError::Violation("unavailable", text));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -139,7 +140,7 @@ impl Runner {
         let outcomes = join_all(sends).await;
         let acknowledged = outcomes.iter().filter(|outcome| **outcome == Outcome::Ok).count();
         if acknowledged > 0 {
-            let text = format!("{node} confirmed {acknowledged} of {count} sends without a majority");
+            let text = format!("{node} acknowledged {acknowledged} of {count} sends without a quorum");
             return Err(StepError::Violation("served-cut-off", text));
         }
         Ok(())
@@ -165,7 +166,7 @@ impl Runner {
         for outcome in join_all(requests).await {
             match outcome? {
                 Outcome::Ok => {
-                    let text = format!("{node} served {service:?} without a majority");
+                    let text = format!("{node} served {service:?} without a quorum");
                     return Err(StepError::Violation("served-cut-off", text));
                 }
                 Outcome::NoResponse => {
@@ -275,7 +276,7 @@ impl Runner {
                     .transactions
                     .get(n)
                     .ok_or_else(|| StepError::Unmet("no transaction to end".into()))?;
-                client.outcome(node, transaction, true).await
+                client.end(node, transaction, true).await
             }
             Service::Read => self.read(node).await?,
         })
@@ -284,7 +285,7 @@ impl Runner {
     /// Reads a queue behind a read barrier, which requires a leader with a quorum.
     pub(super) async fn read(&self, node: &str) -> anyhow::Result<Outcome> {
         let found = self.plan.members.iter().find(|member| member.node == node);
-        let found = found.with_context(|| format!("{node} is no member"))?;
+        let found = found.with_context(|| format!("{node} is not a member"))?;
         Ok(match QueueReader::new(&found.api, &self.shared.target).pull(0, 0, 1, false).await {
             Ok(_) => Outcome::Ok,
             Err(error) => Outcome::from_error(&error),

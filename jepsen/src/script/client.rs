@@ -121,7 +121,7 @@ impl Client {
         target: &Target,
     ) -> Result<&mut Session, RequestError> {
         let at = self.shared.nodes.iter().position(|(name, _)| name == node);
-        let at = at.ok_or_else(|| RequestError::connect(format!("there is no broker {node}")))?;
+        let at = at.ok_or_else(|| RequestError::connect(format!("unknown broker {node}")))?;
         self.connection.session(at, &self.shared.nodes[at].1, self.process, target).await
     }
 

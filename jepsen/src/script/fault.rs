@@ -112,7 +112,7 @@ impl Runner {
                 self.cluster.replace(&node).await?;
                 self.down.remove(&node);
             }
-            other => return Err(anyhow::anyhow!("{other:?} is no fault").into()),
+            other => return Err(anyhow::anyhow!("{other:?} is not a fault step").into()),
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Runner {
     }
 
     pub(super) async fn bad_sync(&self, node: &str) -> StepResult {
-        let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
+        let process = self.cluster.process(node).with_context(|| format!("{node} is not running"))?;
         let trace = Trace::attach(process.pid, SyncFault::Fail).await?;
         // Something must be written for a sync to fail.
         let mut client = Client::new(&self.shared);
@@ -166,7 +166,7 @@ impl Runner {
 
     /// Starts losing the syncs of `node`, and waits until the background load triggers one.
     async fn lose_syncs(&mut self, node: &str) -> StepResult {
-        let process = self.cluster.process(node).with_context(|| format!("{node} does not run"))?;
+        let process = self.cluster.process(node).with_context(|| format!("{node} is not running"))?;
         let trace = Trace::attach(process.pid, SyncFault::Lose).await?;
         let end = Instant::now() + SYNC_TIMEOUT;
         while !trace.has_injected() && Instant::now() < end {
@@ -207,7 +207,7 @@ impl Runner {
 
     async fn slow_sync(&mut self, brokers: &[String]) -> anyhow::Result<()> {
         for broker in brokers {
-            let process = self.cluster.process(broker).with_context(|| format!("{broker} does not run"))?;
+            let process = self.cluster.process(broker).with_context(|| format!("{broker} is not running"))?;
             self.traces.push(Trace::attach(process.pid, SyncFault::Late).await?);
         }
         Ok(())

@@ -99,7 +99,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     let steps = step::parse(&settings.text).with_context(|| format!("script {}", settings.name))?;
     std::fs::create_dir_all(&settings.out)
-        .with_context(|| format!("cannot make {}", settings.out.display()))?;
+        .with_context(|| format!("cannot create {}", settings.out.display()))?;
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&with_settings(&settings.cluster, &steps)).await?);
     let observer = Arc::new(Observer::new(&cluster));

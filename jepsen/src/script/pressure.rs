@@ -94,7 +94,7 @@ impl Runner {
         let machines = Arc::clone(&self.cluster);
         let machines = machines.machines()?;
         for (node, _) in &self.cluster.brokers {
-            let pid = self.cluster.process(node).with_context(|| format!("{node} does not run"))?.pid;
+            let pid = self.cluster.process(node).with_context(|| format!("{node} is not running"))?.pid;
             pids.insert(node.clone(), pid);
             disks.push((pid, machines.disk(node)?));
         }
@@ -103,7 +103,7 @@ impl Runner {
             .map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
         let senders = offer(padding, time, |idle: Option<Client>| async move {
-            let mut client = idle.unwrap_or_else(|| Client::filled(shared, padding));
+            let mut client = idle.unwrap_or_else(|| Client::with_padding(shared, padding));
             let outcome = client.send(to, false).await;
             (client, outcome)
         });
@@ -172,7 +172,7 @@ mod tests {
         let counts = offer(128 << 10, TIME, slow_send).await;
         assert!(counts.is_pressure() && counts.acknowledged == counts.offered, "{counts:?}");
         let counts = offer(128 << 10, TIME, |_| async { ((), Outcome::Ok) }).await;
-        assert!(!counts.is_pressure(), "everything is confirmed at once: {counts:?}");
+        assert!(!counts.is_pressure(), "all sends succeed immediately: {counts:?}");
     }
 
     #[test]

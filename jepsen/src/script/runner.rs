@@ -248,7 +248,7 @@ impl Runner {
                 let mut free: Vec<_> =
                     free.filter(|node| **node != leader && !taken.contains(node)).collect();
                 free.shuffle(&mut self.random);
-                free.first().with_context(|| format!("no broker is left for {name}"))?.to_string()
+                free.first().with_context(|| format!("no unnamed follower is left for {name}"))?.to_string()
             }
         };
         println!("         {name} is {node}");
@@ -269,7 +269,7 @@ impl Runner {
 
     async fn stop_load(&mut self) -> StepResult {
         if let Some(load) = self.load.take() {
-            println!("         {} sends confirmed by the load", load.acknowledged());
+            println!("         {} sends acknowledged by the load", load.acknowledged());
             load.stop().await?;
         }
         Ok(())
@@ -297,7 +297,7 @@ impl Runner {
                         &node,
                         "crash",
                         None,
-                        format!("not ended by this script: {code:?}"),
+                        format!("not stopped by this script: {code:?}"),
                     );
                 }
                 self.cluster.start(&node).await?;
@@ -316,7 +316,7 @@ impl Runner {
             println!("scan     {problem}");
         }
         if acknowledged < FINAL_SENDS {
-            let text = format!("{acknowledged} of {FINAL_SENDS} sends confirmed after the recovery");
+            let text = format!("{acknowledged} of {FINAL_SENDS} sends acknowledged after the recovery");
             return Err(StepError::Violation("unavailable", text));
         }
         // A node that failed its scan is unlikely to return a digest.

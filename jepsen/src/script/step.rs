@@ -234,13 +234,13 @@ fn sleep(range: &str) -> Result<Step, String> {
     let (least, most) = range.split_once("..").unwrap_or((range, range));
     let (least, most) = (duration(least)?, duration(most)?);
     if most < least {
-        return Err("the range ends before it begins".into());
+        return Err("the range ends before it starts".into());
     }
     Ok(Step::Sleep { least, most })
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("`{text}` is no number"))
+    text.parse().map_err(|_| format!("`{text}` is not a number"))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -261,7 +261,7 @@ fn service(name: &str) -> Result<Service, String> {
         "ack" => Ok(Service::Ack),
         "end" => Ok(Service::End),
         "read" => Ok(Service::Read),
-        other => Err(format!("`{other}` is none of send, receive, ack, end, read")),
+        other => Err(format!("`{other}` is not one of send, receive, ack, end, read")),
     }
 }
 
@@ -284,11 +284,11 @@ mod tests {
     #[test]
     fn parse_errors_name_the_line_and_problem() {
         for (text, problem) in [
-            ("send many", "`many` is no number"),
+            ("send many", "`many` is not a number"),
             ("power", "no node is named"),
             ("sleep 2s..1s", "ends before"),
             ("dance", "unknown step"),
-            ("refused sleep b1", "`sleep` is none of"),
+            ("refused sleep b1", "`sleep` is not one of"),
             ("confirmed within soon", "`soon`"),
         ] {
             let error = parse(&format!("heal\n{text}")).expect_err(text);

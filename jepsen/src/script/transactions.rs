@@ -41,7 +41,7 @@ impl Client {
         let mid = self.next_mid();
         let op = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(op.clone(), node);
-        let sent = match self.session_of(node, &target()).await {
+        let sent = match self.session_for(node, &target()).await {
             Ok(session) => session.send_pending(&mid, body::encode(&mid, 100), VisibleAt::End).await,
             Err(error) => Err(error),
         };
@@ -58,7 +58,7 @@ impl Client {
     pub(super) async fn end(&mut self, node: &str, transaction: &OpenTransaction, commit: bool) -> Outcome {
         let op = Operation::End(EndTransaction { mid: transaction.mid.clone(), commit });
         let process = self.begin(op.clone(), node);
-        let session: Result<&mut Session, _> = self.session_of(node, &target()).await;
+        let session: Result<&mut Session, _> = self.session_for(node, &target()).await;
         let ended = match session {
             Ok(session) => session.end(&transaction.mid, &transaction.transaction_id, commit).await,
             Err(error) => Err(error),
@@ -79,7 +79,7 @@ impl Runner {
         while self.transactions.len() < count {
             if Instant::now() > end {
                 let text = format!(
-                    "{} of {count} half messages confirmed within {STEP_TIMEOUT:?}",
+                    "{} of {count} half messages acknowledged within {STEP_TIMEOUT:?}",
                     self.transactions.len()
                 );
                 return Err(StepError::Violation("unavailable", text));
@@ -107,7 +107,7 @@ impl Runner {
                         return Err(StepError::Violation("served-cut-off", text));
                     }
                     _ if Instant::now() > end => {
-                        let text = format!("a rollback was not confirmed for {STEP_TIMEOUT:?}");
+                        let text = format!("a rollback did not succeed within {STEP_TIMEOUT:?}");
                         return Err(StepError::Violation("unavailable", text));
                     }
                     _ => tokio::time::sleep(POLL_INTERVAL).await,
@@ -127,7 +127,7 @@ impl Runner {
     /// Returns whether the topic has a visible message.
     async fn has_visible_message(&self, node: &str) -> StepResult<bool> {
         let member = self.plan.members.iter().find(|member| member.node == node);
-        let member = member.ok_or_else(|| StepError::Unmet(format!("{node} is no member")))?;
+        let member = member.ok_or_else(|| StepError::Unmet(format!("{node} is not a member")))?;
         let mut reader = QueueReader::new(&member.api, &target());
         for queue in 0..QUEUES {
             let bounds = reader.bounds(queue, false).await;

@@ -40,7 +40,7 @@ impl std::str::FromStr for Part {
             "state" => Ok(Self::State),
             "queue" => Ok(Self::Queue),
             other => {
-                Err(format!("`{other}` is none of old-log, new-log, log-tail, vote, meta, state, queue"))
+                Err(format!("`{other}` is not one of old-log, new-log, log-tail, vote, meta, state, queue"))
             }
         }
     }
@@ -130,9 +130,9 @@ mod tests {
 
     #[test]
     fn flips_one_bit_of_written_data() {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let log = dir.path().join("commitlog");
-        std::fs::create_dir(&log).expect("folder");
+        std::fs::create_dir(&log).expect("directory");
         let bytes: Vec<u8> = [vec![7; 1_000], vec![0; 3_000]].concat();
         for name in ["000", "001"] {
             write_new(&log.join(name), &bytes).expect("file");
@@ -144,6 +144,6 @@ mod tests {
         assert_eq!(changed.len(), 1);
         assert!((249..750).contains(&changed[0]) && (now[changed[0]] ^ 7).is_power_of_two(), "{changed:?}");
         assert_eq!(std::fs::read(log.join("000")).expect("file"), bytes);
-        assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "there is none");
+        assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "no checkpoint exists");
     }
 }

@@ -19,10 +19,7 @@ pub struct SlowDisks {
 impl SlowDisks {
     /// Limits the write rate of each process to the file system at its path.
     pub fn set(disks: &[(i32, &Path)], bytes_per_second: u64) -> anyhow::Result<Self> {
-        ensure!(
-            Path::new(ROOT).join("cgroup.procs").exists(),
-            "there is no control group for block devices at {ROOT}"
-        );
+        ensure!(Path::new(ROOT).join("cgroup.procs").exists(), "no blkio cgroup at {ROOT}");
         // The pid alone is not unique: it is 1 in every sandbox. A group left by a killed run is reused.
         let namespace = std::fs::metadata("/proc/self/ns/pid").context("/proc/self/ns/pid")?.ino();
         let dir = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
@@ -66,6 +63,6 @@ fn group_of(pid: i32) -> anyhow::Result<PathBuf> {
         let (controllers, path) = rest.split_once(':')?;
         controllers.split(',').any(|name| name == "blkio").then_some(path)
     });
-    let below = below.with_context(|| format!("process {pid} has no control group for block devices"))?;
+    let below = below.with_context(|| format!("process {pid} has no blkio cgroup"))?;
     Ok(Path::new(ROOT).join(below.trim_start_matches('/')))
 }

@@ -70,7 +70,7 @@ impl Trace {
 
     /// Detaches by killing strace.
     pub async fn detach(mut self) -> anyhow::Result<()> {
-        tokio::time::timeout(ATTACH_TIMEOUT, self.strace.kill()).await.context("strace does not end")??;
+        tokio::time::timeout(ATTACH_TIMEOUT, self.strace.kill()).await.context("strace did not exit")??;
         Ok(())
     }
 }

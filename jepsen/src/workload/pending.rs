@@ -275,14 +275,10 @@ impl Worker {
                 tokio::time::sleep(POLL_INTERVAL / 5).await;
                 continue;
             };
-            match decision(&mid) {
-                Decision::Commit => {
-                    drop(self.perform(&mid, &transaction_id, Action::End { commit: true }).await)
-                }
-                Decision::Rollback => {
-                    drop(self.perform(&mid, &transaction_id, Action::End { commit: false }).await)
-                }
-                Decision::Never => {}
+            let decision = decision(&mid);
+            if decision != Decision::Never {
+                let commit = decision == Decision::Commit;
+                self.perform(&mid, &transaction_id, Action::End { commit }).await;
             }
             self.shared.checks.lock().1.remove(&mid);
         }

@@ -46,7 +46,7 @@ impl Plan {
     }
 }
 
-/// State that all workers of a phase share.
+/// State shared by all workers of a phase.
 #[derive(Debug)]
 struct Shared {
     plan: Plan,

@@ -66,11 +66,11 @@ fn case(text: &str) -> Result<Case, String> {
 }
 
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse().map_err(|_| format!("`{word}` is not a number"))
 }
 
 fn queue(word: &str) -> Result<u32, String> {
-    word.parse().map_err(|_| format!("`{word}` is no queue"))
+    word.parse().map_err(|_| format!("`{word}` is not a queue number"))
 }
 
 impl Reader {
@@ -131,7 +131,7 @@ impl Reader {
 
     fn end(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         let (mut op, queue_id) =
-            self.open.remove(&process).ok_or(format!("process {process} has no open call"))?;
+            self.open.remove(&process).ok_or(format!("process {process} has no pending operation"))?;
         let kind = match words {
             ["fail"] => Kind::Fail,
             ["unknown"] => Kind::Info,
@@ -152,7 +152,7 @@ impl Reader {
             (Operation::Bounds(bounds), ["range", min, max]) => {
                 bounds.range = Some(Range { min: number(min)?, max: number(max)? });
             }
-            _ => return Err(format!("`{}` does not end that call", words.join(" "))),
+            _ => return Err(format!("`{}` does not complete the pending operation", words.join(" "))),
         }
         self.add(process, kind, op);
         Ok(())
@@ -170,7 +170,7 @@ impl Reader {
 }
 
 fn seen(offset: u64, word: &str) -> Result<PulledRecord, String> {
-    let (mid, time) = word.split_once('@').ok_or(format!("`{word}` is no MID@TIME"))?;
+    let (mid, time) = word.split_once('@').ok_or(format!("`{word}` is not MID@TIME"))?;
     let intact = !mid.ends_with('!');
     Ok(PulledRecord { offset, mid: mid.trim_end_matches('!').into(), store_time: number(time)?, intact })
 }

@@ -79,11 +79,11 @@ async fn inside_partitions() {
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
         let end = Instant::now() + Duration::from_secs(10);
         while !switch.connects(from, to, 4_000).await.expect("probe") {
-            assert!(Instant::now() < end, "{from} to {to} before any cut");
+            assert!(Instant::now() < end, "{from} to {to} before any partition");
         }
     }
     assert_eq!(switch.dropped().expect("counter"), 0);
-    switch.isolate(1).expect("cut");
+    switch.isolate(1).expect("partition");
     for (from, to, passes) in [(1, 2, false), (2, 1, false), (1, 3, false), (3, 1, false), (2, 3, true)] {
         assert_eq!(switch.connects(from, to, 4_000).await.expect("probe"), passes, "{from} to {to}");
     }
@@ -92,7 +92,7 @@ async fn inside_partitions() {
     for (from, to) in [(1, 2), (3, 1), (2, 3)] {
         assert!(switch.connects(from, to, 4_000).await.expect("probe"), "{from} to {to} after the heal");
     }
-    switch.partition(2, 3).expect("cut");
+    switch.partition(2, 3).expect("partition");
     assert!(!switch.connects(2, 3, 4_000).await.expect("probe"));
     assert!(switch.connects(1, 3, 4_000).await.expect("probe"), "another pair");
     switch.heal_all().expect("heal");
@@ -118,12 +118,12 @@ fn inside_power_cut() {
     std::fs::write(disk.dir().join("new"), b"never synced").expect("a new file");
     let before = disk.view().expect("view");
     disk.shut_down().expect("shutdown");
-    assert!(std::fs::write(disk.dir().join("after"), b"x").is_err(), "a dead disk takes nothing");
+    assert!(std::fs::write(disk.dir().join("after"), b"x").is_err(), "writes fail after shutdown");
     drop(file);
     disk.remount().expect("mount");
     let after = disk.view().expect("view");
     assert_eq!(lost_bytes(&before, &after), 4_096 + 12, "the unsynced half and the new file");
-    assert_eq!(std::fs::read(&path).expect("file")[..4_096], [1; 4_096], "what was synced stays");
+    assert_eq!(std::fs::read(&path).expect("file")[..4_096], [1; 4_096], "synced data survives");
     let restored = disk.tear(&before, &mut stream(7, "torn")).expect("tear");
     assert!((1..8).contains(&restored), "some of eight sectors, not all: {restored}");
     let torn = disk.view().expect("view");
@@ -143,7 +143,7 @@ fn inside_frozen_and_full() {
     });
     assert!(done.recv_timeout(Duration::from_millis(300)).is_err(), "blocked while frozen");
     disk.thaw().expect("thaw");
-    assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(true), "goes on when thawed");
+    assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(true), "resumes when thawed");
     writer.join().expect("writer");
     disk.fill(0).expect("fill");
     let error = std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect_err("no space");

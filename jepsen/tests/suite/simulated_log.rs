@@ -243,7 +243,7 @@ fn everywhere(history: &mut History, change: impl Fn(&mut PulledRecord)) -> bool
 #[test]
 fn a_correct_log_has_no_anomalies() {
     for seed in 0..SEEDS {
-        let report = check(&simulated(seed)).expect("keeps the rules");
+        let report = check(&simulated(seed)).expect("well-formed history");
         assert!(report.anomalies.is_empty(), "seed {seed}: {:?}", report.anomalies);
         let scans: Vec<_> = report.missing.iter().filter(|line| line.contains("scan")).collect();
         assert!(scans.is_empty(), "seed {seed}: {scans:?}");
@@ -472,13 +472,13 @@ fn a_missing_or_incomplete_scan_is_reported() {
         |record| !matches!(&record.op, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
     );
     let history = self::history("log", 1, &[], &NODES, history.records);
-    let missing = check(&history).expect("keeps the rules").missing;
+    let missing = check(&history).expect("well-formed history").missing;
     assert!(missing.iter().any(|line| line.contains("queue 1 was not scanned through b3")), "{missing:?}");
 
     let mut history = simulated(1);
     let last = pulls(&mut history).filter(|(_, pull)| pull.scan.is_some()).last();
     last.and_then(|(_, pull)| pull.response.as_mut()).expect("the scan ended").max += 5;
-    let missing = check(&history).expect("keeps the rules").missing;
+    let missing = check(&history).expect("well-formed history").missing;
     assert!(missing.iter().any(|line| line.contains("through b3 ended at")), "{missing:?}");
 }
 

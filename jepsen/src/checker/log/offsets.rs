@@ -145,7 +145,7 @@ fn unexpected_message(
     if !seen.intact {
         return Some((
             "corrupt",
-            format!("the body of {mid} at {} is not what was sent", describe(position)),
+            format!("the body of {mid} at {} differs from the one sent", describe(position)),
             None,
         ));
     }

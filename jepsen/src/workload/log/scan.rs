@@ -52,7 +52,9 @@ async fn scan_all(
             if as_leader {
                 let end = Instant::now() + TRANSFER_TIMEOUT;
                 let led = lead(&plan.members, &plan.target.broker_group, member, end).await;
-                leader = Some(led.map_err(|problem| format!("{} does not lead: {problem:#}", member.node))?);
+                leader = Some(
+                    led.map_err(|problem| format!("{} did not become leader: {problem:#}", member.node))?,
+                );
             }
             match scan.page(queue, from, seek, leader).await {
                 Some(pulled) if next(&pulled, from) >= pulled.max => break,

@@ -33,7 +33,7 @@ pub fn history(
 
 /// Returns the anomalies in a history.
 pub fn anomalies(history: &History) -> Vec<Anomaly> {
-    check(history).expect("the simulation keeps the rules of histories").anomalies
+    check(history).expect("well-formed history").anomalies
 }
 
 /// Applies `change` to each seed's history and asserts that `expected` is found. `change` returns `false` to
@@ -57,5 +57,5 @@ pub fn mutated(
         let names: Vec<_> = anomalies(&history).into_iter().map(|anomaly| anomaly.name).collect();
         assert!(names.contains(&expected), "seed {seed}: {expected} is not among {names:?}");
     }
-    assert!(changed > seeds / 2, "only {changed} of {seeds} histories offered something to change");
+    assert!(changed > seeds / 2, "only {changed} of {seeds} histories could be mutated");
 }
