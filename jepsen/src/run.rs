@@ -179,12 +179,7 @@ async fn check_and_report(
     cluster: Arc<Cluster>,
 ) -> anyhow::Result<ExitCode> {
     let report = checker::check(&history)?;
-    let summary = verdict::summary(&history, &report);
-    println!("{summary}");
-    let mut results = serde_json::to_vec_pretty(&report)?;
-    results.push(b'\n');
-    setup::write_new(&settings.out.join("results.json"), &results)?;
-    setup::write_new(&settings.out.join("summary.txt"), format!("{summary}\n").as_bytes())?;
+    verdict::write_report(&settings.out, &history, &report)?;
     let keep = settings.keep_data || report.verdict != checker::Verdict::Valid || result.is_err();
     let sandbox = settings.cluster.sandbox;
     if keep && sandbox {

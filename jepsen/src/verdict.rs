@@ -1,10 +1,12 @@
 //! Exit codes and the human-readable report of a run.
 
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use crate::checker::{Report, Verdict};
 use crate::history::History;
+use crate::setup::write_new;
 
 /// No anomaly was found, and coverage was sufficient.
 pub const VALID: u8 = 0;
@@ -56,4 +58,14 @@ pub fn summary(history: &History, report: &Report) -> String {
         history.records.len()
     );
     text
+}
+
+/// Prints the summary and writes `results.json` and `summary.txt` to `out`.
+pub fn write_report(out: &Path, history: &History, report: &Report) -> anyhow::Result<()> {
+    let summary = summary(history, report);
+    println!("{summary}");
+    let mut results = serde_json::to_vec_pretty(report)?;
+    results.push(b'\n');
+    write_new(&out.join("results.json"), &results)?;
+    write_new(&out.join("summary.txt"), format!("{summary}\n").as_bytes())
 }

@@ -93,6 +93,12 @@ impl Machines {
         self.lock().values().cloned().collect()
     }
 
+    /// Heals all partitions, and thaws and frees all disks.
+    pub fn heal_all(&self) -> anyhow::Result<()> {
+        self.switch.heal_all()?;
+        self.disks().iter().try_for_each(|disk| disk.thaw().and_then(|()| disk.empty()))
+    }
+
     /// Returns the site of a node, which is the number in its name.
     pub fn site(node: &str) -> anyhow::Result<u8> {
         let site = node.get(1..).and_then(|number| number.parse().ok());

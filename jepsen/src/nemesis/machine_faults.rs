@@ -225,15 +225,4 @@ impl Nemesis {
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
-
-    /// Heals all network and disk faults.
-    pub(super) fn heal_machines(&self) -> anyhow::Result<()> {
-        let Ok(machines) = self.cluster.machines() else { return Ok(()) };
-        machines.switch().heal_all()?;
-        for disk in machines.disks() {
-            disk.thaw()?;
-            disk.empty()?;
-        }
-        Ok(())
-    }
 }

@@ -210,7 +210,9 @@ impl Nemesis {
 
     /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.
     pub async fn heal(&self) -> anyhow::Result<()> {
-        self.heal_machines()?;
+        if let Ok(machines) = self.cluster.machines() {
+            machines.heal_all()?;
+        }
         for node in self.cluster.nodes() {
             match self.cluster.process(node) {
                 Some(process) if process.paused() => {

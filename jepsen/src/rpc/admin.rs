@@ -15,11 +15,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::body;
 use crate::history::record::{PullResult, PulledRecord, Range};
-use crate::rpc::{REQUEST_TIMEOUT, RequestError, Target, with_timeout};
+use crate::rpc::{CONNECT_TIMEOUT, OK, REQUEST_TIMEOUT, RequestError, Target, with_timeout};
 use crate::workload::log::Member;
 
-const OK: i32 = 20_000;
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than the 4 s after which a broker's keep-alive closes a dead connection.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. The broker stays within 3 MiB unless a single record is larger.

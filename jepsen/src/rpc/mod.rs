@@ -177,16 +177,25 @@ impl Session {
         self.request(SendMessageRequest { messages: vec![message] })
     }
 
-    async fn submit_send(&mut self, request: Request<SendMessageRequest>) -> Result<u64, RequestError> {
+    /// Sends a request with one message and returns its successful result.
+    async fn submit(
+        &mut self,
+        request: Request<SendMessageRequest>,
+    ) -> Result<v2::SendResultEntry, RequestError> {
         let response = with_timeout(self.client.send_message(request)).await?;
         check(response.status.as_ref())?;
-        let [entry] = response.entries.as_slice() else {
-            let msg = format!("OK with {} entries for one message", response.entries.len());
-            return Err(RequestError::Unknown(Cause { code: "entries".into(), msg }));
-        };
+        let [entry] = <[_; 1]>::try_from(response.entries).map_err(|entries| {
+            let msg = format!("OK with {} entries for one message", entries.len());
+            RequestError::Unknown(Cause { code: "entries".into(), msg })
+        })?;
         check(entry.status.as_ref())?;
-        u64::try_from(entry.offset).map_err(|_| {
-            RequestError::Unknown(Cause { code: "entries".into(), msg: format!("offset {}", entry.offset) })
+        Ok(entry)
+    }
+
+    async fn submit_send(&mut self, request: Request<SendMessageRequest>) -> Result<u64, RequestError> {
+        let offset = self.submit(request).await?.offset;
+        u64::try_from(offset).map_err(|_| {
+            RequestError::Unknown(Cause { code: "entries".into(), msg: format!("offset {offset}") })
         })
     }
 

@@ -10,7 +10,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::body;
-use crate::history::record::Cause;
 use crate::rpc::{RequestError, Session, check, with_timeout};
 
 /// Maximum time that one poll of the stream blocks.
@@ -64,16 +63,10 @@ impl Session {
                 VisibleAt::End => system.message_type = v2::MessageType::Transaction.into(),
             }
         }
-        let response = with_timeout(self.client.send_message(request)).await?;
-        check(response.status.as_ref())?;
-        let [entry] = response.entries.as_slice() else {
-            let msg = format!("OK with {} entries for one message", response.entries.len());
-            return Err(RequestError::Unknown(Cause { code: "entries".into(), msg }));
-        };
-        check(entry.status.as_ref())?;
+        let entry = self.submit(request).await?;
         Ok(match until {
-            VisibleAt::Due(_) => entry.recall_handle.clone(),
-            VisibleAt::End => entry.transaction_id.clone(),
+            VisibleAt::Due(_) => entry.recall_handle,
+            VisibleAt::End => entry.transaction_id,
         })
     }
 

@@ -23,8 +23,8 @@ use tokio::task::JoinSet;
 use crate::checker::{self, Verdict};
 use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
+use crate::history::Recorder;
 use crate::history::record::{Header, SCHEMA};
-use crate::history::{History, Recorder};
 use crate::rpc::Target;
 use crate::run::watch;
 use crate::setup;
@@ -127,7 +127,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     }
     let history = recorder.finish(if result.is_ok() { "complete" } else { "failed" })?;
     let report = checker::check(&history)?;
-    write_report(&settings, &history, &report)?;
+    verdict::write_report(&settings.out, &history, &report)?;
     if settings.keep_data || result.is_err() || report.verdict != Verdict::Valid {
         let target = settings.out.join("cluster");
         cluster.copy_to(&target).with_context(|| format!("cannot keep {}", target.display()))?;
@@ -169,15 +169,6 @@ fn header(settings: &Settings, cluster: &Cluster, run: &str) -> Header {
         build: env!("CARGO_PKG_VERSION").into(),
         command: settings.command.clone(),
     }
-}
-
-fn write_report(settings: &Settings, history: &History, report: &checker::Report) -> anyhow::Result<()> {
-    let summary = verdict::summary(history, report);
-    println!("{summary}");
-    let mut results = serde_json::to_vec_pretty(report)?;
-    results.push(b'\n');
-    setup::write_new(&settings.out.join("results.json"), &results)?;
-    setup::write_new(&settings.out.join("summary.txt"), format!("{summary}\n").as_bytes())
 }
 
 #[cfg(test)]

@@ -279,13 +279,7 @@ impl Runner {
     pub async fn final_phase(&mut self) -> StepResult {
         self.phase("heal");
         self.traces.clear();
-        let cluster = Arc::clone(&self.cluster);
-        let machines = cluster.machines()?;
-        machines.switch().heal_all()?;
-        for disk in machines.disks() {
-            disk.thaw()?;
-            disk.empty()?;
-        }
+        self.cluster.machines()?.heal_all()?;
         let nodes: Vec<String> = self.cluster.nodes().map(str::to_owned).collect();
         for node in nodes.into_iter().filter(|node| !self.gone.contains(node)) {
             self.cluster.signal(&node, Signal::CONT);
