@@ -1,12 +1,10 @@
-//! What a commit has behind it: one line for each run of something that takes long, outside of the checkout, so that
-//! `make long` goes on where it was interrupted.
+//! Records long test runs per commit, outside the checkout, so that an interrupted `create long` can resume.
 //!
 //! ```text
 //! {"commit":"1735e93…","cell":"script amnesia","seed":17,"count":1,"seconds":6,"exit":0}
 //! ```
 //!
-//! Only runs that ended with 0 count. Of a checkout that differs from its commit nothing counts: what was changed is
-//! not known.
+//! Only runs that exit with 0 count, and none count in a checkout with uncommitted changes.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -18,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::tool;
 
-/// The ledger of this user, and the commit that is worked on.
+/// The current user's ledger, bound to the checked-out commit.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     path: PathBuf,
@@ -29,8 +27,9 @@ pub struct Ledger {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     commit: String,
-    cell: String,
-    /// Of the first choice, when the run has a seed.
+    #[serde(rename = "cell")]
+    test_case: String,
+    /// Random seed, if the run has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seed: Option<u64>,
     count: u32,
@@ -38,48 +37,48 @@ struct Entry {
     exit: i32,
 }
 
-/// A run that has ended.
+/// A finished run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran<'a> {
-    /// What was run.
-    pub cell: &'a str,
-    /// With which seed, if it has one.
+pub struct RunRecord<'a> {
+    /// Test case name.
+    pub test_case: &'a str,
+    /// Random seed, if the run has one.
     pub seed: Option<u64>,
-    /// How often; power cuts come by the dozen.
+    /// Number of repetitions, such as power cuts.
     pub count: u32,
-    /// How long it took.
+    /// Duration.
     pub seconds: u64,
-    /// Its exit code.
+    /// Exit code.
     pub exit: i32,
 }
 
 impl Ledger {
-    /// For the checkout of the working directory.
+    /// Opens the ledger for the checkout in the working directory.
     pub fn open() -> anyhow::Result<Self> {
         let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
         let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".local/state"));
         let state = state.filter(|path| path.is_absolute()).or_else(home);
-        let folder = state.context("neither XDG_STATE_HOME nor HOME is set")?.join("raftmq");
-        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        Ok(Self { path: folder.join("ledger.jsonl"), commit: commit()? })
+        let dir = state.context("neither XDG_STATE_HOME nor HOME is set")?.join("raftmq");
+        std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        Ok(Self { path: dir.join("ledger.jsonl"), commit: commit()? })
     }
 
-    /// Where it lies.
+    /// Returns the path of the ledger file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The commit of the checkout; with `+` when files differ from it.
+    /// Returns the commit hash, with a trailing `+` if there are uncommitted changes.
     pub fn commit(&self) -> &str {
         &self.commit
     }
 
-    /// How often the commit has something behind it.
-    pub fn count(&self, cell: &str) -> anyhow::Result<u32> {
-        Ok(self.counts()?.get(cell).copied().unwrap_or(0))
+    /// Returns how often a test case has passed on this commit.
+    pub fn count(&self, test_case: &str) -> anyhow::Result<u32> {
+        Ok(self.counts()?.get(test_case).copied().unwrap_or(0))
     }
 
-    /// All that the commit has behind it.
+    /// Returns the pass counts of all test cases on this commit.
     pub fn counts(&self) -> anyhow::Result<BTreeMap<String, u32>> {
         let mut counts = BTreeMap::new();
         if self.commit.ends_with('+') {
@@ -87,7 +86,7 @@ impl Ledger {
         }
         for entry in self.entries()? {
             if entry.commit == self.commit && entry.exit == 0 {
-                *counts.entry(entry.cell).or_insert(0) += entry.count;
+                *counts.entry(entry.test_case).or_insert(0) += entry.count;
             }
         }
         Ok(counts)
@@ -105,10 +104,17 @@ impl Ledger {
         (1..).zip(text.lines()).map(parse).collect()
     }
 
-    /// Takes a run down.
-    pub fn add(&self, ran: &Ran<'_>) -> anyhow::Result<()> {
-        let Ran { cell, seed, count, seconds, exit } = *ran;
-        let entry = Entry { commit: self.commit.clone(), cell: cell.to_owned(), seed, count, seconds, exit };
+    /// Records a run.
+    pub fn add(&self, run: &RunRecord<'_>) -> anyhow::Result<()> {
+        let RunRecord { test_case, seed, count, seconds, exit } = *run;
+        let entry = Entry {
+            commit: self.commit.clone(),
+            test_case: test_case.to_owned(),
+            seed,
+            count,
+            seconds,
+            exit,
+        };
         let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let line = format!("{}\n", serde_json::to_string(&entry)?);
         file.write_all(line.as_bytes()).with_context(|| self.path.display().to_string())
@@ -125,38 +131,38 @@ fn commit() -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    fn ledger(folder: &Path, commit: &str) -> Ledger {
-        Ledger { path: folder.join("ledger"), commit: commit.into() }
+    fn ledger(dir: &Path, commit: &str) -> Ledger {
+        Ledger { path: dir.join("ledger"), commit: commit.into() }
     }
 
     #[test]
-    fn the_ledger_counts_runs_of_the_commit_that_ended_well() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        assert_eq!(ledger(folder.path(), "a").count("cuts").expect("no ledger yet"), 0);
-        for (commit, cell, count, exit) in [
+    fn counts_only_passing_runs_of_the_commit() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        assert_eq!(ledger(dir.path(), "a").count("cuts").expect("no ledger yet"), 0);
+        for (commit, test_case, count, exit) in [
             ("a", "cuts", 10, 0),
             ("a", "cuts", 10, 1),
             ("b", "cuts", 7, 0),
             ("a", "cuts", 3, 0),
             ("a", "x", 1, 0),
         ] {
-            let ran = Ran { cell, seed: None, count, seconds: 1, exit };
-            ledger(folder.path(), commit).add(&ran).expect("written");
+            let run = RunRecord { test_case, seed: None, count, seconds: 1, exit };
+            ledger(dir.path(), commit).add(&run).expect("written");
         }
-        ledger(folder.path(), "a+")
-            .add(&Ran { cell: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
+        ledger(dir.path(), "a+")
+            .add(&RunRecord { test_case: "cuts", seed: Some(1), count: 5, seconds: 1, exit: 0 })
             .expect("written");
-        let counted = ["a", "b", "c", "a+"]
-            .map(|commit| ledger(folder.path(), commit).count("cuts").expect("readable"));
+        let counted =
+            ["a", "b", "c", "a+"].map(|commit| ledger(dir.path(), commit).count("cuts").expect("readable"));
         assert_eq!(counted, [13, 7, 0, 0]);
-        assert_eq!(ledger(folder.path(), "a").counts().expect("readable").len(), 2);
+        assert_eq!(ledger(dir.path(), "a").counts().expect("readable").len(), 2);
     }
 
     #[test]
-    fn a_line_that_is_none_is_named() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let ledger = ledger(folder.path(), "a");
+    fn a_malformed_line_is_reported_with_its_number() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let ledger = ledger(dir.path(), "a");
         crate::setup::write_new(ledger.path(), b"{}\n").expect("written");
-        assert!(format!("{:#}", ledger.counts().expect_err("no line of it")).contains("line 1"));
+        assert!(format!("{:#}", ledger.counts().expect_err("malformed line")).contains("line 1"));
     }
 }

@@ -1,23 +1,25 @@
-//! How a run ends: a report on paper and an exit code.
+//! Exit codes and the human-readable report of a run.
 
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use crate::checker::{Report, Verdict};
 use crate::history::History;
+use crate::setup::write_new;
 
-/// Every promise held and enough happened.
+/// No anomaly was found, and coverage was sufficient.
 pub const VALID: u8 = 0;
-/// A promise is broken.
+/// An anomaly was found.
 pub const INVALID: u8 = 1;
-/// Not enough happened to say so.
+/// No anomaly was found, but coverage was insufficient.
 pub const UNKNOWN: u8 = 2;
 /// An error in the suite itself.
 pub const HARNESS_FAILURE: u8 = 3;
-/// Wrong use of the command line.
-pub const WRONG_USE: u8 = 64;
+/// Invalid command line.
+pub const USAGE_ERROR: u8 = 64;
 
-/// Exit code of a verdict.
+/// Returns the exit code for `verdict`.
 pub fn exit_code(verdict: Verdict) -> ExitCode {
     ExitCode::from(match verdict {
         Verdict::Valid => VALID,
@@ -26,7 +28,7 @@ pub fn exit_code(verdict: Verdict) -> ExitCode {
     })
 }
 
-/// The report for people; the verdict comes last, the command that repeats the run before it.
+/// Formats the report. It ends with the command that reproduces the run, then the verdict.
 pub fn summary(history: &History, report: &Report) -> String {
     let mut text = String::new();
     let counts: Vec<_> = report.counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -37,11 +39,11 @@ pub fn summary(history: &History, report: &Report) -> String {
     for missing in &report.missing {
         let _ = writeln!(text, "missing  {missing}");
     }
-    for finding in report.findings.iter().take(20) {
-        let _ = writeln!(text, "finding  {finding}");
+    for anomaly in report.anomalies.iter().take(20) {
+        let _ = writeln!(text, "finding  {anomaly}");
     }
-    if report.findings.len() > 20 {
-        let _ = writeln!(text, "finding  … and {} more", report.findings.len() - 20);
+    if report.anomalies.len() > 20 {
+        let _ = writeln!(text, "finding  … and {} more", report.anomalies.len() - 20);
     }
     let _ = writeln!(text, "repeat   {}", history.header.command);
     let word = match report.verdict {
@@ -49,11 +51,21 @@ pub fn summary(history: &History, report: &Report) -> String {
         Verdict::Invalid => "INVALID",
         Verdict::Unknown => "unknown",
     };
-    let (findings, missing) = (report.findings.len(), report.missing.len());
+    let (anomalies, missing) = (report.anomalies.len(), report.missing.len());
     let _ = write!(
         text,
-        "verdict  {word} ({} records, {findings} findings, {missing} missing)",
+        "verdict  {word} ({} records, {anomalies} anomalies, {missing} missing)",
         history.records.len()
     );
     text
+}
+
+/// Prints the summary and writes `results.json` and `summary.txt` to `out`.
+pub fn write_report(out: &Path, history: &History, report: &Report) -> anyhow::Result<()> {
+    let summary = summary(history, report);
+    println!("{summary}");
+    let mut results = serde_json::to_vec_pretty(report)?;
+    results.push(b'\n');
+    write_new(&out.join("results.json"), &results)?;
+    write_new(&out.join("summary.txt"), format!("{summary}\n").as_bytes())
 }

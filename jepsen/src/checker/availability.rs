@@ -1,21 +1,21 @@
-//! How long clients waited, and for what: measured, not promised by this suite.
+//! Measures periods of unavailability. They are reported but do not affect the verdict.
 
 use std::collections::BTreeMap;
 
 use super::coverage::{leader_changes, time_of};
-use crate::history::record::{Call as Values, Record};
-use crate::history::{Call, Outcome};
+use crate::history::record::{Operation as Values, Record};
+use crate::history::{Operation, Outcome};
 
-/// Lines for people: the longest pause per function in the main phase with the faults inside it, fault counts.
-pub fn notes(records: &[Record], calls: &[Call], functions: &[&str]) -> Vec<String> {
+/// Describes each function's longest outage in the main phase, with nearby faults, and counts the faults.
+pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let from = time_of(records, "main").unwrap_or(0);
     let to = time_of(records, "heal").unwrap_or(u64::MAX);
     let mut lines = Vec::new();
     for function in functions {
-        let mut ends: Vec<u64> = calls
+        let mut ends: Vec<u64> = operations
             .iter()
-            .filter(|call| call.outcome == Outcome::Ok && call.values.function() == *function)
-            .filter_map(|call| call.end)
+            .filter(|op| op.outcome == Outcome::Ok && op.values.function() == *function)
+            .filter_map(|op| op.end)
             .filter(|end| (from..to).contains(end))
             .collect();
         ends.sort_unstable();
@@ -30,22 +30,22 @@ pub fn notes(records: &[Record], calls: &[Call], functions: &[&str]) -> Vec<Stri
     }
     let mut faults: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for record in records {
-        if let Values::Fault(fault) = &record.call
-            && let Some(bit) = fault.bit
+        if let Values::Fault(fault) = &record.op
+            && let Some(took_effect) = fault.took_effect
         {
             let counts = faults.entry(format!("{}@{}", fault.class, fault.target)).or_default();
             counts.0 += 1;
-            counts.1 += u64::from(bit);
+            counts.1 += u64::from(took_effect);
         }
     }
-    for (name, (tried, bit)) in faults {
-        lines.push(format!("fault {name}: {tried}, of these {bit} bit"));
+    for (name, (tried, took_effect)) in faults {
+        lines.push(format!("fault {name}: {tried} injected, {took_effect} took effect"));
     }
     lines.push(format!("leader changes of broker groups: {}", leader_changes(records)));
     lines
 }
 
-/// The longest pause between two neighbours of a sorted list.
+/// Returns the adjacent pair of `sorted` with the largest difference.
 pub fn longest_gap(sorted: &[u64]) -> Option<(u64, u64)> {
     sorted.windows(2).map(|pair| (pair[0], pair[1])).max_by_key(|(begin, end)| end - begin)
 }
@@ -53,7 +53,7 @@ pub fn longest_gap(sorted: &[u64]) -> Option<(u64, u64)> {
 fn faults_between(records: &[Record], from: u64, to: u64) -> String {
     let mut text = String::new();
     for record in records.iter().filter(|record| (from..=to).contains(&record.t)) {
-        if let Values::Fault(fault) = &record.call
+        if let Values::Fault(fault) = &record.op
             && fault.step == "start"
         {
             text.push_str(if text.is_empty() { "; faults near: " } else { ", " });

@@ -1,55 +1,54 @@
-//! Did enough happen to call a run without findings valid?
+//! Checks that a run had enough operations and faults to be called valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::record::{Call as Values, Fault, Record};
-use crate::history::{Call, History, Outcome};
+use crate::history::record::{Fault, Operation as Values, Record};
+use crate::history::{History, Operation, Outcome};
 
 const OK_IN_MAIN: u64 = 50;
 const OK_IN_FINAL: u64 = 20;
-/// Faults of each class that must have bitten.
+/// Minimum number of effective faults per class.
 pub const FAULTS_PER_CLASS: u64 = 2;
-/// Changes of the leader when leaders are aimed at.
+/// Minimum number of leader changes if any fault targets the leader.
 pub const LEADER_CHANGES: usize = 2;
 const PLANNED_SHARE: f64 = 0.6;
 
-/// True when the run read everything back.
+/// Returns whether the final drain finished.
 pub fn drained(history: &History) -> bool {
     time_of(&history.records, "drained").is_some()
 }
 
-/// When a phase began.
+/// Returns the start time of a phase.
 pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
-    records.iter().find(|r| matches!(&r.call, Values::Phase(p) if p.name == phase)).map(|r| r.t)
+    records.iter().find(|r| matches!(&r.op, Values::Phase(p) if p.name == phase)).map(|r| r.t)
 }
 
-/// Everything that is missing, in words.
-pub fn missing(history: &History, calls: &[Call], functions: &[&str]) -> Vec<String> {
+/// Describes each unmet coverage requirement.
+pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) -> Vec<String> {
     let records = &history.records;
     let mut missing = Vec::new();
     let heal = time_of(records, "heal").unwrap_or(u64::MAX);
     let last = time_of(records, "final").unwrap_or(u64::MAX);
     for (phase, least) in [("main", OK_IN_MAIN), ("final", OK_IN_FINAL)] {
         for function in functions {
-            let in_phase =
-                |call: &&Call| if phase == "main" { call.start < heal } else { call.start >= last };
-            let counted = calls.iter().filter(|call| call.outcome == Outcome::Ok).filter(in_phase);
-            let ok = counted.filter(|call| call.values.function() == *function).count() as u64;
+            let in_phase = |op: &&Operation| if phase == "main" { op.start < heal } else { op.start >= last };
+            let counted = operations.iter().filter(|op| op.outcome == Outcome::Ok).filter(in_phase);
+            let ok = counted.filter(|op| op.values.function() == *function).count() as u64;
             if ok < least {
                 missing.push(format!("{ok} OK of {function} in phase {phase}, at least {least} are needed"));
             }
         }
     }
     missing.extend(missing_faults(history));
-    let sends = calls.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
+    let sends = operations.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
     missing.extend(missing_sends(sends, history.header.planned_sends));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
-        missing.push("the run did not come to its end".into());
+        missing.push("the run did not finish".into());
     }
     missing
 }
 
-/// Says so when too few of the planned sends were issued.
+/// Describes the shortfall if too few of the planned sends were issued.
 pub fn missing_sends(issued: usize, planned: u64) -> Option<String> {
     #[expect(clippy::cast_precision_loss, reason = "counts of one run are far below 2^52")]
     let share = issued as f64 / planned.max(1) as f64;
@@ -61,15 +60,18 @@ fn missing_faults(history: &History) -> Vec<String> {
     let faults: Vec<&Fault> = history
         .records
         .iter()
-        .filter_map(|record| match &record.call {
+        .filter_map(|record| match &record.op {
             Values::Fault(fault) => Some(fault),
             _ => None,
         })
         .collect();
     for class in &history.header.faults {
-        let bit = faults.iter().filter(|f| &f.class == class && f.bit == Some(true)).count() as u64;
-        if bit < FAULTS_PER_CLASS {
-            missing.push(format!("fault {class} bit {bit} times, at least {FAULTS_PER_CLASS} are needed"));
+        let took_effect =
+            faults.iter().filter(|f| &f.class == class && f.took_effect == Some(true)).count() as u64;
+        if took_effect < FAULTS_PER_CLASS {
+            missing.push(format!(
+                "fault {class} took effect {took_effect} times, at least {FAULTS_PER_CLASS} are needed"
+            ));
         }
     }
     missing.extend(
@@ -87,11 +89,11 @@ fn missing_faults(history: &History) -> Vec<String> {
     missing
 }
 
-/// Leaders of broker groups that were seen after the first of their group.
+/// Counts the observed leader changes of all broker groups.
 pub fn leader_changes(records: &[Record]) -> usize {
     let mut leaders: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for record in records {
-        if let Values::Status(status) = &record.call
+        if let Values::Status(status) = &record.op
             && status.leads
             && status.group != "name"
         {
@@ -103,66 +105,73 @@ pub fn leader_changes(records: &[Record]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::Script;
+    use crate::checker::test_util::HistoryBuilder;
     use crate::checker::{Verdict, check};
-    use crate::history::record::{Call, Fault, Footer, Phase, Role, Status};
+    use crate::history::record::{Fault, Footer, Operation, Phase, Role, Status};
 
-    fn phase(name: &str) -> Call {
-        Call::Phase(Phase { name: name.into() })
+    fn phase(name: &str) -> Operation {
+        Operation::Phase(Phase { name: name.into() })
     }
 
-    fn fault(step: &str, bit: Option<bool>) -> Call {
+    fn fault(step: &str, took_effect: Option<bool>) -> Operation {
         let (class, target) = ("kill".into(), "leader".into());
-        Call::Fault(Fault { class, target, node: "b1".into(), step: step.into(), bit, detail: String::new() })
+        Operation::Fault(Fault {
+            class,
+            target,
+            node: "b1".into(),
+            step: step.into(),
+            took_effect,
+            detail: String::new(),
+        })
     }
 
-    fn leader(term: u64) -> Call {
+    fn leader(term: u64) -> Operation {
         let (node, group) = ("b1".into(), "broker-a".into());
-        Call::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
+        Operation::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
     }
 
-    fn run(main: u64, last: u64, bits: u64, terms: u64) -> (Verdict, Vec<String>) {
-        let mut script = Script::new(&["g"]);
-        script.remark(Role::Harness, phase("main"));
-        for _ in 0..bits {
-            script.remark(Role::Nemesis, fault("probe", Some(true)));
+    fn run(main: u64, last: u64, effective_faults: u64, terms: u64) -> (Verdict, Vec<String>) {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.record_event(Role::Harness, phase("main"));
+        for _ in 0..effective_faults {
+            builder.record_event(Role::Nemesis, fault("probe", Some(true)));
         }
         for term in 1..=terms {
-            script.remark(Role::Monitor, leader(term));
+            builder.record_event(Role::Monitor, leader(term));
         }
-        let calls = |script: &mut Script, from: u64, count: u64| {
+        let operations = |builder: &mut HistoryBuilder, from: u64, count: u64| {
             for n in from..from + count {
                 let mid = format!("m{n}");
-                script.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1).acked("g", &mid);
+                builder.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1).acked("g", &mid);
             }
         };
-        calls(&mut script, 0, main);
-        script.remark(Role::Harness, phase("heal")).remark(Role::Harness, phase("final"));
-        calls(&mut script, main, last);
-        script.remark(Role::Harness, phase("drained"));
-        let mut history = script.history();
+        operations(&mut builder, 0, main);
+        builder.record_event(Role::Harness, phase("heal")).record_event(Role::Harness, phase("final"));
+        operations(&mut builder, main, last);
+        builder.record_event(Role::Harness, phase("drained"));
+        let mut history = builder.history();
         history.header.faults = vec!["kill".into()];
         history.header.planned_sends = 60;
         let (records, end) = (history.records.len() as u64, "complete".into());
         history.footer = Some(Footer { records, duration_ns: 0, end, sha256: String::new() });
-        let report = check(&history).expect("a script keeps the rules");
+        let report = check(&history).expect("well-formed history");
         (report.verdict, report.missing)
     }
 
     #[test]
-    fn a_run_that_did_enough_is_valid() {
+    fn sufficient_coverage_is_valid() {
         assert_eq!(run(60, 20, 2, 3), (Verdict::Valid, Vec::new()));
     }
 
     #[test]
-    fn a_run_that_never_hit_its_fault_is_no_pass() {
+    fn too_few_effective_faults_is_unknown() {
         let (verdict, missing) = run(60, 20, 1, 3);
         assert_eq!(verdict, Verdict::Unknown);
-        assert_eq!(missing, ["fault kill bit 1 times, at least 2 are needed"]);
+        assert_eq!(missing, ["fault kill took effect 1 times, at least 2 are needed"]);
     }
 
     #[test]
-    fn too_few_calls_or_leader_changes_are_no_pass() {
+    fn too_few_operations_or_leader_changes_is_unknown() {
         let (verdict, missing) = run(30, 19, 2, 2);
         assert_eq!(verdict, Verdict::Unknown);
         let expected = ["OK of send in phase main", "OK of send in phase final", "50 %", "1 leader changes"];

@@ -1,14 +1,12 @@
-//! Pure functions from a history to findings: no clock, no randomness, no input or output.
-//!
-//! A finding has a stable name, says in words what was promised and broken, and names the records involved.
+//! Checkers: pure functions from a history to anomalies, without clocks, randomness or I/O.
 
 pub mod availability;
 pub mod coverage;
-pub mod held;
 pub mod lease;
 pub mod log;
 pub mod monitor;
 pub mod order;
+pub mod pending;
 pub mod queue;
 pub mod responses;
 pub mod script;
@@ -18,60 +16,61 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::history::record::{Call as Values, Delivery, Process, Receive};
-use crate::history::{Call, History, HistoryError, Outcome};
+use crate::history::record::{Delivery, Operation as Values, Process, Receive};
+use crate::history::{History, HistoryError, Operation, Outcome};
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct Anomaly {
     /// Stable name: `lost`, `phantom`, `resurrected`, …
     pub name: &'static str,
-    /// What happened, in words.
+    /// Human-readable description.
     pub text: String,
-    /// Indices of the records that show it.
+    /// Indices of the records that demonstrate it.
     pub records: Vec<u64>,
 }
 
-impl Finding {
+impl Anomaly {
     fn new(name: &'static str, text: impl Into<String>, records: impl Into<Vec<u64>>) -> Self {
         Self { name, text: text.into(), records: records.into() }
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} (records {:?})", self.name, self.text, self.records)
     }
 }
 
-/// What a run ends with.
+/// Result of checking a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Every promise held, coverage reached, recovery reached.
+    /// No anomaly, with sufficient coverage and a completed recovery.
     Valid,
-    /// At least one promise broken.
+    /// At least one anomaly.
     Invalid,
-    /// Nothing is broken, but not enough happened to say so.
+    /// No anomaly, but insufficient coverage.
     Unknown,
 }
 
-/// Everything that the checkers have to say.
+/// Combined output of the checkers.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The judgement.
+    /// Overall result.
     pub verdict: Verdict,
-    /// Broken promises.
-    pub findings: Vec<Finding>,
-    /// What was not covered; makes a run without findings `unknown`.
+    /// Anomalies.
+    #[serde(rename = "findings")]
+    pub anomalies: Vec<Anomaly>,
+    /// Unmet coverage requirements, which make a run without anomalies `unknown`.
     pub missing: Vec<String>,
     /// Counts per function and outcome.
     pub counts: BTreeMap<String, u64>,
-    /// Longest pauses, faults, leader changes: for people.
+    /// Human-readable statistics on outages, faults and leader changes.
     pub notes: Vec<String>,
 }
 
-/// Workloads that can be judged.
+/// Workloads that have a checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Workload {
     Queue,
@@ -82,8 +81,8 @@ enum Workload {
 }
 
 impl Workload {
-    /// A history of an unknown workload is never called valid: nobody looked at it.
-    fn of(history: &History) -> Result<Self, HistoryError> {
+    /// Rejects unknown workloads, so that an unchecked history is never reported valid.
+    fn from_history(history: &History) -> Result<Self, HistoryError> {
         match history.header.workload.as_str() {
             "queue" => Ok(Self::Queue),
             "log" => Ok(Self::Log),
@@ -96,7 +95,7 @@ impl Workload {
         }
     }
 
-    /// Its main functions.
+    /// Returns the functions that coverage and availability are measured on.
     fn functions(self) -> &'static [&'static str] {
         match self {
             Self::Queue => &["send", "receive", "ack"],
@@ -108,74 +107,74 @@ impl Workload {
     }
 }
 
-/// Judges a whole history.
+/// Checks a history.
 pub fn check(history: &History) -> Result<Report, HistoryError> {
-    let workload = Workload::of(history)?;
-    let calls = history.calls()?;
-    let mut notes = availability::notes(&history.records, &calls, workload.functions());
+    let workload = Workload::from_history(history)?;
+    let operations = history.operations()?;
+    let mut notes = availability::notes(&history.records, &operations, workload.functions());
     let mut missing = match workload {
-        // Its steps are its coverage.
+        // A script is covered when all its steps ran.
         Workload::Script => script::missing(history),
-        _ => coverage::missing(history, &calls, workload.functions()),
+        _ => coverage::missing(history, &operations, workload.functions()),
     };
-    let mut findings = match workload {
+    let mut anomalies = match workload {
         Workload::Queue => {
-            let deliveries = deliveries(&calls);
+            let deliveries = deliveries(&operations);
             let drained = coverage::drained(history);
             if !drained {
-                missing.push("the final drain did not come to its end: losses cannot be excluded".into());
+                missing.push("the final drain did not finish: losses cannot be excluded".into());
             }
-            notes.extend(queue::notes(&calls, &deliveries));
-            let mut findings = queue::check(&calls, &deliveries, &history.header.groups, drained);
-            findings.extend(lease::check(&calls, &deliveries));
-            findings.extend(order::check(&calls, &deliveries));
-            findings
+            notes.extend(queue::notes(&operations, &deliveries));
+            let mut anomalies = queue::check(&operations, &deliveries, &history.header.groups, drained);
+            anomalies.extend(lease::check(&operations, &deliveries));
+            anomalies.extend(order::check(&operations, &deliveries));
+            anomalies
         }
         Workload::Delay | Workload::Transaction => {
             if !coverage::drained(history) {
-                missing.push("what waited was not waited for: losses cannot be excluded".into());
+                missing.push("pending messages were not drained: losses cannot be excluded".into());
             }
-            missing.extend(held::missing(history, &calls, workload == Workload::Transaction));
-            notes.extend(held::notes(history, &calls));
-            held::check(history, &calls)
+            missing.extend(pending::missing(history, &operations, workload == Workload::Transaction));
+            notes.extend(pending::notes(history, &operations));
+            pending::check(history, &operations)
         }
         Workload::Log | Workload::Script => {
-            missing.extend(log::missing(&script::scanners(history), &calls));
-            notes.extend(log::notes(&calls));
-            log::check(&calls)
+            missing.extend(log::missing(&script::scanners(history), &operations));
+            notes.extend(log::notes(&operations));
+            log::check(&operations)
         }
     };
-    findings.extend(script::check(&history.records));
-    findings.extend(monitor::check(&history.records));
-    findings.extend(responses::check(&calls));
-    let verdict = match (findings.is_empty(), missing.is_empty()) {
+    anomalies.extend(script::check(&history.records));
+    anomalies.extend(monitor::check(&history.records));
+    anomalies.extend(responses::check(&operations));
+    let verdict = match (anomalies.is_empty(), missing.is_empty()) {
         (false, _) => Verdict::Invalid,
         (true, true) => Verdict::Valid,
         (true, false) => Verdict::Unknown,
     };
-    let counts = counts(&calls);
-    Ok(Report { verdict, findings, missing, counts, notes })
+    let counts = counts(&operations);
+    Ok(Report { verdict, anomalies, missing, counts, notes })
 }
 
-/// Calls per function and outcome, `send.ok` and so on.
-fn counts(calls: &[Call]) -> BTreeMap<String, u64> {
+/// Counts operations by function and outcome, with keys such as `send.ok`.
+fn counts(operations: &[Operation]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for call in calls {
-        let outcome = match call.outcome {
+    for op in operations {
+        let outcome = match op.outcome {
             Outcome::Ok => "ok",
             Outcome::Fail => "fail",
             Outcome::Unknown => "info",
         };
-        *counts.entry(format!("{}.{outcome}", call.values.function())).or_insert(0) += 1;
+        *counts.entry(format!("{}.{outcome}", op.values.function())).or_insert(0) += 1;
     }
     counts
 }
 
-/// One message handed to one group, with the call that brought it.
+/// A message delivered to a consumer group, with its receive operation.
 #[derive(Debug, Clone, Copy)]
 pub struct Delivered<'a> {
     /// The receive.
-    pub call: &'a Call,
+    pub op: &'a Operation,
     /// Its arguments.
     pub receive: &'a Receive,
     /// The message.
@@ -183,9 +182,9 @@ pub struct Delivered<'a> {
 }
 
 impl Delivered<'_> {
-    /// When the answer was there.
+    /// Returns the completion time of the receive.
     pub fn end(&self) -> u64 {
-        self.call.end.unwrap_or(u64::MAX)
+        self.op.end.unwrap_or(u64::MAX)
     }
 
     fn key(&self) -> (&str, &str) {
@@ -193,22 +192,22 @@ impl Delivered<'_> {
     }
 }
 
-/// All deliveries of OK receives, in the order of the calls' begins.
-fn deliveries(calls: &[Call]) -> Vec<Delivered<'_>> {
-    calls
+/// Returns the deliveries of all successful receives, in invocation order.
+fn deliveries(operations: &[Operation]) -> Vec<Delivered<'_>> {
+    operations
         .iter()
-        .filter(|call| call.outcome == Outcome::Ok)
-        .filter_map(|call| match &call.values {
-            Values::Receive(receive) => Some((call, receive)),
+        .filter(|op| op.outcome == Outcome::Ok)
+        .filter_map(|op| match &op.values {
+            Values::Receive(receive) => Some((op, receive)),
             _ => None,
         })
-        .flat_map(|(call, receive)| {
-            receive.messages.iter().map(move |message| Delivered { call, receive, message })
+        .flat_map(|(op, receive)| {
+            receive.messages.iter().map(move |message| Delivered { op, receive, message })
         })
         .collect()
 }
 
-/// Deliveries by (group, message), each list sorted by the end of the delivery.
+/// Groups deliveries by (group, message id), each sorted by completion time.
 fn by_message<'a>(deliveries: &[Delivered<'a>]) -> BTreeMap<(&'a str, &'a str), Vec<Delivered<'a>>> {
     let mut map: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for delivered in deliveries {
@@ -226,4 +225,4 @@ fn is_role(process: Process) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod testing;
+pub(crate) mod test_util;

@@ -1,121 +1,131 @@
-//! Total queue: what was confirmed comes out for every group, and nothing else does.
+//! Total-queue checker: every group receives all acknowledged messages and no unexpected ones.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
-//! | `lost` | every confirmed send is delivered to each group |
-//! | `phantom` | nothing is delivered that was never sent |
-//! | `aborted-read` | nothing is delivered whose send certainly failed |
-//! | `corrupt` | a delivered body is what was sent |
-//! | `resurrected` | no delivery begins after an OK ack of that message and group ended |
+//! | `lost` | every acknowledged send is delivered to each group |
+//! | `phantom` | every delivered message was sent |
+//! | `aborted-read` | a definitely failed send is never delivered |
+//! | `corrupt` | a delivered body equals the one sent |
+//! | `resurrected` | a message is never redelivered to a group after a successful ack |
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Delivered, Finding};
-use crate::history::record::Call as Values;
-use crate::history::{Call, Outcome};
+use super::{Anomaly, Delivered};
+use crate::history::record::Operation as Values;
+use crate::history::{Operation, Outcome};
 
-/// One finding per broken promise and message. `drained`: the run read everything back, so absence means loss.
-pub fn check(calls: &[Call], deliveries: &[Delivered<'_>], groups: &[String], drained: bool) -> Vec<Finding> {
-    let sends = sends(calls);
-    let mut findings = strangers(&sends, deliveries);
+/// Returns one anomaly per violated guarantee and message. Losses are reported only if the run `drained`.
+pub fn check(
+    operations: &[Operation],
+    deliveries: &[Delivered<'_>],
+    groups: &[String],
+    drained: bool,
+) -> Vec<Anomaly> {
+    let sends = sends(operations);
+    let mut anomalies = unexpected_messages(&sends, deliveries);
     if drained {
-        findings.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
+        anomalies.extend(groups.iter().flat_map(|group| lost(&sends, deliveries, group)));
     }
-    findings.extend(resurrected(calls, deliveries));
-    findings
+    anomalies.extend(resurrected(operations, deliveries));
+    anomalies
 }
 
-fn sends(calls: &[Call]) -> BTreeMap<&str, &Call> {
-    calls
+fn sends(operations: &[Operation]) -> BTreeMap<&str, &Operation> {
+    operations
         .iter()
-        .filter_map(|call| match &call.values {
-            Values::Send(send) => Some((send.mid.as_str(), call)),
+        .filter_map(|op| match &op.values {
+            Values::Send(send) => Some((send.mid.as_str(), op)),
             _ => None,
         })
         .collect()
 }
 
-fn strangers(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>]) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let mut told = BTreeSet::new();
+fn unexpected_messages(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+    let mut anomalies = Vec::new();
+    let mut reported = BTreeSet::new();
     for delivered in deliveries {
         let mid = delivered.message.mid.as_str();
-        let at = delivered.call.invoked;
+        let at = delivered.op.invoked;
         let found = if !delivered.message.intact {
-            Some(Finding::new("corrupt", format!("the body of {mid} is not what was sent"), [at]))
+            Some(Anomaly::new("corrupt", format!("the body of {mid} differs from the one sent"), [at]))
         } else {
             match sends.get(mid) {
-                None => Some(Finding::new("phantom", format!("{mid} was delivered, but never sent"), [at])),
+                None => Some(Anomaly::new("phantom", format!("{mid} was delivered, but never sent"), [at])),
                 Some(send) if send.start > delivered.end() => {
                     let text = format!("{mid} was delivered before its send began");
-                    Some(Finding::new("phantom", text, [send.invoked, at]))
+                    Some(Anomaly::new("phantom", text, [send.invoked, at]))
                 }
                 Some(send) if send.outcome == Outcome::Fail => {
-                    let text = format!("{mid} was delivered, but its send had certainly failed");
-                    Some(Finding::new("aborted-read", text, [send.invoked, at]))
+                    let text = format!("{mid} was delivered, but its send definitely failed");
+                    Some(Anomaly::new("aborted-read", text, [send.invoked, at]))
                 }
                 Some(_) => None,
             }
         };
-        if let Some(finding) = found
-            && told.insert((finding.name, mid))
+        if let Some(anomaly) = found
+            && reported.insert((anomaly.name, mid))
         {
-            findings.push(finding);
+            anomalies.push(anomaly);
         }
     }
-    findings
+    anomalies
 }
 
-fn lost(sends: &BTreeMap<&str, &Call>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Finding> {
+fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group: &str) -> Vec<Anomaly> {
     let seen: BTreeSet<&str> =
         deliveries.iter().filter(|d| d.receive.group == group).map(|d| d.message.mid.as_str()).collect();
-    let confirmed: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
-    let last_seen = confirmed.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).max();
-    let first_seen = confirmed.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).min();
-    confirmed
+    let acknowledged: Vec<_> = sends.iter().filter(|(_, send)| send.outcome == Outcome::Ok).collect();
+    let last_seen =
+        acknowledged.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).max();
+    let first_seen =
+        acknowledged.iter().filter(|(mid, _)| seen.contains(**mid)).map(|(_, send)| send.end).min();
+    acknowledged
         .iter()
         .filter(|(mid, _)| !seen.contains(**mid))
         .map(|(mid, send)| {
-            let place = if first_seen.is_none_or(|first| send.end < first) {
-                "before everything that was"
+            let when = if first_seen.is_none_or(|first| send.end < first) {
+                "before all"
             } else if last_seen.is_some_and(|last| send.end > last) {
-                "after everything that was"
+                "after all"
             } else {
-                "among others that were"
+                "between"
             };
-            let text = format!("{mid} was confirmed and never delivered to {group} (sent {place} delivered)");
-            Finding::new("lost", text, [send.invoked])
+            let text = format!(
+                "{mid} was acknowledged and never delivered to {group} (sent {when} delivered messages)"
+            );
+            Anomaly::new("lost", text, [send.invoked])
         })
         .collect()
 }
 
-fn resurrected(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<Finding> {
-    let mut settled: BTreeMap<(&str, &str), &Call> = BTreeMap::new();
-    for call in calls.iter().filter(|call| call.outcome == Outcome::Ok) {
-        if let Values::Ack(ack) = &call.values {
-            let first = settled.entry((&ack.group, &ack.mid)).or_insert(call);
-            if call.end < first.end {
-                *first = call;
+fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
+    let mut acked: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
+    for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
+        if let Values::Ack(ack) = &op.values {
+            let first = acked.entry((&ack.group, &ack.mid)).or_insert(op);
+            if op.end < first.end {
+                *first = op;
             }
         }
     }
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for delivered in deliveries {
         let (group, mid) = delivered.key();
-        if let Some(ack) = settled.get(&(group, mid))
-            && ack.ended_before(delivered.call)
+        if let Some(ack) = acked.get(&(group, mid))
+            && ack.ended_before(delivered.op)
         {
-            let text = format!("{mid} was delivered to {group} again after its ack was answered OK");
-            findings.push(Finding::new("resurrected", text, [ack.invoked, delivered.call.invoked]));
+            let text = format!("{mid} was delivered to {group} again after a successful ack");
+            anomalies.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.op.invoked]));
         }
     }
-    findings
+    anomalies
 }
 
-/// Counts for people: unknown sends that appeared, deliveries that were not the first.
-pub fn notes(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<String> {
+/// Returns statistics on indeterminate sends and redeliveries.
+pub fn notes(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<String> {
     let seen: BTreeSet<&str> = deliveries.iter().map(|d| d.message.mid.as_str()).collect();
-    let unknown: Vec<_> = sends(calls).into_iter().filter(|(_, s)| s.outcome == Outcome::Unknown).collect();
+    let unknown: Vec<_> =
+        sends(operations).into_iter().filter(|(_, s)| s.outcome == Outcome::Unknown).collect();
     let appeared = unknown.iter().filter(|(mid, _)| seen.contains(mid)).count();
     let mut first = BTreeSet::new();
     let again = deliveries.iter().filter(|d| !first.insert(d.key())).count();
@@ -127,103 +137,103 @@ pub fn notes(calls: &[Call], deliveries: &[Delivered<'_>]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::testing::{Script, names};
+    use crate::checker::test_util::{HistoryBuilder, names};
 
     #[test]
-    fn sent_delivered_and_settled_is_valid() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+    fn sent_delivered_and_acked_is_valid() {
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
-    fn a_confirmed_send_missing_in_one_group_is_lost() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["lost"]);
-        assert!(script.findings()[0].text.contains("never delivered to h"));
+    fn an_acknowledged_send_missing_in_one_group_is_lost() {
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["lost"]);
+        assert!(builder.anomalies()[0].text.contains("never delivered to h"));
     }
 
     #[test]
-    fn losses_say_where_they_lie() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).sent("b", 0, 1).sent("c", 0, 2).delivered("g", "b", 0, 1, 1);
-        let texts: Vec<_> = script.findings().into_iter().map(|finding| finding.text).collect();
-        assert!(texts[0].contains("before everything"), "{texts:?}");
-        assert!(texts[1].contains("after everything"), "{texts:?}");
+    fn losses_report_their_position_in_time() {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).sent("b", 0, 1).sent("c", 0, 2).delivered("g", "b", 0, 1, 1);
+        let texts: Vec<_> = builder.anomalies().into_iter().map(|anomaly| anomaly.text).collect();
+        assert!(texts[0].contains("before all"), "{texts:?}");
+        assert!(texts[1].contains("after all"), "{texts:?}");
     }
 
     #[test]
-    fn without_a_drain_nothing_is_called_lost() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).not_drained();
-        assert_eq!(names(&script), [""; 0]);
+    fn losses_are_not_reported_without_a_drain() {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).not_drained();
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn an_unknown_send_may_appear_late_or_never() {
-        let mut script = Script::new(&["g"]);
-        script.send_unknown("a").send_unknown("b").delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.send_unknown("a").send_unknown("b").delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_failed_send_must_not_appear() {
-        let mut script = Script::new(&["g"]);
-        script.send_failed("a").delivered("g", "a", 0, 0, 1);
-        assert_eq!(names(&script), ["aborted-read"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.send_failed("a").delivered("g", "a", 0, 0, 1);
+        assert_eq!(names(&builder), ["aborted-read"]);
     }
 
     #[test]
-    fn a_message_nobody_sent_is_a_phantom() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).delivered("g", "zzz", 0, 1, 1);
-        assert_eq!(names(&script), ["phantom"]);
+    fn an_unsent_message_is_a_phantom() {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).delivered("g", "zzz", 0, 1, 1);
+        assert_eq!(names(&builder), ["phantom"]);
     }
 
     #[test]
     fn a_delivery_before_its_send_is_a_phantom() {
-        let mut script = Script::new(&["g"]);
-        script.delivered("g", "a", 0, 0, 1).sent("a", 0, 0);
-        assert_eq!(names(&script), ["phantom"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.delivered("g", "a", 0, 0, 1).sent("a", 0, 0);
+        assert_eq!(names(&builder), ["phantom"]);
     }
 
     #[test]
     fn a_broken_body_is_corrupt() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).broken_body();
-        assert_eq!(names(&script), ["corrupt"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).corrupt_body();
+        assert_eq!(names(&builder), ["corrupt"]);
     }
 
     #[test]
     fn an_acked_message_must_not_come_again() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a");
-        script.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), ["resurrected"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a");
+        builder.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), ["resurrected"]);
     }
 
     #[test]
-    fn an_ack_of_one_group_says_nothing_about_another() {
-        let mut script = Script::new(&["g", "h"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
-        assert_eq!(names(&script), [""; 0]);
+    fn an_ack_does_not_affect_another_group() {
+        let mut builder = HistoryBuilder::new(&["g", "h"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).acked("g", "a").delivered("h", "a", 0, 0, 1);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
     fn a_delivery_concurrent_with_the_ack_is_allowed() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(60_000);
-        let open = script.begin_receive("g");
-        script.acked("g", "a").end_receive(open, "g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).pause_ms(60_000);
+        let open = builder.begin_receive("g");
+        builder.acked("g", "a").end_receive(open, "g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 
     #[test]
-    fn a_failed_or_unknown_ack_settles_nothing() {
-        let mut script = Script::new(&["g"]);
-        script.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).ack_unknown("g", "a").ack_failed("g", "a");
-        script.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
-        assert_eq!(names(&script), [""; 0]);
+    fn a_failed_or_unknown_ack_allows_redelivery() {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.sent("a", 0, 0).delivered("g", "a", 0, 0, 1).ack_unknown("g", "a").ack_failed("g", "a");
+        builder.pause_ms(60_000).delivered("g", "a", 0, 0, 2);
+        assert_eq!(names(&builder), [""; 0]);
     }
 }

@@ -1,22 +1,22 @@
-//! Every answer carries a documented code (`unexpected-response`).
+//! Checks that every response has a documented status code (`unexpected-response`).
 
-use super::Finding;
-use crate::history::Call;
+use super::Anomaly;
+use crate::history::Operation;
 
-/// Codes are numbers of the RocketMQ protocol, or the suite's own names for what broke below it.
-pub fn check(calls: &[Call]) -> Vec<Finding> {
-    calls
+/// Checks numeric RocketMQ codes. Other codes are the harness's names for transport errors.
+pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
+    operations
         .iter()
-        .filter_map(|call| call.cause.as_ref().map(|cause| (call, cause)))
+        .filter_map(|op| op.cause.as_ref().map(|cause| (op, cause)))
         .filter(|(_, cause)| cause.code.parse::<i32>().is_ok_and(|code| !documented(code)))
-        .map(|(call, cause)| {
-            let text = format!("{} was answered with {} {}", call.values.function(), cause.code, cause.msg);
-            Finding::new("unexpected-response", text, [call.invoked])
+        .map(|(op, cause)| {
+            let text = format!("{} returned {} {}", op.values.function(), cause.code, cause.msg);
+            Anomaly::new("unexpected-response", text, [op.invoked])
         })
         .collect()
 }
 
-/// What `Code` of the protocol names, without 0 and without what only clients use.
+/// Returns whether the protocol defines `code`, excluding 0 and client-only codes.
 pub fn documented(code: i32) -> bool {
     use mq_protocol::v2::Code;
     code != 0 && code < 60_000 && Code::try_from(code).is_ok()

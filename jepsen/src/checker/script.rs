@@ -1,78 +1,80 @@
-//! What a script itself says: the promise that a step saw broken, the step that could not be carried out.
+//! Reports a script's failed assertions and the steps that it could not run.
 //!
-//! | finding | promise |
+//! | anomaly | guarantee |
 //! |---|---|
-//! | `served-cut-off` | a node without a majority confirms nothing, hands out nothing, answers no read |
-//! | `hang` | a node that cannot serve says so in time |
-//! | `phantom` | what only a node without a majority was given is never seen |
-//! | `elected` | who lacks the voters of a majority is not elected |
-//! | `unavailable` | with a majority there, sends are confirmed within the time of the step |
-//! | `recovery` | a majority finds a leader, and everybody catches up |
-//! | `crash`, `no-exit` | a process ends when it must, with the code that says why, and never else |
+//! | `served-cut-off` | a node without a quorum acknowledges no writes and serves no receives or reads |
+//! | `hang` | a node that cannot serve a request rejects it before the timeout |
+//! | `phantom` | a message sent only to a node without a quorum never becomes visible |
+//! | `elected` | no leader is elected without a quorum of voters |
+//! | `unavailable` | with a quorum, sends are acknowledged within the step's timeout |
+//! | `recovery` | a quorum elects a leader, and all members catch up |
+//! | `crash`, `no-exit` | a process exits exactly when expected, with the expected code |
 
 use std::collections::BTreeSet;
 
-use super::Finding;
+use super::Anomaly;
 use crate::history::History;
-use crate::history::record::{Call, Record};
+use crate::history::record::{Operation, Record};
 
 const NAMES: [&str; 8] =
     ["elected", "served-cut-off", "hang", "phantom", "unavailable", "recovery", "crash", "no-exit"];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
-    records.iter().filter_map(|record| match &record.call {
-        Call::Phase(phase) => Some((phase.name.as_str(), record.i)),
+    records.iter().filter_map(|record| match &record.op {
+        Operation::Phase(phase) => Some((phase.name.as_str(), record.i)),
         _ => None,
     })
 }
 
-/// Promises that a step saw broken: phases `broken NAME: TEXT`.
-pub fn check(records: &[Record]) -> Vec<Finding> {
+/// Returns failed assertions, recorded as `broken NAME: TEXT` phases, and phantoms.
+pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let broken = phases(records).filter_map(|(phase, at)| Some((phase.strip_prefix("broken ")?, at)));
-    let findings = broken.map(|(text, at)| {
+    let anomalies = broken.map(|(text, at)| {
         let (name, text) = text.split_once(": ").unwrap_or((text, ""));
         let known = NAMES.into_iter().find(|known| *known == name).unwrap_or("broken");
-        Finding::new(known, text, [at])
+        Anomaly::new(known, text, [at])
     });
-    findings.chain(phantoms(records)).collect()
+    anomalies.chain(phantoms(records)).collect()
 }
 
-/// Messages of phases `never MID` that somebody saw all the same: one finding each.
-fn phantoms(records: &[Record]) -> Vec<Finding> {
+/// Returns one anomaly per message that was read despite a `never MID` phase.
+fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut never: BTreeSet<&str> =
         phases(records).filter_map(|(phase, _)| phase.strip_prefix("never ")).collect();
-    let mut findings = Vec::new();
+    let mut anomalies = Vec::new();
     for record in records {
-        let mids: Vec<&str> = match &record.call {
-            Call::Pull(pull) => {
-                pull.answer.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
+        let mids: Vec<&str> = match &record.op {
+            Operation::Pull(pull) => {
+                pull.response.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
             }
-            Call::Receive(receive) => receive.messages.iter().map(|message| message.mid.as_str()).collect(),
+            Operation::Receive(receive) => {
+                receive.messages.iter().map(|message| message.mid.as_str()).collect()
+            }
             _ => continue,
         };
         for mid in mids {
             if never.remove(mid) {
-                let text = format!("{mid} was given to a node without a majority only, and is there");
-                findings.push(Finding::new("phantom", text, [record.i]));
+                let text = format!("{mid} is visible although it was only sent to a node without a quorum");
+                anomalies.push(Anomaly::new("phantom", text, [record.i]));
             }
         }
     }
-    findings
+    anomalies
 }
 
-/// The nodes that everything must have been read through: those that did not drop out, phases `gone NODE`.
+/// Returns the nodes that must be scanned, excluding those with a `gone NODE` phase.
 pub fn scanners(history: &History) -> Vec<String> {
     let gone: BTreeSet<&str> =
         phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("gone ")).collect();
     history.header.scanners.iter().filter(|node| !gone.contains(node.as_str())).cloned().collect()
 }
 
-/// What was not done: phases `unmet: TEXT`, or no end.
+/// Describes unmet preconditions (`unmet: TEXT` phases) and an unfinished run.
 pub fn missing(history: &History) -> Vec<String> {
     let unmet = phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("unmet: "));
     let mut missing: Vec<String> = unmet.map(str::to_owned).collect();
     if !phases(&history.records).any(|(phase, _)| phase == "end") {
-        missing.push("the script did not come to its end".into());
+        missing.push("the script did not finish".into());
     }
     let complete = history.footer.as_ref().is_some_and(|footer| footer.end == "complete");
     if !complete {
@@ -84,37 +86,37 @@ pub fn missing(history: &History) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::testing::Script;
+    use crate::checker::test_util::HistoryBuilder;
     use crate::history::record::{Phase, Role};
 
     fn history(names: &[&str]) -> History {
-        let mut script = Script::new(&["g"]);
+        let mut builder = HistoryBuilder::new(&["g"]);
         for name in names {
-            script.remark(Role::Harness, Call::Phase(Phase { name: (*name).into() }));
+            builder.record_event(Role::Harness, Operation::Phase(Phase { name: (*name).into() }));
         }
-        script.history()
+        builder.history()
     }
 
     #[test]
-    fn broken_steps_are_findings_with_their_names() {
-        let found = check(&history(&["main", "broken hang: b1 did not answer", "broken new: x"]).records);
+    fn failed_assertions_become_named_anomalies() {
+        let found = check(&history(&["main", "broken hang: b1 did not respond", "broken new: x"]).records);
         let found: Vec<_> = found.iter().map(|f| (f.name, f.text.as_str())).collect();
-        assert_eq!(found, [("hang", "b1 did not answer"), ("broken", "x")]);
+        assert_eq!(found, [("hang", "b1 did not respond"), ("broken", "x")]);
     }
 
     #[test]
-    fn what_must_never_be_seen_is_found_once() {
-        let mut script = Script::new(&["g"]);
-        script.remark(Role::Harness, Call::Phase(Phase { name: "never m1".into() }));
-        script.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
-        assert_eq!(check(&script.history().records), []);
-        script.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);
-        let found: Vec<_> = check(&script.history().records).iter().map(|found| found.name).collect();
+    fn a_forbidden_message_is_reported_once() {
+        let mut builder = HistoryBuilder::new(&["g"]);
+        builder.record_event(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
+        builder.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
+        assert_eq!(check(&builder.history().records), []);
+        builder.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);
+        let found: Vec<_> = check(&builder.history().records).iter().map(|found| found.name).collect();
         assert_eq!(found, ["phantom"]);
     }
 
     #[test]
-    fn unmet_steps_and_a_missing_end_are_no_pass() {
+    fn unmet_steps_and_a_missing_end_are_reported() {
         let unmet = missing(&history(&["main", "unmet: no sync of b1 failed"]));
         assert_eq!(unmet.len(), 3, "{unmet:?}");
         assert_eq!(unmet[0], "no sync of b1 failed");

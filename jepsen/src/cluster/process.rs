@@ -1,4 +1,4 @@
-//! Processes of a cluster, known by pid and start time: a reused pid is never mistaken for a node.
+//! Node processes, identified by pid and start time so that a reused pid is never mistaken for a node.
 
 use std::path::Path;
 
@@ -6,34 +6,34 @@ use rustix::process::{PidfdFlags, Signal, WaitOptions, pidfd_open, pidfd_send_si
 
 /// A recorded process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recorded {
+pub struct NodeProcess {
     /// Process id.
     pub pid: i32,
     /// Start time in clock ticks since boot, field 22 of `/proc/PID/stat`.
     pub started: u64,
 }
 
-impl Recorded {
-    /// Reads `PID STARTTIME` from a node's file; `None` when there is none.
+impl NodeProcess {
+    /// Reads `PID STARTTIME` from a pid file.
     pub fn read(file: &Path) -> Option<Self> {
         let text = std::fs::read_to_string(file).ok()?;
         let (pid, started) = text.trim().split_once(' ')?;
         Some(Self { pid: pid.parse().ok()?, started: started.parse().ok()? })
     }
 
-    /// True while this very process exists and has not ended.
+    /// Returns whether this process is still running.
     pub fn alive(self) -> bool {
         state_of(self.pid).is_some_and(|(state, started)| started == self.started && state != 'Z')
     }
 
-    /// True while it is stopped by a signal, also under a tracer.
+    /// Returns whether it is stopped by a signal, including under a tracer.
     pub fn paused(self) -> bool {
         state_of(self.pid)
             .is_some_and(|(state, started)| started == self.started && matches!(state, 'T' | 't'))
     }
 
-    /// Takes a dead child off the system's list. `None` while it is ours and not completely gone; its exit code when
-    /// it ended by itself. Whoever is not our child is somebody else's matter.
+    /// Reaps the process. Returns `None` until it has fully exited, then its exit code, which is absent if it
+    /// was killed or is not our child.
     pub fn reap(self) -> Option<Option<i32>> {
         let pid = rustix::process::Pid::from_raw(self.pid);
         match waitpid(pid, WaitOptions::NOHANG) {
@@ -43,8 +43,8 @@ impl Recorded {
         }
     }
 
-    /// Sends a signal; false when the process is gone. The descriptor is opened before the start time is compared,
-    /// so the signal cannot hit a later owner of the pid.
+    /// Sends a signal, or returns `false` if the process has exited. The pidfd is opened before the start
+    /// time is compared, so the signal cannot reach a process that reused the pid.
     pub fn signal(self, signal: Signal) -> bool {
         let Some(pid) = rustix::process::Pid::from_raw(self.pid) else { return false };
         let Ok(descriptor) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
@@ -52,7 +52,7 @@ impl Recorded {
     }
 }
 
-/// State letter and start time; the name in field 2 may contain blanks and brackets.
+/// Returns the state letter and start time. The name in field 2 may contain spaces and parentheses.
 fn state_of(pid: i32) -> Option<(char, u64)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = text.rsplit_once(") ")?.1.split(' ');
@@ -65,17 +65,17 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    fn sleeping() -> (std::process::Child, Recorded) {
-        let child = Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
+    fn sleeping() -> (std::process::Child, NodeProcess) {
+        let child = Command::new("sleep").arg("60").spawn().expect("spawn sleep");
         let pid = i32::try_from(child.id()).expect("a pid");
         let (_, started) = state_of(pid).expect("just started");
-        (child, Recorded { pid, started })
+        (child, NodeProcess { pid, started })
     }
 
     #[test]
     fn signals_reach_the_recorded_process_only() {
         let (mut child, recorded) = sleeping();
-        let other = Recorded { started: recorded.started + 1, ..recorded };
+        let other = NodeProcess { started: recorded.started + 1, ..recorded };
         assert!(!other.alive() && !other.signal(Signal::KILL), "another start time is another process");
         assert!(recorded.alive() && !recorded.paused());
         assert!(recorded.signal(Signal::STOP));

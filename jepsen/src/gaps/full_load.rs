@@ -1,4 +1,4 @@
-//! Sends as fast as the brokers confirm them, so that a leader dies with a backlog, and the first receive after it.
+//! Sends at full speed, so that the leader dies with a backlog, and times the first receive afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,42 +8,42 @@ use anyhow::bail;
 use mq_client::{Client, FilterExpression, Message};
 use tokio::task::JoinSet;
 
-/// Sends on their way at the same time.
+/// Number of concurrent sends.
 const SENDERS: usize = 64;
 const BODY: usize = 1_024;
-const SEND_LIMIT: Duration = Duration::from_secs(15);
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_secs(1);
-/// Nothing came for so long: there is nothing to measure any more.
-const RECEIVE_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout of the first receive.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running load.
 #[derive(Debug)]
 pub(super) struct FullLoad {
     stop: Arc<AtomicBool>,
-    confirmed: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
     tasks: JoinSet<Option<String>>,
     began: Instant,
 }
 
 impl FullLoad {
-    /// Begins.
+    /// Starts the senders.
     pub(super) fn start(client: &Client, topic: &str) -> anyhow::Result<Self> {
-        let (stop, confirmed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let producer = client.producer().timeout(SEND_LIMIT).build()?;
+        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let producer = client.producer().timeout(SEND_TIMEOUT).build()?;
         let mut tasks = JoinSet::new();
         for _ in 0..SENDERS {
             let (producer, topic) = (producer.clone(), topic.to_owned());
-            let (stop, confirmed) = (Arc::clone(&stop), Arc::clone(&confirmed));
+            let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             tasks.spawn(async move {
                 let mut problem = None;
                 while !stop.load(Ordering::Relaxed) {
                     match producer.send(Message::new(&topic, vec![b'x'; BODY])).await {
                         Ok(_) => {
-                            confirmed.fetch_add(1, Ordering::Relaxed);
+                            acknowledged.fetch_add(1, Ordering::Relaxed);
                         }
-                        // Busy, or no leader for the moment: the paced sender measures that.
+                        // Overloaded or leaderless; the paced sender measures the outage.
                         Err(error) => {
                             problem = Some(error.to_string());
                             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -53,10 +53,10 @@ impl FullLoad {
                 problem
             });
         }
-        Ok(Self { stop, confirmed, tasks, began: Instant::now() })
+        Ok(Self { stop, acknowledged, tasks, began: Instant::now() })
     }
 
-    /// Ends; what it sent, in words.
+    /// Stops the senders and returns a summary.
     pub(super) async fn stop(mut self) -> anyhow::Result<String> {
         let time = self.began.elapsed();
         self.stop.store(true, Ordering::Relaxed);
@@ -65,19 +65,19 @@ impl FullLoad {
             problem = ended?.or(problem);
         }
         if let Some(problem) = problem {
-            println!("load     not all were confirmed: {problem}");
+            println!("load     some sends failed: {problem}");
         }
-        let confirmed = self.confirmed.load(Ordering::Relaxed);
-        Ok(format!("{confirmed} sends of {BODY} bytes confirmed in {time:.1?} before"))
+        let acknowledged = self.acknowledged.load(Ordering::Relaxed);
+        Ok(format!("{acknowledged} sends of {BODY} bytes acknowledged in {time:.1?}"))
     }
 }
 
-/// Time until a consumer of the group gets a message that nobody got before.
+/// Measures the time until a new consumer of `group` receives a message.
 pub(super) async fn first_receive(client: &Client, topic: &str, group: &str) -> anyhow::Result<Duration> {
     let began = Instant::now();
     let consumer = client.simple_consumer(group).subscribe(topic, FilterExpression::all()).build()?;
-    while began.elapsed() < RECEIVE_LIMIT {
-        // An error is an outage like any other: it is repeated until something comes.
+    while began.elapsed() < RECEIVE_TIMEOUT {
+        // Errors count as unavailability, so retry.
         if let Ok(messages) = consumer.receive(BATCH, INVISIBLE, POLL).await
             && !messages.is_empty()
         {
@@ -86,5 +86,5 @@ pub(super) async fn first_receive(client: &Client, topic: &str, group: &str) -> 
             return Ok(took);
         }
     }
-    bail!("nothing was received for {RECEIVE_LIMIT:?}")
+    bail!("nothing was received for {RECEIVE_TIMEOUT:?}")
 }

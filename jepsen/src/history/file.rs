@@ -1,4 +1,4 @@
-//! Writing a history while it happens, and reading it back.
+//! Records a history to a file and reads it back.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, Write};
@@ -10,7 +10,7 @@ use mq_runtime::clock::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::call::{self, Call};
+use super::operation::{self, Operation};
 use super::record::{self, Cause, Footer, Header, Kind, Process, Record, SCHEMA};
 
 /// A history that cannot be used.
@@ -19,25 +19,25 @@ pub enum HistoryError {
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// File path.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         source: std::io::Error,
     },
-    /// A line is not what it should be.
+    /// A line is malformed.
     #[error("line {line}: {problem}")]
     Line {
         /// Counted from 1.
         line: u64,
-        /// What is wrong.
+        /// Description of the error.
         problem: String,
     },
-    /// The records break a rule of histories; nothing can be concluded from them.
+    /// The history is not well formed, so it cannot be checked.
     #[error("record {index}: {problem}")]
     Rule {
         /// Index of the record.
         index: u64,
-        /// Which rule.
+        /// The violated rule.
         problem: String,
     },
 }
@@ -61,14 +61,14 @@ enum Line {
 pub struct History {
     /// First line.
     pub header: Header,
-    /// Everything between.
+    /// The records, in order.
     pub records: Vec<Record>,
-    /// Last line, when the run came to its end.
+    /// Last line; absent if the run was interrupted.
     pub footer: Option<Footer>,
 }
 
 impl History {
-    /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::calls`].
+    /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::operations`].
     pub fn read(path: &Path) -> Result<Self, HistoryError> {
         let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let reader = BufReader::new(File::open(path).map_err(io)?);
@@ -78,9 +78,9 @@ impl History {
             let text = text.map_err(io)?;
             let wrong = |problem: String| HistoryError::Line { line: number, problem };
             if footer.is_some() {
-                return Err(wrong("a line behind the footer".into()));
+                return Err(wrong("unexpected line after the footer".into()));
             }
-            match serde_json::from_str(&text).map_err(|e| wrong(format!("no line of a history: {e}")))? {
+            match serde_json::from_str(&text).map_err(|e| wrong(format!("invalid history line: {e}")))? {
                 Line::Header { header: first } if number == 1 => header = Some(first),
                 Line::Header { .. } => return Err(wrong("a second header".into())),
                 Line::Footer { footer: last } => footer = Some(last),
@@ -96,13 +96,13 @@ impl History {
             let problem = format!("schema {} where {SCHEMA} was expected", header.schema);
             return Err(HistoryError::Line { line: 1, problem });
         }
-        check_footer(footer.as_ref(), records.len(), &hex(&digest.finalize()))?;
+        check_footer(footer.as_ref(), records.len(), &hex::encode(digest.finalize()))?;
         Ok(Self { header, records, footer })
     }
 
-    /// Checks the rules and pairs begins with ends.
-    pub fn calls(&self) -> Result<Vec<Call>, HistoryError> {
-        call::calls(&self.records)
+    /// Validates the records and pairs invocations with completions.
+    pub fn operations(&self) -> Result<Vec<Operation>, HistoryError> {
+        operation::operations(&self.records)
     }
 }
 
@@ -114,18 +114,14 @@ fn check_footer(footer: Option<&Footer>, records: usize, sha256: &str) -> Result
         return Err(HistoryError::Line { line, problem });
     }
     if footer.sha256 != sha256 {
-        let problem = format!("SHA-256 of the records is {sha256}, the footer says {}", footer.sha256);
+        let problem = format!("SHA-256 of the records is {sha256}, the footer has {}", footer.sha256);
         return Err(HistoryError::Line { line, problem });
     }
     Ok(())
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Takes down records from all tasks; cheap to clone. Index and time are given under one lock, so that their
-/// order is the order in the file.
+/// Records events from all tasks; cheap to clone. Index and time are assigned under one lock, so they follow
+/// file order.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     inner: Arc<Mutex<Inner>>,
@@ -144,7 +140,7 @@ struct Inner {
 }
 
 impl Recorder {
-    /// Makes the file, which must not exist, and writes the header.
+    /// Creates the file, which must not exist, and writes the header.
     pub fn create(path: &Path, header: Header) -> Result<Self, HistoryError> {
         let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let file = OpenOptions::new().write(true).create_new(true).open(path).map_err(io)?;
@@ -168,14 +164,14 @@ impl Recorder {
         &self,
         p: Process,
         ty: Kind,
-        call: record::Call,
+        op: record::Operation,
         n: Vec<String>,
         err: Option<Cause>,
     ) -> u64 {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let i = inner.records.len() as u64;
         let t = u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let record = Record { i, t, w: self.clock.wall_ms() * 1_000_000, p, ty, call, n, err };
+        let record = Record { i, t, w: self.clock.wall_ms() * 1_000_000, p, ty, op, n, err };
         let written = line_of(&record).and_then(|line| {
             inner.digest.update(line.as_bytes());
             inner.file.write_all(line.as_bytes())
@@ -187,19 +183,19 @@ impl Recorder {
         i
     }
 
-    /// A remark of the suite itself.
-    pub fn remark(&self, role: record::Role, call: record::Call) {
-        self.record(Process::Role(role), Kind::Info, call, Vec::new(), None);
+    /// Records an `info` event from the nemesis, monitor or harness.
+    pub fn record_event(&self, role: record::Role, op: record::Operation) {
+        self.record(Process::Role(role), Kind::Info, op, Vec::new(), None);
     }
 
-    /// Sends that were begun so far, and those that the header plans.
+    /// Returns the numbers of invoked and planned sends.
     pub fn sends(&self) -> (usize, u64) {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.call.sent().is_some());
+        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.op.sent().is_some());
         (begun.count(), inner.header.planned_sends)
     }
 
-    /// Nanoseconds since the start.
+    /// Returns the nanoseconds since the start.
     pub fn now(&self) -> u64 {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
@@ -212,7 +208,7 @@ impl Recorder {
             records: inner.records.len() as u64,
             duration_ns: u64::try_from(inner.started.elapsed().as_nanos()).unwrap_or(u64::MAX),
             end: end.into(),
-            sha256: hex(&inner.digest.clone().finalize()),
+            sha256: hex::encode(inner.digest.clone().finalize()),
         };
         let failed = inner.failed.take();
         let written = failed.map_or(Ok(()), Err).and_then(|()| {
@@ -238,7 +234,7 @@ fn line_of<T: Serialize>(value: &T) -> std::io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::record::{Phase, Place, Role, Send};
+    use crate::history::record::{Phase, QueuePosition, Role, Send};
 
     fn header() -> Header {
         Header {
@@ -256,43 +252,43 @@ mod tests {
         }
     }
 
-    fn written(folder: &Path) -> (PathBuf, History) {
-        let path = folder.join("history.jsonl");
+    fn written(dir: &Path) -> (PathBuf, History) {
+        let path = dir.join("history.jsonl");
         let recorder = Recorder::create(&path, header()).expect("new file");
-        let send = |place| record::Call::Send(Send { mid: "r-0-0".into(), place });
-        recorder.remark(Role::Harness, record::Call::Phase(Phase { name: "main".into() }));
+        let send = |position| record::Operation::Send(Send { mid: "r-0-0".into(), position });
+        recorder.record_event(Role::Harness, record::Operation::Phase(Phase { name: "main".into() }));
         recorder.record(Process::Worker(0), Kind::Invoke, send(None), vec!["b1".into()], None);
-        let place = Some(Place { queue: Some(1), offset: 4 });
-        recorder.record(Process::Worker(0), Kind::Ok, send(place), vec!["b1".into()], None);
+        let position = Some(QueuePosition { queue: Some(1), offset: 4 });
+        recorder.record(Process::Worker(0), Kind::Ok, send(position), vec!["b1".into()], None);
         let history = recorder.finish("complete").expect("writable");
         (path, history)
     }
 
     #[test]
-    fn what_was_recorded_is_read_back() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let (path, history) = written(folder.path());
+    fn history_round_trips() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (path, history) = written(dir.path());
         assert_eq!(History::read(&path).expect("readable"), history);
-        assert_eq!(history.calls().expect("keeps the rules").len(), 1);
+        assert_eq!(history.operations().expect("well-formed history").len(), 1);
         assert!(Recorder::create(&path, header()).is_err(), "an old history is never overwritten");
     }
 
     #[test]
     fn a_changed_record_and_a_missing_line_are_noticed() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let (path, history) = written(folder.path());
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (path, history) = written(dir.path());
         let text = std::fs::read_to_string(&path).expect("readable");
-        let changed = folder.path().join("changed.jsonl");
+        let changed = dir.path().join("changed.jsonl");
         write(&changed, &text.replace("\"offset\":4", "\"offset\":5"));
         assert!(History::read(&changed).expect_err("changed").to_string().contains("SHA-256"));
 
-        let cut = folder.path().join("cut.jsonl");
+        let cut = dir.path().join("cut.jsonl");
         let lines: Vec<_> = text.lines().collect();
         write(&cut, &lines[..lines.len() - 1].join("\n"));
         let read = History::read(&cut).expect("a history without footer is readable");
         assert_eq!((read.footer, read.records), (None, history.records));
 
-        let other = folder.path().join("other.jsonl");
+        let other = dir.path().join("other.jsonl");
         write(&other, "{\"hello\":1}\n");
         assert!(History::read(&other).expect_err("no history").to_string().contains("line 1"));
     }

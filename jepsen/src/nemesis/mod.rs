@@ -1,7 +1,8 @@
-//! Faults on processes, networks and disks. Each has a start, a probe (did it bite?) and a stop; one at a time, in a seeded order.
+//! The nemesis: injects process, network and disk faults one at a time, in a seeded order. Each fault is
+//! started, probed to confirm that it took effect, and stopped.
 
-mod machine;
-mod reach;
+mod coverage;
+mod machine_faults;
 pub mod schedule;
 
 use std::sync::Arc;
@@ -15,51 +16,52 @@ use rand_chacha::ChaCha8Rng;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
-use crate::history::record::{Call, Fault, Role};
-pub use reach::Reach;
-use schedule::{Class, Planned, Target};
+use crate::history::record::{Fault, Operation, Role};
+pub use coverage::Coverage;
+use schedule::{Class, ScheduledFault, Target};
 
-/// A process is stopped this long after SIGSTOP at the latest.
-const STOP_LIMIT: Duration = Duration::from_millis(500);
+/// Time for a process to stop after SIGSTOP.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A slow machine gets this much longer to come to the faults that a run needs.
-const LONGER: Duration = Duration::from_secs(300);
+/// Extra time for a slow host to reach the required fault coverage.
+const MAX_EXTENSION: Duration = Duration::from_secs(300);
 
-/// Injects faults until told to stop; heals what it broke before it returns.
+/// Injects faults one at a time, healing each before the next.
 #[derive(Debug)]
 pub struct Nemesis {
     /// The cluster.
     pub cluster: Arc<Cluster>,
-    /// Finds leaders and probes.
+    /// Finds leaders and probes nodes.
     pub observer: Arc<Observer>,
-    /// Takes down what happens.
+    /// History recorder.
     pub recorder: Recorder,
-    /// Enabled classes.
+    /// Enabled fault classes.
     pub classes: Vec<Class>,
     /// Seed of the schedule.
     pub seed: u64,
     /// Mean pause between two faults.
     pub interval: Duration,
-    /// What came of them.
-    pub reached: Mutex<Reach>,
+    /// Coverage so far.
+    pub coverage: Mutex<Coverage>,
 }
 
 impl Nemesis {
-    /// Works until `stop` or `until`, and on for some time when not enough of its faults bit until then: how long a
-    /// fault takes is the machine's affair. An error is an error of the suite (a node that does not start again).
+    /// Injects faults until `stop` is set or `until` passes, running longer if coverage is still
+    /// insufficient. An error is a harness failure, such as a node that does not restart.
     pub async fn run(&self, stop: &AtomicBool, until: Instant) -> anyhow::Result<()> {
         let mut random = stream(self.seed, "nemesis");
         let mut plan = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             let wait = self.interval / 4 + pause(&mut random, self.interval * 3 / 4).min(2 * self.interval);
-            let hold = Duration::from_millis(random.random_range(1_500..3_500));
-            let end = if self.reached.lock().is_enough(&self.classes) { until } else { until + LONGER };
-            if Instant::now() + wait + hold > end {
+            let duration = Duration::from_millis(random.random_range(1_500..3_500));
+            let end =
+                if self.coverage.lock().is_sufficient(&self.classes) { until } else { until + MAX_EXTENSION };
+            if Instant::now() + wait + duration > end {
                 return Ok(());
             }
             tokio::time::sleep(wait).await;
             if let Some(leader) = self.observer.broker_leader().await {
-                self.reached.lock().leads(leader.group.term);
+                self.coverage.lock().record_term(leader.group.term);
             }
             if plan.is_empty() {
                 plan = schedule::round(&self.classes, &mut random);
@@ -67,38 +69,43 @@ impl Nemesis {
             let next = if Instant::now() < until {
                 plan.pop()
             } else {
-                let reached = self.reached.lock();
-                plan.iter().rposition(|planned| reached.lacks(*planned)).map(|at| plan.remove(at))
+                let coverage = self.coverage.lock();
+                plan.iter().rposition(|planned| coverage.needs(*planned)).map(|at| plan.remove(at))
             };
             match next {
-                Some(planned) => self.inject(planned, hold, &mut random).await?,
-                // Nothing of this round is lacking; the next one has everything.
+                Some(planned) => self.inject(planned, duration, &mut random).await?,
+                // No remaining fault of this round adds coverage, so start a new round.
                 None => plan.clear(),
             }
         }
         Ok(())
     }
 
-    async fn inject(&self, planned: Planned, hold: Duration, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+    async fn inject(
+        &self,
+        planned: ScheduledFault,
+        duration: Duration,
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<()> {
         let Some(node) = self.resolve(planned.target, random).await else {
-            // Without a leader there is nothing to aim at; the next round tries again.
-            self.note(planned, "-", "missed", None, "no leader at that moment");
+            // No leader to target; the next round retries.
+            self.record_fault(planned, "-", "missed", None, "no leader at that moment");
             return Ok(());
         };
         match planned.class {
-            Class::Kill => self.kill(planned, &node, hold).await,
-            Class::Pause => self.pause(planned, &node, hold).await,
-            Class::KillAll => self.kill_all(planned, hold).await,
-            Class::Cut => self.cut(planned, &node, hold).await,
-            Class::Power | Class::Torn => self.power(planned, &node, hold, random).await,
-            Class::Full => self.full(planned, &node, hold).await,
-            Class::Stall => self.stall(planned, &node, hold).await,
-            Class::SyncError => self.sync_error(planned, &node, hold).await,
-            Class::File => self.file(planned, random).await,
+            Class::Kill => self.kill(planned, &node, duration).await,
+            Class::Pause => self.pause(planned, &node, duration).await,
+            Class::KillAll => self.kill_all(planned, duration).await,
+            Class::Partition => self.partition(planned, &node, duration).await,
+            Class::Power | Class::Torn => self.power(planned, &node, duration, random).await,
+            Class::Full => self.fill_disk(planned, &node, duration).await,
+            Class::Stall => self.stall(planned, &node, duration).await,
+            Class::SyncError => self.sync_error(planned, &node, duration).await,
+            Class::File => self.corrupt_file(planned, random).await,
         }
     }
 
-    /// Roles are resolved when the fault starts.
+    /// Resolves a target to a node at the time the fault starts.
     async fn resolve(&self, target: Target, random: &mut ChaCha8Rng) -> Option<String> {
         let pick = |nodes: &[(String, String)], random: &mut ChaCha8Rng| {
             nodes.get(random.random_range(0..nodes.len())).map(|(node, _)| node.clone())
@@ -112,66 +119,66 @@ impl Nemesis {
         }
     }
 
-    async fn kill(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
-        self.note(planned, node, "start", None, "SIGKILL");
+    async fn kill(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, node, "start", None, "SIGKILL");
         let process = self.cluster.kill(node).await?;
-        tokio::time::sleep(hold).await;
+        tokio::time::sleep(duration).await;
         self.cluster.start(node).await?;
-        let back = self.await_answer(node, Duration::from_secs(20)).await;
-        let detail = format!("pid {} gone, answers again: {back}", process.pid);
-        self.note(planned, node, "probe", Some(back), &detail);
-        self.note(planned, node, "stop", None, "");
+        let responsive = self.wait_until_responsive(node, Duration::from_secs(20)).await;
+        let detail = format!("pid {} gone, responsive: {responsive}", process.pid);
+        self.record_fault(planned, node, "probe", Some(responsive), &detail);
+        self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
-    async fn kill_all(&self, planned: Planned, hold: Duration) -> anyhow::Result<()> {
-        self.note(planned, "all", "start", None, "SIGKILL");
+    async fn kill_all(&self, planned: ScheduledFault, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, "all", "start", None, "SIGKILL");
         let nodes: Vec<&str> = self.cluster.nodes().collect();
-        // All signals first: nobody sees another one die and lives on for long.
+        // Signal all nodes first, so that none outlives the others for long.
         let hit: Vec<&str> =
             nodes.iter().copied().filter(|node| self.cluster.signal(node, Signal::KILL)).collect();
         for node in &nodes {
-            self.cluster.await_gone(node).await?;
+            self.cluster.wait_for_exit(node).await?;
         }
-        tokio::time::sleep(hold / 2).await;
+        tokio::time::sleep(duration / 2).await;
         for node in &nodes {
             self.cluster.start(node).await?;
         }
-        let mut back = hit.len() == nodes.len();
+        let mut responsive = hit.len() == nodes.len();
         for node in &nodes {
-            back &= self.await_answer(node, Duration::from_secs(20)).await;
+            responsive &= self.wait_until_responsive(node, Duration::from_secs(20)).await;
         }
-        let detail = format!("{} of {} killed, all answer again: {back}", hit.len(), nodes.len());
-        self.note(planned, "all", "probe", Some(back), &detail);
-        self.note(planned, "all", "stop", None, "");
+        let detail = format!("{} of {} killed, all responsive: {responsive}", hit.len(), nodes.len());
+        self.record_fault(planned, "all", "probe", Some(responsive), &detail);
+        self.record_fault(planned, "all", "stop", None, "");
         Ok(())
     }
 
-    async fn pause(&self, planned: Planned, node: &str, hold: Duration) -> anyhow::Result<()> {
-        self.note(planned, node, "start", None, "SIGSTOP");
+    async fn pause(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
+        self.record_fault(planned, node, "start", None, "SIGSTOP");
         if !self.cluster.signal(node, Signal::STOP) {
-            self.note(planned, node, "skip", None, "the process does not run");
+            self.record_fault(planned, node, "skip", None, "the process is not running");
             return Ok(());
         }
         let began = Instant::now();
-        // A signal takes a moment; an answer that was on its way already is no sign of life.
-        while began.elapsed() < STOP_LIMIT && !self.cluster.process(node).is_some_and(|p| p.paused()) {
+        // Signal delivery is asynchronous, so wait for the stop before probing.
+        while began.elapsed() < STOP_TIMEOUT && !self.cluster.process(node).is_some_and(|p| p.paused()) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let silent = !self.observer.answers(node).await;
-        tokio::time::sleep(hold.saturating_sub(began.elapsed())).await;
+        let unresponsive = !self.observer.is_responsive(node).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let stopped = self.cluster.process(node).is_some_and(|process| process.paused());
         self.cluster.signal(node, Signal::CONT);
-        let detail = format!("silent: {silent}, stopped until the end: {stopped}");
-        self.note(planned, node, "probe", Some(silent && stopped), &detail);
-        self.note(planned, node, "stop", None, "SIGCONT");
+        let detail = format!("silent: {unresponsive}, stopped until the end: {stopped}");
+        self.record_fault(planned, node, "probe", Some(unresponsive && stopped), &detail);
+        self.record_fault(planned, node, "stop", None, "SIGCONT");
         Ok(())
     }
 
-    async fn await_answer(&self, node: &str, limit: Duration) -> bool {
+    async fn wait_until_responsive(&self, node: &str, limit: Duration) -> bool {
         let end = Instant::now() + limit;
         while Instant::now() < end {
-            if self.observer.answers(node).await {
+            if self.observer.is_responsive(node).await {
                 return true;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -179,24 +186,33 @@ impl Nemesis {
         false
     }
 
-    fn note(&self, planned: Planned, node: &str, step: &str, bit: Option<bool>, detail: &str) {
-        if bit == Some(true) {
-            self.reached.lock().bit(planned);
+    fn record_fault(
+        &self,
+        planned: ScheduledFault,
+        node: &str,
+        step: &str,
+        took_effect: Option<bool>,
+        detail: &str,
+    ) {
+        if took_effect == Some(true) {
+            self.coverage.lock().record_effect(planned);
         }
         let fault = Fault {
             class: planned.class.name().into(),
             target: planned.target.name().into(),
             node: node.into(),
             step: step.into(),
-            bit,
+            took_effect,
             detail: detail.into(),
         };
-        self.recorder.remark(Role::Nemesis, Call::Fault(fault));
+        self.recorder.record_event(Role::Nemesis, Operation::Fault(fault));
     }
 
-    /// Wakes what is stopped and starts what is not there. A process that nobody killed is noted as a crash.
+    /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.
     pub async fn heal(&self) -> anyhow::Result<()> {
-        self.heal_machines()?;
+        if let Ok(machines) = self.cluster.machines() {
+            machines.heal_all()?;
+        }
         for node in self.cluster.nodes() {
             match self.cluster.process(node) {
                 Some(process) if process.paused() => {
@@ -204,8 +220,14 @@ impl Nemesis {
                 }
                 Some(process) if process.alive() => {}
                 _ => {
-                    let planned = Planned { class: Class::Kill, target: Target::Random };
-                    self.note(planned, node, "crash", None, "not running, and not killed by this suite");
+                    let planned = ScheduledFault { class: Class::Kill, target: Target::Random };
+                    self.record_fault(
+                        planned,
+                        node,
+                        "crash",
+                        None,
+                        "not running, and not killed by this suite",
+                    );
                     self.cluster.start(node).await?;
                 }
             }

@@ -1,4 +1,4 @@
-//! Which fault next: rounds in which every enabled pair of class and target occurs once, in a seeded order.
+//! Schedules faults in rounds. Each round has every enabled pair of class and target once, in a seeded order.
 
 use std::str::FromStr;
 
@@ -8,17 +8,17 @@ use rand_chacha::ChaCha8Rng;
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// SIGKILL, started again later.
+    /// SIGKILL, followed by a restart.
     Kill,
     /// SIGSTOP, later SIGCONT.
     Pause,
-    /// SIGKILL of all processes at once, started again later.
+    /// SIGKILL of all processes at once, followed by a restart.
     KillAll,
-    /// A machine is cut off from all others.
-    Cut,
+    /// Partitions one machine from all others.
+    Partition,
     /// Power cut.
     Power,
-    /// Power cut after which a part of what was not synced is there all the same.
+    /// Power cut with torn writes: some unsynced sectors survive.
     Torn,
     /// A broker's disk fills up.
     Full,
@@ -35,7 +35,7 @@ const NAMES: [(Class, &str); 10] = [
     (Class::Kill, "kill"),
     (Class::Pause, "pause"),
     (Class::KillAll, "kill-all"),
-    (Class::Cut, "cut"),
+    (Class::Partition, "cut"),
     (Class::Power, "power"),
     (Class::Torn, "torn"),
     (Class::Full, "full"),
@@ -45,12 +45,12 @@ const NAMES: [(Class, &str); 10] = [
 ];
 
 impl Class {
-    /// As on the command line and in the history.
+    /// Returns the name used on the command line and in the history.
     pub fn name(self) -> &'static str {
         NAMES.iter().find(|(class, _)| *class == self).map_or("", |(_, name)| name)
     }
 
-    /// It does something to a network or a disk, which takes a sandbox.
+    /// Returns whether this is a network or disk fault, which requires a sandbox.
     pub fn needs_sandbox(self) -> bool {
         !matches!(self, Self::Kill | Self::Pause | Self::KillAll)
     }
@@ -62,7 +62,7 @@ impl Class {
             }
             Self::KillAll => &[Target::All],
             Self::Power | Self::Torn => &[Target::Leader, Target::Random, Target::All],
-            Self::Cut | Self::Full | Self::Stall | Self::SyncError => &[Target::Leader, Target::Random],
+            Self::Partition | Self::Full | Self::Stall | Self::SyncError => &[Target::Leader, Target::Random],
             Self::File => &[Target::Random],
         }
     }
@@ -75,12 +75,12 @@ impl FromStr for Class {
         let found = NAMES.iter().find(|(_, name)| *name == text);
         found.map(|(class, _)| *class).ok_or_else(|| {
             let names: Vec<_> = NAMES.iter().map(|(_, name)| *name).collect();
-            format!("unknown fault `{text}`; there are: {}", names.join(", "))
+            format!("unknown fault `{text}`; expected one of: {}", names.join(", "))
         })
     }
 }
 
-/// What a fault aims at.
+/// The target of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// Leader of the broker group.
@@ -96,7 +96,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// As in the history.
+    /// Returns the name used in the history.
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -108,26 +108,26 @@ impl Target {
     }
 }
 
-/// One fault to come.
+/// A scheduled fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Planned {
-    /// What.
+pub struct ScheduledFault {
+    /// Kind of fault.
     pub class: Class,
-    /// At whom.
+    /// Node to target.
     pub target: Target,
 }
 
-/// One round. The leader of the brokers is hit by every class before anything else comes, so that a short run
-/// has its leader changes; the order is otherwise the seed's.
-pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<Planned> {
-    let all = classes
-        .iter()
-        .flat_map(|class| class.targets().iter().map(|target| Planned { class: *class, target: *target }));
+/// Returns one shuffled round. Faults on the broker leader run first, so that short runs get leader changes
+/// too.
+pub fn round(classes: &[Class], random: &mut ChaCha8Rng) -> Vec<ScheduledFault> {
+    let all = classes.iter().flat_map(|class| {
+        class.targets().iter().map(|target| ScheduledFault { class: *class, target: *target })
+    });
     let (mut leaders, mut others): (Vec<_>, Vec<_>) =
         all.partition(|planned| planned.target == Target::Leader);
     others.shuffle(random);
     leaders.shuffle(random);
-    // Taken from the end.
+    // The caller pops from the end.
     others.extend(leaders);
     others
 }
@@ -150,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn all_nodes_are_hit_by_kill_all_only() {
+    fn only_kill_all_targets_all_nodes() {
         let round = round(&[Class::Kill, Class::KillAll], &mut stream(3, "nemesis"));
         let all: Vec<_> = round.iter().filter(|planned| planned.target == Target::All).collect();
-        assert_eq!(all, [&Planned { class: Class::KillAll, target: Target::All }]);
+        assert_eq!(all, [&ScheduledFault { class: Class::KillAll, target: Target::All }]);
         assert_eq!(round.len(), 5);
     }
 

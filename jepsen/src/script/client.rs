@@ -1,4 +1,4 @@
-//! Single calls of scripts: to one node, with what came of them. The load in the background is the log workload's.
+//! Individual requests that a script sends to one node. Background load comes from the log workload.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,62 +9,62 @@ use rand::Rng;
 
 use crate::body;
 use crate::history::Recorder;
-use crate::history::record::{Ack, Call, Kind, Phase, Place, Process, Receive, Role, Send};
-use crate::wire::{Handed, Miss, Session, Target};
-use crate::workload::caller::Line;
+use crate::history::record::{Ack, Kind, Operation, Phase, Process, QueuePosition, Receive, Role, Send};
+use crate::rpc::{ReceivedMessage, RequestError, Session, Target};
+use crate::workload::client::Connection;
 
-/// Queues of the topic.
+/// Number of queues in the topic.
 pub const QUEUES: u32 = 4;
-/// Process numbers of single calls begin here; the workload's are below.
+/// First process number of script clients; the workload uses lower ones.
 const FIRST_PROCESS: u64 = 100_000_000;
-/// Bytes of filling in every message: some frames per page, some pages per sync.
-const FILLING: usize = 700;
-/// The protocol's code of a node that has too much to do.
+/// Padding bytes per message, sized for several frames per page and several pages per sync.
+const PADDING: usize = 700;
+/// Status code of an overloaded node.
 const BUSY: &str = "42900";
 const INVISIBLE: Duration = Duration::from_secs(60);
 
-/// What all clients of a script share.
+/// State shared by all clients of a script.
 #[derive(Debug)]
 pub struct Shared {
-    /// Marks the messages of this run.
+    /// Run id, embedded in every message.
     pub run: String,
     /// Brokers and their client addresses.
     pub nodes: Vec<(String, String)>,
     /// Topic and broker group.
     pub target: Target,
-    /// Subscription group of receives.
+    /// Consumer group for receives.
     pub group: String,
-    /// Takes everything down.
+    /// History recorder.
     pub recorder: Recorder,
     processes: AtomicU64,
 }
 
-/// How a call ended.
+/// Outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// OK.
-    Done,
-    /// Refused, certainly without effect.
-    Refused,
-    /// A code of the node that leaves it open.
-    Open,
-    /// Nobody answered in time, or the connection broke.
-    Silent,
+pub enum Outcome {
+    /// Succeeded.
+    Ok,
+    /// Failed without taking effect.
+    Rejected,
+    /// The node returned a code that leaves the outcome unknown.
+    Indeterminate,
+    /// The request timed out or the connection broke.
+    NoResponse,
 }
 
-impl End {
-    /// Of a call that is not OK.
-    pub fn of(miss: &Miss) -> Self {
-        match miss {
-            Miss::Fail(_) => Self::Refused,
-            Miss::Unknown(cause) if cause.code.parse::<i32>().is_ok() => Self::Open,
-            Miss::Unknown(_) => Self::Silent,
+impl Outcome {
+    /// Classifies a failed request.
+    pub fn from_error(error: &RequestError) -> Self {
+        match error {
+            RequestError::Fail(_) => Self::Rejected,
+            RequestError::Unknown(cause) if cause.code.parse::<i32>().is_ok() => Self::Indeterminate,
+            RequestError::Unknown(_) => Self::NoResponse,
         }
     }
 }
 
 impl Shared {
-    /// For a run.
+    /// Creates the shared state for a run.
     pub fn new(
         run: String,
         nodes: Vec<(String, String)>,
@@ -76,147 +76,159 @@ impl Shared {
         Self { run, nodes, target, group, recorder, processes }
     }
 
-    /// The identity of a process as a native producer: another one in every run.
+    /// Returns the producer id of a process, which differs between runs.
     fn producer(&self, process: u64) -> u64 {
         crate::generator::stream(process, &self.run).random::<u64>().max(1)
     }
 
-    /// A new process number.
+    /// Allocates a process number.
     pub fn process(&self) -> u64 {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 }
 
-/// One client: a process number, a connection.
+/// A client with one process number and one connection.
 #[derive(Debug)]
 pub struct Client {
     pub(super) shared: Arc<Shared>,
     process: u64,
     counter: u64,
-    filling: usize,
-    line: Line,
+    padding: usize,
+    connection: Connection,
 }
 
 impl Client {
-    /// A new one.
+    /// Creates a client with the default padding.
     pub fn new(shared: &Arc<Shared>) -> Self {
-        Self::filled(shared, FILLING)
+        Self::with_padding(shared, PADDING)
     }
 
-    /// With so many bytes of filling in every message.
-    pub fn filled(shared: &Arc<Shared>, filling: usize) -> Self {
-        let line = Line::new(format!("script-{}", shared.run));
-        Self { shared: Arc::clone(shared), process: shared.process(), counter: 0, filling, line }
+    /// Creates a client that adds `padding` bytes to each message.
+    pub fn with_padding(shared: &Arc<Shared>, padding: usize) -> Self {
+        let connection = Connection::new(format!("script-{}", shared.run));
+        Self { shared: Arc::clone(shared), process: shared.process(), counter: 0, padding, connection }
     }
 
-    pub(super) async fn session(&mut self, node: &str) -> Result<&mut Session, Miss> {
+    pub(super) async fn session(&mut self, node: &str) -> Result<&mut Session, RequestError> {
         let target = self.shared.target.clone();
-        self.session_of(node, &target).await
+        self.session_for(node, &target).await
     }
 
-    /// A connection for calls of that topic.
-    pub(super) async fn session_of(&mut self, node: &str, target: &Target) -> Result<&mut Session, Miss> {
+    /// Returns a session with `node` for `target`.
+    pub(super) async fn session_for(
+        &mut self,
+        node: &str,
+        target: &Target,
+    ) -> Result<&mut Session, RequestError> {
         let at = self.shared.nodes.iter().position(|(name, _)| name == node);
-        let at = at.ok_or_else(|| Miss::connect(format!("there is no broker {node}")))?;
-        self.line.session(at, &self.shared.nodes[at].1, self.process, target).await
+        let at = at.ok_or_else(|| RequestError::connect(format!("unknown broker {node}")))?;
+        self.connection.session(at, &self.shared.nodes[at].1, self.process, target).await
     }
 
-    pub(super) fn begin(&self, call: Call, node: &str) -> Process {
+    pub(super) fn begin(&self, op: Operation, node: &str) -> Process {
         let process = Process::Worker(self.process);
-        self.shared.recorder.record(process, Kind::Invoke, call, vec![node.to_owned()], None);
+        self.shared.recorder.record(process, Kind::Invoke, op, vec![node.to_owned()], None);
         process
     }
 
-    pub(super) fn missed(&mut self, process: Process, call: Call, node: &str, miss: Miss) -> End {
-        let (end, busy) = (End::of(&miss), matches!(&miss, Miss::Fail(cause) if cause.code == BUSY));
-        let (kind, cause) = match miss {
-            Miss::Fail(cause) => (Kind::Fail, cause),
-            Miss::Unknown(cause) => (Kind::Info, cause),
+    pub(super) fn record_failure(
+        &mut self,
+        process: Process,
+        op: Operation,
+        node: &str,
+        error: RequestError,
+    ) -> Outcome {
+        let (outcome, busy) =
+            (Outcome::from_error(&error), matches!(&error, RequestError::Fail(cause) if cause.code == BUSY));
+        let (kind, cause) = match error {
+            RequestError::Fail(cause) => (Kind::Fail, cause),
+            RequestError::Unknown(cause) => (Kind::Info, cause),
         };
-        self.shared.recorder.record(process, kind, call, vec![node.to_owned()], Some(cause));
+        self.shared.recorder.record(process, kind, op, vec![node.to_owned()], Some(cause));
         if kind == Kind::Info {
             self.process = self.shared.process();
         }
-        // A node that has too much to do is there: to connect anew would only be more of it.
+        // Reconnecting to an overloaded node would only add load.
         if !busy {
-            self.line.close();
+            self.connection.close();
         }
-        end
+        outcome
     }
 
-    /// The identity of a new message.
+    /// Allocates a message id.
     pub(super) fn next_mid(&mut self) -> String {
         let mid = format!("{}-{}-{}", self.shared.run, self.process, self.counter);
         self.counter += 1;
         mid
     }
 
-    /// Sends one new message to a node. `forbidden`: nobody must ever see it.
-    pub async fn send(&mut self, node: &str, forbidden: bool) -> End {
+    /// Sends a new message to `node`. A `forbidden` message must never become visible.
+    pub async fn send(&mut self, node: &str, forbidden: bool) -> Outcome {
         let mid = self.next_mid();
         if forbidden {
-            let never = Call::Phase(Phase { name: format!("never {mid}") });
-            self.shared.recorder.remark(Role::Harness, never);
+            let never = Operation::Phase(Phase { name: format!("never {mid}") });
+            self.shared.recorder.record_event(Role::Harness, never);
         }
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
-        // A process is one producer; its calls come one after the other.
+        // Each process is one producer with one request in flight.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
         let numbers = ProducerNumbers { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
-        let call = |place| Call::Send(Send { mid: mid.clone(), place });
-        let process = self.begin(call(None), node);
-        let filling = self.filling;
+        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let process = self.begin(op(None), node);
+        let padding = self.padding;
         let sent = match self.session(node).await {
-            Ok(session) => session.send_to(queue, numbers, &mid, body::make(&mid, filling)).await,
-            Err(miss) => Err(miss),
+            Ok(session) => session.send_to(queue, numbers, &mid, body::encode(&mid, padding)).await,
+            Err(error) => Err(error),
         };
         match sent {
             Ok(offset) => {
-                let place = Some(Place { queue: Some(queue), offset });
-                self.shared.recorder.record(process, Kind::Ok, call(place), vec![node.to_owned()], None);
-                End::Done
+                let position = Some(QueuePosition { queue: Some(queue), offset });
+                self.shared.recorder.record(process, Kind::Ok, op(position), vec![node.to_owned()], None);
+                Outcome::Ok
             }
-            Err(miss) => self.missed(process, call(None), node, miss),
+            Err(error) => self.record_failure(process, op(None), node, error),
         }
     }
 
-    /// Takes up to sixteen messages.
-    pub async fn receive(&mut self, node: &str) -> (End, Vec<Handed>) {
+    /// Receives up to 16 messages.
+    pub async fn receive(&mut self, node: &str) -> (Outcome, Vec<ReceivedMessage>) {
         let group = self.shared.group.clone();
         let invisible_ms = u64::try_from(INVISIBLE.as_millis()).unwrap_or(u64::MAX);
-        let call =
-            |messages, cut| Call::Receive(Receive { group: group.clone(), invisible_ms, messages, cut });
-        let process = self.begin(call(Vec::new(), false), node);
-        let came = match self.session(node).await {
-            Ok(session) => session.receive(&group, 16, INVISIBLE).await,
-            Err(miss) => Err(miss),
+        let op = |messages, truncated| {
+            Operation::Receive(Receive { group: group.clone(), invisible_ms, messages, truncated })
         };
-        match came {
-            Ok(answer) => {
-                let seen = answer.messages.iter().map(|message| message.delivery.clone()).collect();
-                let call = call(seen, answer.cut);
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                (End::Done, answer.messages)
+        let process = self.begin(op(Vec::new(), false), node);
+        let result = match self.session(node).await {
+            Ok(session) => session.receive(&group, 16, INVISIBLE).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(response) => {
+                let seen = response.messages.iter().map(|message| message.delivery.clone()).collect();
+                let op = op(seen, response.truncated);
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                (Outcome::Ok, response.messages)
             }
-            Err(miss) => (self.missed(process, call(Vec::new(), false), node, miss), Vec::new()),
+            Err(error) => (self.record_failure(process, op(Vec::new(), false), node, error), Vec::new()),
         }
     }
 
-    /// Settles one delivery.
-    pub async fn ack(&mut self, node: &str, message: &Handed) -> End {
+    /// Acknowledges a delivery.
+    pub async fn ack(&mut self, node: &str, message: &ReceivedMessage) -> Outcome {
         let group = self.shared.group.clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let call = Call::Ack(Ack { group: group.clone(), mid, attempt });
-        let process = self.begin(call.clone(), node);
+        let op = Operation::Ack(Ack { group: group.clone(), mid, attempt });
+        let process = self.begin(op.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,
-            Err(miss) => Err(miss),
+            Err(error) => Err(error),
         };
         match acked {
             Ok(()) => {
-                self.shared.recorder.record(process, Kind::Ok, call, vec![node.to_owned()], None);
-                End::Done
+                self.shared.recorder.record(process, Kind::Ok, op, vec![node.to_owned()], None);
+                Outcome::Ok
             }
-            Err(miss) => self.missed(process, call, node, miss),
+            Err(error) => self.record_failure(process, op, node, error),
         }
     }
 }

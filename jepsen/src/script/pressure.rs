@@ -1,8 +1,7 @@
-//! Senders that bring ten times what the brokers' disks take (P13).
+//! Overloads the brokers with ten times the write rate of their disks.
 //!
-//! Sends begin by the clock, not when an earlier one is answered: senders that wait for answers offer the less the longer the
-//! brokers keep them waiting. What is offered and what is confirmed are compared over the same time; what the brokers still
-//! owe at its end is waited for, but says nothing of their rate.
+//! The load is open-loop, because senders that wait for responses slow down with the brokers. Offered and
+//! acknowledged rates cover the same interval; later responses are awaited but not counted towards the rate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,103 +11,106 @@ use anyhow::Context;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::client::{Client, End};
-use super::play::{Done, Play, Stop};
+use super::client::{Client, Outcome};
+use super::runner::{Runner, StepError, StepResult};
 use crate::sys::slow::SlowDisks;
 
-/// Bytes a second that each disk takes.
-const DISK: u64 = 2 << 20;
-/// Sends that wait for their answers, each on a connection of its own; beyond them the next one waits, too.
+/// Write rate of each disk, in bytes per second.
+const DISK_BYTES_PER_SECOND: u64 = 2 << 20;
+/// Maximum sends in flight, each on its own connection.
 const SENDERS_MAX: usize = 512;
-/// So many times what is confirmed must be offered, else there was no pressure.
-const TIMES: u64 = 10;
-/// So many times what the disks take is offered: not as many as the machine can refuse, whose processors all nodes share.
-const OFFERED: u64 = 14;
-/// One send of so many may end with an unknown outcome: a machine that runs everything stalls now and then, too.
-const UNKNOWN: u64 = 1_000;
-/// Between two looks at the processes.
-const LOOK: Duration = Duration::from_millis(250);
-/// Memory may be so much above the budget, in percent.
-const ABOVE: u64 = 20;
+/// Minimum ratio of offered to acknowledged sends for a run to count as overloaded.
+const MIN_OVERLOAD_RATIO: u64 = 10;
+/// Offered load as a multiple of the disk rate. Bounded because rejections use CPU that all nodes share.
+const OFFERED_RATIO: u64 = 14;
+/// One in this many sends may be indeterminate, since a shared host stalls occasionally.
+const SENDS_PER_UNKNOWN: u64 = 1_000;
+/// Memory sampling interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Allowed memory use above the budget, in percent.
+const MEMORY_SLACK_PERCENT: u64 = 20;
 
 #[derive(Debug, Default)]
 struct Counts {
     offered: u64,
-    /// Of `confirmed`, those that were confirmed while sends were offered.
-    confirmed_meanwhile: u64,
-    confirmed: u64,
-    refused: u64,
+    /// Sends acknowledged while load was being offered.
+    acknowledged_under_load: u64,
+    acknowledged: u64,
+    rejected: u64,
     unknown: u64,
 }
 
 impl Counts {
-    fn ended(&mut self, end: End) {
-        match end {
-            End::Done => self.confirmed += 1,
-            End::Refused => self.refused += 1,
-            End::Open | End::Silent => self.unknown += 1,
+    fn record(&mut self, outcome: Outcome) {
+        match outcome {
+            Outcome::Ok => self.acknowledged += 1,
+            Outcome::Rejected => self.rejected += 1,
+            Outcome::Indeterminate | Outcome::NoResponse => self.unknown += 1,
         }
     }
 
     fn is_pressure(&self) -> bool {
-        self.confirmed_meanwhile > 0 && self.offered >= TIMES * self.confirmed_meanwhile
+        self.acknowledged_under_load > 0 && self.offered >= MIN_OVERLOAD_RATIO * self.acknowledged_under_load
     }
 }
 
-/// Begins a send of `filling` bytes at each turn within `time`; `send` gets a sender that is free, if there is one.
-async fn offer<S, F>(filling: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
+/// Starts sends at a fixed rate for `time`, passing `send` an idle sender if there is one.
+async fn offer<S, F>(padding: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
 where
-    F: Future<Output = (S, End)>,
+    F: Future<Output = (S, Outcome)>,
 {
-    let mut turns = tokio::time::interval(Duration::from_secs_f64(filling as f64 / (OFFERED * DISK) as f64));
-    let (mut counts, mut free, mut under_way) = (Counts::default(), Vec::new(), FuturesUnordered::new());
+    let mut ticks = tokio::time::interval(Duration::from_secs_f64(
+        padding as f64 / (OFFERED_RATIO * DISK_BYTES_PER_SECOND) as f64,
+    ));
+    let (mut counts, mut idle, mut in_flight) = (Counts::default(), Vec::new(), FuturesUnordered::new());
     let end = Instant::now() + time;
     while Instant::now() < end {
         tokio::select! {
             biased;
-            Some((sender, end)) = under_way.next() => {
-                counts.ended(end);
-                free.push(sender);
+            Some((sender, outcome)) = in_flight.next() => {
+                counts.record(outcome);
+                idle.push(sender);
             }
-            _ = turns.tick(), if under_way.len() < SENDERS_MAX => {
+            _ = ticks.tick(), if in_flight.len() < SENDERS_MAX => {
                 counts.offered += 1;
-                under_way.push(send(free.pop()));
+                in_flight.push(send(idle.pop()));
             }
         }
     }
-    counts.confirmed_meanwhile = counts.confirmed;
-    while let Some((_, end)) = under_way.next().await {
-        counts.ended(end);
+    counts.acknowledged_under_load = counts.acknowledged;
+    while let Some((_, outcome)) = in_flight.next().await {
+        counts.record(outcome);
     }
     counts
 }
 
-impl Play {
-    /// For so long the disks are slow and the senders are not. Nobody needs more memory than its budget and a fifth, nobody
-    /// else leads; most of what is not confirmed is refused before it is stored.
-    pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, filling: usize) -> Done {
-        let leader = self.await_some_leader().await?;
+impl Runner {
+    /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget, the term
+    /// does not change, and nearly all failed sends are definite rejections.
+    pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, padding: usize) -> StepResult {
+        let leader = self.await_any_leader().await?;
         let term = self.view(&leader).await.map(|view| view.group.term);
         let (mut pids, mut disks) = (BTreeMap::new(), Vec::new());
         let machines = Arc::clone(&self.cluster);
         let machines = machines.machines()?;
         for (node, _) in &self.cluster.brokers {
-            let pid = self.cluster.process(node).with_context(|| format!("{node} does not run"))?.pid;
+            let pid = self.cluster.process(node).with_context(|| format!("{node} is not running"))?.pid;
             pids.insert(node.clone(), pid);
             disks.push((pid, machines.disk(node)?));
         }
-        let folders: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.folder())).collect();
-        let slow = SlowDisks::set(&folders, DISK).map_err(|problem| Stop::Unmet(format!("{problem:#}")))?;
+        let dirs: Vec<_> = disks.iter().map(|(pid, disk)| (*pid, disk.dir())).collect();
+        let slow = SlowDisks::set(&dirs, DISK_BYTES_PER_SECOND)
+            .map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
-        let senders = offer(filling, time, |free: Option<Client>| async move {
-            let mut client = free.unwrap_or_else(|| Client::filled(shared, filling));
-            let end = client.send(to, false).await;
-            (client, end)
+        let senders = offer(padding, time, |idle: Option<Client>| async move {
+            let mut client = idle.unwrap_or_else(|| Client::with_padding(shared, padding));
+            let outcome = client.send(to, false).await;
+            (client, outcome)
         });
         tokio::pin!(senders);
         let mut most = BTreeMap::new();
         let counts = loop {
-            if let Ok(counts) = tokio::time::timeout(LOOK, &mut senders).await {
+            if let Ok(counts) = tokio::time::timeout(SAMPLE_INTERVAL, &mut senders).await {
                 break counts;
             }
             for (node, pid) in &pids {
@@ -119,30 +121,33 @@ impl Play {
         };
         drop(slow);
         let after = self.view(&leader).await.map(|view| view.group.term);
-        let Counts { offered, confirmed_meanwhile, confirmed, refused, unknown } = counts;
+        let Counts { offered, acknowledged_under_load, acknowledged, rejected, unknown } = counts;
         let text = format!(
-            "{offered} sends of {filling} bytes in {time:?}, {confirmed_meanwhile} confirmed meanwhile, {confirmed} in all, \
-             {refused} refused, {unknown} unknown; most memory in MiB {most:?}, budget {budget_mib}"
+            "{offered} sends of {padding} bytes in {time:?}, {acknowledged_under_load} acknowledged under load, {acknowledged} in total, \
+             {rejected} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
-        self.note("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
-        if most.values().any(|most| *most > budget_mib + budget_mib * ABOVE / 100) {
-            return Err(Stop::Broken("memory", text));
+        self.record_fault("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
+        if most.values().any(|most| *most > budget_mib + budget_mib * MEMORY_SLACK_PERCENT / 100) {
+            return Err(StepError::Violation("memory", text));
         }
         if after != term {
-            return Err(Stop::Broken("leader", format!("term {term:?} before, {after:?} after; {text}")));
+            return Err(StepError::Violation(
+                "leader",
+                format!("term {term:?} before, {after:?} after; {text}"),
+            ));
         }
-        if unknown > offered / UNKNOWN {
-            return Err(Stop::Broken("untyped", text));
+        if unknown > offered / SENDS_PER_UNKNOWN {
+            return Err(StepError::Violation("untyped", text));
         }
         if !counts.is_pressure() {
-            return Err(Stop::Unmet(format!("no pressure: {text}")));
+            return Err(StepError::Unmet(format!("no pressure: {text}")));
         }
         Ok(())
     }
 }
 
-/// Memory of a process that is in use now.
+/// Returns the resident memory of a process.
 fn resident_mib(pid: i32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
@@ -155,23 +160,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn senders_that_are_kept_waiting_offer_no_less_and_late_answers_are_no_rate() {
+    async fn load_is_open_loop_and_late_responses_do_not_count() {
         const TIME: Duration = Duration::from_secs(1);
         let first = &std::cell::Cell::new(true);
-        let keeps_waiting = |_| async move {
+        let slow_send = |_| async move {
             if !first.replace(false) {
                 tokio::time::sleep(3 * TIME).await;
             }
-            ((), End::Done)
+            ((), Outcome::Ok)
         };
-        let counts = offer(128 << 10, TIME, keeps_waiting).await;
-        assert!(counts.is_pressure() && counts.confirmed == counts.offered, "{counts:?}");
-        let counts = offer(128 << 10, TIME, |_| async { ((), End::Done) }).await;
-        assert!(!counts.is_pressure(), "everything is confirmed at once: {counts:?}");
+        let counts = offer(128 << 10, TIME, slow_send).await;
+        assert!(counts.is_pressure() && counts.acknowledged == counts.offered, "{counts:?}");
+        let counts = offer(128 << 10, TIME, |_| async { ((), Outcome::Ok) }).await;
+        assert!(!counts.is_pressure(), "all sends succeed immediately: {counts:?}");
     }
 
     #[test]
-    fn a_process_has_its_memory() {
+    fn reads_resident_memory() {
         let own = super::resident_mib(i32::try_from(std::process::id()).expect("small")).expect("readable");
         assert!((1..10_000).contains(&own), "{own}");
     }

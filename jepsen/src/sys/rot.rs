@@ -1,4 +1,4 @@
-//! Bits that flip in files of a stopped node.
+//! Flips bits in the files of a stopped node.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -8,18 +8,18 @@ use anyhow::{Context, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// Which file of a group's folder.
+/// A file in a Raft group's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The first file of the log.
+    /// The first log segment.
     OldLog,
-    /// Its last file.
+    /// The last log segment.
     NewLog,
     /// The last entry of the log.
     LogTail,
     /// The vote.
     Vote,
-    /// Identity and notes.
+    /// The Raft metadata.
     Meta,
     /// A file of the newest checkpoint of the state.
     State,
@@ -40,13 +40,14 @@ impl std::str::FromStr for Part {
             "state" => Ok(Self::State),
             "queue" => Ok(Self::Queue),
             other => {
-                Err(format!("`{other}` is none of old-log, new-log, log-tail, vote, meta, state, queue"))
+                Err(format!("`{other}` is not one of old-log, new-log, log-tail, vote, meta, state, queue"))
             }
         }
     }
 }
 
-/// Flips one bit of a part of a group's folder, somewhere in the middle of what was written or at the log's end; says where.
+/// Flips one bit near the middle of the written data, or at the log's end. Returns a description of the
+/// location.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
     let path = file(group, part)?;
     let mut bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
@@ -74,17 +75,17 @@ fn file(group: &Path, part: Part) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Files of a group's log.
+/// Returns the number of log segments.
 pub fn log_files(group: &Path) -> anyhow::Result<usize> {
     Ok(files(&group.join("commitlog"))?.len())
 }
 
-/// The last entry that the newest checkpoint of the state covers; it has its name only when it is whole.
+/// Returns the log index of the newest checkpoint. Only complete checkpoints have their final name.
 pub fn newest_checkpoint(group: &Path) -> anyhow::Result<Option<u64>> {
     Ok(checkpoints(group)?.pop().map(|(index, _)| index))
 }
 
-/// Checkpoints by the entry that each covers.
+/// Lists checkpoints in order of log index.
 fn checkpoints(group: &Path) -> anyhow::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(group.join("state"))? {
@@ -103,21 +104,21 @@ fn longest(files: Vec<PathBuf>) -> anyhow::Result<PathBuf> {
     files.into_iter().max_by_key(length).context("no file")
 }
 
-/// All files below a folder, by name.
-fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).with_context(|| folder.display().to_string())? {
+/// Lists all files under `dir`, sorted by path.
+fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
             let path = entry?.path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
                 found.push(path);
             }
         }
     }
     found.sort();
-    ensure!(!found.is_empty(), "{} holds no file", folder.display());
+    ensure!(!found.is_empty(), "{} holds no file", dir.display());
     Ok(found)
 }
 
@@ -128,21 +129,21 @@ mod tests {
     use crate::setup::write_new;
 
     #[test]
-    fn one_bit_of_what_was_written_flips() {
-        let folder = tempfile::tempdir().expect("temporary folder");
-        let log = folder.path().join("commitlog");
-        std::fs::create_dir(&log).expect("folder");
+    fn flips_one_bit_of_written_data() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let log = dir.path().join("commitlog");
+        std::fs::create_dir(&log).expect("directory");
         let bytes: Vec<u8> = [vec![7; 1_000], vec![0; 3_000]].concat();
         for name in ["000", "001"] {
             write_new(&log.join(name), &bytes).expect("file");
         }
-        let place = flip(folder.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
-        assert!(place.ends_with("001"), "{place}");
+        let location = flip(dir.path(), Part::NewLog, &mut stream(1, "rot")).expect("flipped");
+        assert!(location.ends_with("001"), "{location}");
         let now = std::fs::read(log.join("001")).expect("file");
         let changed: Vec<usize> = (0..bytes.len()).filter(|at| now[*at] != bytes[*at]).collect();
         assert_eq!(changed.len(), 1);
         assert!((249..750).contains(&changed[0]) && (now[changed[0]] ^ 7).is_power_of_two(), "{changed:?}");
         assert_eq!(std::fs::read(log.join("000")).expect("file"), bytes);
-        assert!(flip(folder.path(), Part::State, &mut stream(1, "rot")).is_err(), "there is none");
+        assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "no checkpoint exists");
     }
 }

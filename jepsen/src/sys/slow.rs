@@ -1,4 +1,4 @@
-//! Disks that take few bytes a second, for the processes that use them: the block layer's own limit, set by a control group.
+//! Throttles the disk write rate of processes with a block I/O cgroup.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,32 +8,29 @@ use anyhow::{Context, ensure};
 const ROOT: &str = "/sys/fs/cgroup/blkio";
 const LIMIT: &str = "blkio.throttle.write_bps_device";
 
-/// Processes whose writes are slow, until this is dropped.
+/// A guard that throttles disk writes until dropped.
 #[derive(Debug)]
 pub struct SlowDisks {
-    folder: PathBuf,
-    /// Each process, and the control group that it came from.
+    dir: PathBuf,
+    /// Each process and its original cgroup.
     processes: Vec<(i32, PathBuf)>,
 }
 
 impl SlowDisks {
-    /// From now on each process writes at most so many bytes a second to the file system at its folder.
+    /// Limits the write rate of each process to the file system at its path.
     pub fn set(disks: &[(i32, &Path)], bytes_per_second: u64) -> anyhow::Result<Self> {
-        ensure!(
-            Path::new(ROOT).join("cgroup.procs").exists(),
-            "there is no control group for block devices at {ROOT}"
-        );
+        ensure!(Path::new(ROOT).join("cgroup.procs").exists(), "no blkio cgroup at {ROOT}");
         // The pid alone is not unique: it is 1 in every sandbox. A group left by a killed run is reused.
         let namespace = std::fs::metadata("/proc/self/ns/pid").context("/proc/self/ns/pid")?.ino();
-        let folder = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        let mut slow = Self { folder, processes: Vec::new() };
+        let dir = Path::new(ROOT).join(format!("mqjepsen-{namespace}-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        let mut slow = Self { dir, processes: Vec::new() };
         for (pid, disk) in disks {
             let device = std::fs::metadata(disk).with_context(|| disk.display().to_string())?.dev();
             let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-            put(&slow.folder.join(LIMIT), &format!("{major}:{minor} {bytes_per_second}"))?;
+            put(&slow.dir.join(LIMIT), &format!("{major}:{minor} {bytes_per_second}"))?;
             let before = group_of(*pid)?;
-            put(&slow.folder.join("cgroup.procs"), &pid.to_string())?;
+            put(&slow.dir.join("cgroup.procs"), &pid.to_string())?;
             slow.processes.push((*pid, before));
         }
         Ok(slow)
@@ -43,11 +40,11 @@ impl SlowDisks {
 impl Drop for SlowDisks {
     fn drop(&mut self) {
         for (pid, group) in &self.processes {
-            // One that has ended is in no group.
+            // Fails if the process has exited.
             let _ = put(&group.join("cgroup.procs"), &pid.to_string());
         }
-        if let Err(error) = std::fs::remove_dir(&self.folder) {
-            eprintln!("{}: {error}", self.folder.display());
+        if let Err(error) = std::fs::remove_dir(&self.dir) {
+            eprintln!("{}: {error}", self.dir.display());
         }
     }
 }
@@ -66,6 +63,6 @@ fn group_of(pid: i32) -> anyhow::Result<PathBuf> {
         let (controllers, path) = rest.split_once(':')?;
         controllers.split(',').any(|name| name == "blkio").then_some(path)
     });
-    let below = below.with_context(|| format!("process {pid} has no control group for block devices"))?;
+    let below = below.with_context(|| format!("process {pid} has no blkio cgroup"))?;
     Ok(Path::new(ROOT).join(below.trim_start_matches('/')))
 }

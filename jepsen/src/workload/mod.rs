@@ -1,6 +1,6 @@
-//! Load on a cluster, taken down as a history. A file per workload.
+//! Workloads: client operations against a cluster, recorded as a history.
 
-pub(crate) mod caller;
-pub mod held;
+pub(crate) mod client;
 pub mod log;
+pub mod pending;
 pub mod queue;

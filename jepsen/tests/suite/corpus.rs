@@ -1,17 +1,18 @@
-//! Hand-made histories of the log workload in `corpus/log`: each names the findings that it must give, and gives no others.
+//! Runs the log checker on the histories in `corpus/log`. Each must yield exactly the anomalies that it
+//! lists.
 //!
-//! A file is one event per line, a millisecond apart unless `wait MS` stands between; `#` begins a comment.
+//! A file has one event per line, a millisecond apart unless separated by `wait MS`; `#` starts a comment.
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `expect NAME...`, `expect nothing` | the findings, each name once |
-//! | `scanners NODE...` | nodes through which a scan must go |
-//! | `P send MID QUEUE` | process P begins a send |
-//! | `P ok OFFSET`, `P fail`, `P unknown` | the open call of P ends; a fail is refused with 50002 |
-//! | `P pull QUEUE FROM [seek] [scan NODE] [replica NODE]` | process P begins a pull |
-//! | `P got MIN MAX MID@TIME... ` | it ends with records from where it began; `MID!@TIME` is a broken body, `_` a skipped offset |
-//! | `P bounds QUEUE [replica NODE]` | process P asks for the ends of a queue |
-//! | `P range MIN MAX` | the answer |
+//! | `expect NAME...`, `expect nothing` | the expected anomalies, each named once |
+//! | `scanners NODE...` | nodes that must be scanned |
+//! | `P send MID QUEUE` | process P invokes a send |
+//! | `P ok OFFSET`, `P fail`, `P unknown` | completes the operation of P; `fail` has code 50002 |
+//! | `P pull QUEUE FROM [seek] [scan NODE] [replica NODE]` | process P invokes a pull |
+//! | `P got MIN MAX MID@TIME... ` | completes the pull; `MID!@TIME` is a corrupt body, `_` a skipped offset |
+//! | `P bounds QUEUE [replica NODE]` | process P invokes an offset query |
+//! | `P range MIN MAX` | completes the offset query |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,8 @@ use std::path::{Path, PathBuf};
 use mq_jepsen::checker::check;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Call, Cause, Header, Kind, Place, Process, Pull, Pulled, Range, Record, SCHEMA, Seen, Send,
+    Bounds, Cause, Header, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range,
+    Record, SCHEMA, Send,
 };
 
 const MS: u64 = 1_000_000;
@@ -32,7 +34,7 @@ struct Case {
 #[derive(Default)]
 struct Reader {
     now: u64,
-    open: BTreeMap<u64, (Call, u32)>,
+    open: BTreeMap<u64, (Operation, u32)>,
     records: Vec<Record>,
     scanners: Vec<String>,
     expected: Option<BTreeSet<String>>,
@@ -64,11 +66,11 @@ fn case(text: &str) -> Result<Case, String> {
 }
 
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse().map_err(|_| format!("`{word}` is not a number"))
 }
 
 fn queue(word: &str) -> Result<u32, String> {
-    word.parse().map_err(|_| format!("`{word}` is no queue"))
+    word.parse().map_err(|_| format!("`{word}` is not a queue number"))
 }
 
 impl Reader {
@@ -90,18 +92,18 @@ impl Reader {
 
     fn event(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         match words {
-            ["send", mid, of] => {
-                let call = Call::Send(Send { mid: (*mid).into(), place: None });
-                self.begin(process, call, queue(of)?);
+            ["send", mid, queue_id] => {
+                let op = Operation::Send(Send { mid: (*mid).into(), position: None });
+                self.begin(process, op, queue(queue_id)?);
             }
-            ["pull", of, from, options @ ..] => {
+            ["pull", queue_id, from, options @ ..] => {
                 let mut pull = Pull {
-                    queue: queue(of)?,
+                    queue: queue(queue_id)?,
                     from: number(from)?,
                     replica: None,
                     seek: options.contains(&"seek"),
                     scan: None,
-                    answer: None,
+                    response: None,
                 };
                 for pair in options.windows(2) {
                     match pair {
@@ -110,95 +112,96 @@ impl Reader {
                         _ => {}
                     }
                 }
-                self.begin(process, Call::Pull(pull), 0);
+                self.begin(process, Operation::Pull(pull), 0);
             }
-            ["bounds", of, options @ ..] => {
+            ["bounds", queue_id, options @ ..] => {
                 let replica = options.get(1).map(ToString::to_string);
-                let bounds = Bounds { queue: queue(of)?, replica, range: None };
-                self.begin(process, Call::Bounds(bounds), 0);
+                let bounds = Bounds { queue: queue(queue_id)?, replica, range: None };
+                self.begin(process, Operation::Bounds(bounds), 0);
             }
             end => return self.end(process, end),
         }
         Ok(())
     }
 
-    fn begin(&mut self, process: u64, call: Call, of: u32) {
-        self.open.insert(process, (call.clone(), of));
-        self.add(process, Kind::Invoke, call);
+    fn begin(&mut self, process: u64, op: Operation, queue_id: u32) {
+        self.open.insert(process, (op.clone(), queue_id));
+        self.add(process, Kind::Invoke, op);
     }
 
     fn end(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
-        let (mut call, of) =
-            self.open.remove(&process).ok_or(format!("process {process} has no open call"))?;
+        let (mut op, queue_id) =
+            self.open.remove(&process).ok_or(format!("process {process} has no pending operation"))?;
         let kind = match words {
             ["fail"] => Kind::Fail,
             ["unknown"] => Kind::Info,
             _ => Kind::Ok,
         };
-        match (&mut call, words) {
+        match (&mut op, words) {
             (_, ["fail" | "unknown"]) => {}
-            (Call::Send(send), ["ok", offset]) => {
-                send.place = Some(Place { queue: Some(of), offset: number(offset)? });
+            (Operation::Send(send), ["ok", offset]) => {
+                send.position = Some(QueuePosition { queue: Some(queue_id), offset: number(offset)? });
             }
-            (Call::Pull(pull), ["got", min, max, records @ ..]) => {
+            (Operation::Pull(pull), ["got", min, max, records @ ..]) => {
                 let (min, max) = (number(min)?, number(max)?);
                 let from = pull.from.max(min);
                 let records = (from..).zip(records).filter(|(_, word)| **word != "_");
                 let records = records.map(|(offset, word)| seen(offset, word)).collect::<Result<_, _>>()?;
-                pull.answer = Some(Pulled { min, max, records });
+                pull.response = Some(PullResult { min, max, records });
             }
-            (Call::Bounds(bounds), ["range", min, max]) => {
+            (Operation::Bounds(bounds), ["range", min, max]) => {
                 bounds.range = Some(Range { min: number(min)?, max: number(max)? });
             }
-            _ => return Err(format!("`{}` does not end that call", words.join(" "))),
+            _ => return Err(format!("`{}` does not complete the pending operation", words.join(" "))),
         }
-        self.add(process, kind, call);
+        self.add(process, kind, op);
         Ok(())
     }
 
-    fn add(&mut self, process: u64, ty: Kind, call: Call) {
+    fn add(&mut self, process: u64, ty: Kind, op: Operation) {
         let err = match ty {
             Kind::Fail => Some(Cause { code: "50002".into(), msg: String::new() }),
             Kind::Info => Some(Cause { code: "deadline".into(), msg: String::new() }),
             Kind::Invoke | Kind::Ok => None,
         };
         let (i, p) = (self.records.len() as u64, Process::Worker(process));
-        self.records.push(Record { i, t: self.now, w: 0, p, ty, call, n: vec![], err });
+        self.records.push(Record { i, t: self.now, w: 0, p, ty, op, n: vec![], err });
     }
 }
 
-fn seen(offset: u64, word: &str) -> Result<Seen, String> {
-    let (mid, time) = word.split_once('@').ok_or(format!("`{word}` is no MID@TIME"))?;
+fn seen(offset: u64, word: &str) -> Result<PulledRecord, String> {
+    let (mid, time) = word.split_once('@').ok_or(format!("`{word}` is not MID@TIME"))?;
     let intact = !mid.ends_with('!');
-    Ok(Seen { offset, mid: mid.trim_end_matches('!').into(), store_time: number(time)?, intact })
+    Ok(PulledRecord { offset, mid: mid.trim_end_matches('!').into(), store_time: number(time)?, intact })
 }
 
-fn files(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/log").join(folder);
-    let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+fn files(dir: &str) -> Vec<PathBuf> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/log").join(dir);
+    let entries = std::fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     entries.map(|entry| entry.expect("an entry").path()).collect()
 }
 
-fn judged(folder: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
+fn check_cases(dir: &str) -> Vec<(PathBuf, BTreeSet<String>)> {
     let mut cases = Vec::new();
-    for path in files(folder) {
+    for path in files(dir) {
         let text = std::fs::read_to_string(&path).expect("readable");
         let Case { expected, history } =
             case(&text).unwrap_or_else(|problem| panic!("{}: {problem}", path.display()));
         let report = check(&history).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        let found: BTreeSet<String> = report.findings.iter().map(|finding| finding.name.to_owned()).collect();
-        assert_eq!(found, expected, "{}: {:?}", path.display(), report.findings);
+        let found: BTreeSet<String> =
+            report.anomalies.iter().map(|anomaly| anomaly.name.to_owned()).collect();
+        assert_eq!(found, expected, "{}: {:?}", path.display(), report.anomalies);
         cases.push((path, expected));
     }
     cases
 }
 
 #[test]
-fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
-    let cases = judged("bad");
+fn bad_histories_yield_exactly_their_anomalies() {
+    let cases = check_cases("bad");
     assert!(cases.len() >= 12, "{} bad histories", cases.len());
     let all: BTreeSet<String> = cases.iter().flat_map(|(_, expected)| expected.clone()).collect();
-    let promises = [
+    let anomaly_names = [
         "aborted-read",
         "corrupt",
         "divergence",
@@ -210,7 +213,7 @@ fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
         "stale-read",
         "store-time",
     ];
-    for name in promises {
+    for name in anomaly_names {
         assert!(all.contains(name), "no bad history gives `{name}`");
     }
     for (path, expected) in cases {
@@ -219,8 +222,8 @@ fn every_bad_history_of_the_log_gives_its_findings_and_no_others() {
 }
 
 #[test]
-fn no_tricky_good_history_of_the_log_is_accused() {
-    let cases = judged("good");
+fn good_histories_yield_no_anomalies() {
+    let cases = check_cases("good");
     assert!(cases.len() >= 8, "{} good histories", cases.len());
     for (path, expected) in cases {
         assert!(expected.is_empty(), "{} expects something", path.display());

@@ -1,8 +1,9 @@
 //! Integration tests of the checkers and the sandbox, in one binary to save compile time.
 
 mod corpus;
+mod history_format;
 mod sandbox;
-mod simulated_histories;
 mod simulated_log;
-mod simulated_waiting;
+mod simulated_pending;
+mod simulated_queue;
 mod support;

@@ -1,5 +1,5 @@
-//! The primitives of the sandbox, each with its probe. The tests that work run this file again inside; without root
-//! they cannot run and say so by failing.
+//! Tests the sandbox's fault primitives. Each test re-executes this binary in a sandbox, and fails without
+//! root.
 
 #![expect(clippy::disallowed_methods, reason = "the disk under test is written the plain way")]
 
@@ -26,17 +26,17 @@ fn run_inside(test: &str) {
 }
 
 #[test]
-fn cuts_bite_in_their_direction_only_and_heal() {
-    run_inside("sandbox::inside_cuts");
+fn partitions_affect_only_their_links_and_heal() {
+    run_inside("sandbox::inside_partitions");
 }
 
 #[test]
-fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
+fn a_power_cut_loses_only_unsynced_data() {
     run_inside("sandbox::inside_power_cut");
 }
 
 #[test]
-fn a_frozen_disk_blocks_writes_and_a_full_one_refuses_them() {
+fn a_frozen_disk_blocks_writes_and_a_full_one_fails_them() {
     run_inside("sandbox::inside_frozen_and_full");
 }
 
@@ -49,7 +49,7 @@ impl Drop for Listening {
     }
 }
 
-/// A listener in the namespace of a site: this file again.
+/// Re-executes this binary as a listener in a site's namespace.
 fn listener(site: u8) -> Listening {
     let program = std::env::current_exe().expect("own path");
     let mut command = Command::new("nsenter");
@@ -59,7 +59,7 @@ fn listener(site: u8) -> Listening {
 }
 
 #[test]
-#[ignore = "started by the test of the cuts"]
+#[ignore = "started by the partition test"]
 fn inside_listener() {
     let site: u8 = std::env::var("SITE").expect("SITE").parse().expect("a number");
     let address = SocketAddrV4::new(Ipv4Addr::new(198, 18, 0, site), 4_000);
@@ -71,19 +71,19 @@ fn inside_listener() {
 
 #[tokio::test]
 #[ignore = "runs inside the sandbox"]
-async fn inside_cuts() {
-    sandbox::furnish().expect("sandbox");
-    let switch = Switch::make(3).expect("switch");
+async fn inside_partitions() {
+    sandbox::set_up().expect("sandbox");
+    let switch = Switch::create(3).expect("switch");
     assert!(NETWORK.starts_with("198.18."));
     let _listening: Vec<Listening> = (1..=3).map(listener).collect();
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
         let end = Instant::now() + Duration::from_secs(10);
         while !switch.connects(from, to, 4_000).await.expect("probe") {
-            assert!(Instant::now() < end, "{from} to {to} before any cut");
+            assert!(Instant::now() < end, "{from} to {to} before any partition");
         }
     }
     assert_eq!(switch.dropped().expect("counter"), 0);
-    switch.isolate(1).expect("cut");
+    switch.isolate(1).expect("partition");
     for (from, to, passes) in [(1, 2, false), (2, 1, false), (1, 3, false), (3, 1, false), (2, 3, true)] {
         assert_eq!(switch.connects(from, to, 4_000).await.expect("probe"), passes, "{from} to {to}");
     }
@@ -92,7 +92,7 @@ async fn inside_cuts() {
     for (from, to) in [(1, 2), (3, 1), (2, 3)] {
         assert!(switch.connects(from, to, 4_000).await.expect("probe"), "{from} to {to} after the heal");
     }
-    switch.cut(2, 3).expect("cut");
+    switch.partition(2, 3).expect("partition");
     assert!(!switch.connects(2, 3, 4_000).await.expect("probe"));
     assert!(switch.connects(1, 3, 4_000).await.expect("probe"), "another pair");
     switch.heal_all().expect("heal");
@@ -100,30 +100,30 @@ async fn inside_cuts() {
 }
 
 fn disk() -> Disk {
-    sandbox::furnish().expect("sandbox");
-    Disk::make(Path::new("/run/image"), Path::new("/run/disk"), 64).expect("disk")
+    sandbox::set_up().expect("sandbox");
+    Disk::create(Path::new("/run/image"), Path::new("/run/disk"), 64).expect("disk")
 }
 
 #[test]
 #[ignore = "runs inside the sandbox"]
 fn inside_power_cut() {
     let disk = disk();
-    let path = disk.folder().join("log");
+    let path = disk.dir().join("log");
     let mut file = File::create_new(&path).expect("file");
     file.write_all(&[0; 8_192]).expect("zeroes");
     file.sync_all().expect("sync");
     std::os::unix::fs::FileExt::write_all_at(&file, &[1; 4_096], 0).expect("first half");
     file.sync_data().expect("sync");
     std::os::unix::fs::FileExt::write_all_at(&file, &[2; 4_096], 4_096).expect("second half");
-    std::fs::write(disk.folder().join("new"), b"never synced").expect("a new file");
+    std::fs::write(disk.dir().join("new"), b"never synced").expect("a new file");
     let before = disk.view().expect("view");
     disk.shut_down().expect("shutdown");
-    assert!(std::fs::write(disk.folder().join("after"), b"x").is_err(), "a dead disk takes nothing");
+    assert!(std::fs::write(disk.dir().join("after"), b"x").is_err(), "writes fail after shutdown");
     drop(file);
-    disk.revive().expect("mount");
+    disk.remount().expect("mount");
     let after = disk.view().expect("view");
     assert_eq!(lost_bytes(&before, &after), 4_096 + 12, "the unsynced half and the new file");
-    assert_eq!(std::fs::read(&path).expect("file")[..4_096], [1; 4_096], "what was synced stays");
+    assert_eq!(std::fs::read(&path).expect("file")[..4_096], [1; 4_096], "synced data survives");
     let restored = disk.tear(&before, &mut stream(7, "torn")).expect("tear");
     assert!((1..8).contains(&restored), "some of eight sectors, not all: {restored}");
     let torn = disk.view().expect("view");
@@ -134,20 +134,20 @@ fn inside_power_cut() {
 #[ignore = "runs inside the sandbox"]
 fn inside_frozen_and_full() {
     let disk = disk();
-    let path = disk.folder().join("log");
+    let path = disk.dir().join("log");
     disk.freeze().expect("freeze");
-    let (told, done) = std::sync::mpsc::channel();
+    let (sender, done) = std::sync::mpsc::channel();
     let writer = std::thread::spawn(move || {
         let written = std::fs::write(path, b"later").is_ok();
-        told.send(written).expect("the test waits");
+        sender.send(written).expect("the test waits");
     });
     assert!(done.recv_timeout(Duration::from_millis(300)).is_err(), "blocked while frozen");
     disk.thaw().expect("thaw");
-    assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(true), "goes on when thawed");
+    assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(true), "resumes when thawed");
     writer.join().expect("writer");
     disk.fill(0).expect("fill");
-    let error = std::fs::write(disk.folder().join("more"), vec![1; 4 << 20]).expect_err("no space");
+    let error = std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect_err("no space");
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     disk.empty().expect("space is back");
-    std::fs::write(disk.folder().join("more"), vec![1; 4 << 20]).expect("fits again");
+    std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect("fits again");
 }

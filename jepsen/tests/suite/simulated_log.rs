@@ -1,11 +1,12 @@
-//! The checkers of the log workload against a simulated log that keeps every promise, with unknown outcomes, lagging
-//! replicas and retention: never accused. Then one event is changed: the finding that belongs to it must appear.
+//! Tests the log checkers on a simulated correct log with indeterminate operations, lagging replicas and
+//! retention. Its histories must be valid, and each mutation must yield the matching anomaly.
 
 use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Call, Cause, Kind, Place, Process, Pull, Pulled, Range, Record, Seen, Send,
+    Bounds, Cause, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range, Record,
+    Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -17,16 +18,16 @@ const QUEUES: u32 = 2;
 const SEEDS: u64 = 100;
 const NODES: [&str; 3] = ["b1", "b2", "b3"];
 
-/// A correct log. Every call takes effect at one instant between its begin and its end.
+/// A linearizable log.
 struct Simulation {
     random: ChaCha8Rng,
     now: u64,
     process: u64,
-    queues: [Vec<Seen>; QUEUES as usize],
+    queues: [Vec<PulledRecord>; QUEUES as usize],
     min: [u64; QUEUES as usize],
-    /// Next offset that each replica has dispatched, per queue; never falls.
+    /// Next offset that each replica has dispatched, per queue; never decreases.
     replicas: [[u64; QUEUES as usize]; 3],
-    /// Process and position of the long pull sequences, one per queue.
+    /// Process and next offset of each queue's tailing reader.
     readers: [(u64, u64); QUEUES as usize],
     records: Vec<Record>,
 }
@@ -45,8 +46,8 @@ impl Simulation {
         }
     }
 
-    /// `wide`: the call may overlap others; sequences of one process may not.
-    fn call(&mut self, process: Option<u64>, begin: Call, ty: Kind, end: Call) {
+    /// Records an operation. Those of a fixed `process` are kept short so that they do not overlap.
+    fn record_op(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
         let process = process.unwrap_or_else(|| {
             self.process += 1;
             self.process
@@ -58,7 +59,7 @@ impl Simulation {
             msg: String::new(),
         });
         let (before, after) = (self.random.random_range(1..width), self.random.random_range(1..width));
-        let record = |t, ty, call, err| Record { i: 0, t, w: 0, p, ty, call, n: vec![], err };
+        let record = |t, ty, op, err| Record { i: 0, t, w: 0, p, ty, op, n: vec![], err };
         self.records.push(record(self.now - before, Kind::Invoke, begin, None));
         self.records.push(record(self.now + after, ty, end, err));
     }
@@ -66,45 +67,47 @@ impl Simulation {
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
         let queue = self.random.random_range(0..QUEUES);
-        let begin = Call::Send(Send { mid: mid.clone(), place: None });
+        let begin = Operation::Send(Send { mid: mid.clone(), position: None });
         let dice = self.random.random_range(0..100);
         let list = &mut self.queues[queue as usize];
         let offset = list.len() as u64;
         if dice < 87 {
-            list.push(Seen { offset, mid: mid.clone(), store_time: self.now / MS, intact: true });
+            list.push(PulledRecord { offset, mid: mid.clone(), store_time: self.now / MS, intact: true });
         }
         match dice {
             0..80 => {
-                let place = Some(Place { queue: Some(queue), offset });
-                self.call(None, begin, Kind::Ok, Call::Send(Send { mid, place }));
+                let position = Some(QueuePosition { queue: Some(queue), offset });
+                self.record_op(None, begin, Kind::Ok, Operation::Send(Send { mid, position }));
             }
-            80..92 => self.call(None, begin.clone(), Kind::Info, begin),
-            _ => self.call(None, begin.clone(), Kind::Fail, begin),
+            80..92 => self.record_op(None, begin.clone(), Kind::Info, begin),
+            _ => self.record_op(None, begin.clone(), Kind::Fail, begin),
         }
     }
 
-    fn answer(&self, queue: u32, from: u64, end: u64) -> Pulled {
+    fn response(&self, queue: u32, from: u64, end: u64) -> PullResult {
         let (min, list) = (self.min[queue as usize], &self.queues[queue as usize]);
         let begin = from.max(min).min(end);
         let records = &list[begin as usize..end.min(begin + 7) as usize];
-        Pulled { min, max: end, records: records.to_vec() }
+        PullResult { min, max: end, records: records.to_vec() }
     }
 
     fn end(&self, queue: u32) -> u64 {
         self.queues[queue as usize].len() as u64
     }
 
-    /// The long sequence of a queue goes on, through the leader.
+    /// Advances a queue's tailing reader through the leader.
     fn follow(&mut self, queue: u32) {
         let (process, from) = self.readers[queue as usize];
-        let answer = self.answer(queue, from, self.end(queue));
-        let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
+        let response = self.response(queue, from, self.end(queue));
+        let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
         self.readers[queue as usize].1 = next;
-        let pull = |answer| Call::Pull(Pull { queue, from, replica: None, seek: false, scan: None, answer });
-        self.call(Some(process), pull(None), Kind::Ok, pull(Some(answer)));
+        let pull = |response| {
+            Operation::Pull(Pull { queue, from, replica: None, seek: false, scan: None, response })
+        };
+        self.record_op(Some(process), pull(None), Kind::Ok, pull(Some(response)));
     }
 
-    /// A replica answers with what it has, which may be old.
+    /// Pulls from a replica, which may be stale.
     fn peek(&mut self) {
         let (node, queue) = (self.random.random_range(0..3), self.random.random_range(0..QUEUES));
         let known = self.replicas[node][queue as usize].max(self.min[queue as usize]);
@@ -112,21 +115,21 @@ impl Simulation {
         self.replicas[node][queue as usize] = end;
         let from = self.random.random_range(0..=end);
         let replica = Some(NODES[node].to_owned());
-        let answer = self.answer(queue, from, end);
-        let pull = |answer| {
-            Call::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, answer })
+        let response = self.response(queue, from, end);
+        let pull = |response| {
+            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, response })
         };
-        self.call(None, pull(None), Kind::Ok, pull(Some(answer)));
+        self.record_op(None, pull(None), Kind::Ok, pull(Some(response)));
     }
 
     fn bounds(&mut self) {
         let queue = self.random.random_range(0..QUEUES);
         let range = Range { min: self.min[queue as usize], max: self.end(queue) };
-        let bounds = |range| Call::Bounds(Bounds { queue, replica: None, range });
+        let bounds = |range| Operation::Bounds(Bounds { queue, replica: None, range });
         if self.random.random_bool(0.1) {
-            return self.call(None, bounds(None), Kind::Fail, bounds(None));
+            return self.record_op(None, bounds(None), Kind::Fail, bounds(None));
         }
-        self.call(None, bounds(None), Kind::Ok, bounds(Some(range)));
+        self.record_op(None, bounds(None), Kind::Ok, bounds(Some(range)));
     }
 
     fn scan(&mut self) {
@@ -135,13 +138,20 @@ impl Simulation {
                 let (mut from, mut seek) = (0, true);
                 loop {
                     self.now += MS;
-                    let answer = self.answer(queue, from, self.end(queue));
-                    let next = answer.records.last().map_or(from.max(answer.min), |seen| seen.offset + 1);
+                    let response = self.response(queue, from, self.end(queue));
+                    let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
                     let scan = Some(node.to_owned());
-                    let pull = |answer| {
-                        Call::Pull(Pull { queue, from, replica: None, seek, scan: scan.clone(), answer })
+                    let pull = |response| {
+                        Operation::Pull(Pull {
+                            queue,
+                            from,
+                            replica: None,
+                            seek,
+                            scan: scan.clone(),
+                            response,
+                        })
                     };
-                    self.call(Some(number), pull(None), Kind::Ok, pull(Some(answer)));
+                    self.record_op(Some(number), pull(None), Kind::Ok, pull(Some(response)));
                     (from, seek) = (next, false);
                     if next >= self.end(queue) {
                         break;
@@ -163,7 +173,7 @@ impl Simulation {
                 7..9 => self.peek(),
                 _ => self.bounds(),
             }
-            // Retention of a queue, below what the readers have.
+            // Purge part of a queue, behind its reader.
             if self.random.random_bool(0.01) {
                 let queue = self.random.random_range(0..QUEUES) as usize;
                 self.min[queue] = self.min[queue].max(self.readers[queue].1 / 2);
@@ -186,79 +196,79 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 
 fn pulls(history: &mut History) -> impl Iterator<Item = (&mut u64, &mut Pull)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
-        match &mut record.call {
-            Call::Pull(pull) => Some((&mut record.t, pull)),
+        match &mut record.op {
+            Operation::Pull(pull) => Some((&mut record.t, pull)),
             _ => None,
         }
     })
 }
 
-fn answers(history: &mut History) -> impl Iterator<Item = (u32, Option<String>, &mut Pulled)> {
+fn responses(history: &mut History) -> impl Iterator<Item = (u32, Option<String>, &mut PullResult)> {
     pulls(history).filter_map(|(_, pull)| {
         let (queue, scan) = (pull.queue, pull.scan.clone());
-        pull.answer.as_mut().map(|answer| (queue, scan, answer))
+        pull.response.as_mut().map(|response| (queue, scan, response))
     })
 }
 
-/// A confirmed message in the middle of the scan through b1: (queue, offset, mid).
+/// Returns (queue, offset, id) of an acknowledged message in the middle of the scan through b1.
 fn victim(history: &mut History) -> Option<(u32, u64, String)> {
-    let confirmed: Vec<String> = history
+    let acknowledged: Vec<String> = history
         .records
         .iter()
         .filter(|record| record.ty == Kind::Ok)
-        .filter_map(|record| match &record.call {
-            Call::Send(send) => Some(send.mid.clone()),
+        .filter_map(|record| match &record.op {
+            Operation::Send(send) => Some(send.mid.clone()),
             _ => None,
         })
         .collect();
     let mut scanned: Vec<(u32, u64, String)> = Vec::new();
-    for (queue, scan, answer) in answers(history) {
+    for (queue, scan, response) in responses(history) {
         if scan.as_deref() == Some("b1") {
-            scanned.extend(answer.records.iter().map(|seen| (queue, seen.offset, seen.mid.clone())));
+            scanned.extend(response.records.iter().map(|seen| (queue, seen.offset, seen.mid.clone())));
         }
     }
-    scanned.retain(|(_, _, mid)| confirmed.contains(mid));
+    scanned.retain(|(_, _, mid)| acknowledged.contains(mid));
     (scanned.len() > 4).then(|| scanned.swap_remove(scanned.len() / 2))
 }
 
-/// Changes every sighting of one confirmed message.
-fn everywhere(history: &mut History, change: impl Fn(&mut Seen)) -> bool {
+/// Applies `change` to every read of one acknowledged message.
+fn everywhere(history: &mut History, change: impl Fn(&mut PulledRecord)) -> bool {
     let Some((_, _, mid)) = victim(history) else { return false };
-    for (_, _, answer) in answers(history) {
-        answer.records.iter_mut().filter(|seen| seen.mid == mid).for_each(&change);
+    for (_, _, response) in responses(history) {
+        response.records.iter_mut().filter(|seen| seen.mid == mid).for_each(&change);
     }
     true
 }
 
 #[test]
-fn a_correct_log_with_unknown_outcomes_is_never_accused() {
+fn a_correct_log_has_no_anomalies() {
     for seed in 0..SEEDS {
-        let report = check(&simulated(seed)).expect("keeps the rules");
-        assert!(report.findings.is_empty(), "seed {seed}: {:?}", report.findings);
+        let report = check(&simulated(seed)).expect("well-formed history");
+        assert!(report.anomalies.is_empty(), "seed {seed}: {:?}", report.anomalies);
         let scans: Vec<_> = report.missing.iter().filter(|line| line.contains("scan")).collect();
         assert!(scans.is_empty(), "seed {seed}: {scans:?}");
     }
 }
 
 #[test]
-fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
+fn an_acknowledged_tail_missing_on_one_leader_is_lost() {
     mutated("lost", |history| {
         let sends: Vec<(u32, u64, String)> = history
             .records
             .iter()
             .filter(|record| record.ty == Kind::Ok)
-            .filter_map(|record| match &record.call {
-                Call::Send(Send { mid, place: Some(place) }) => {
-                    Some((place.queue?, place.offset, mid.clone()))
+            .filter_map(|record| match &record.op {
+                Operation::Send(Send { mid, position: Some(position) }) => {
+                    Some((position.queue?, position.offset, mid.clone()))
                 }
                 _ => None,
             })
             .collect();
-        let Some((queue, cut, _)) = sends.into_iter().max() else { return false };
-        for (of, scan, answer) in answers(history) {
-            if of == queue && scan.as_deref() == Some("b2") {
-                answer.records.retain(|seen| seen.offset < cut);
-                answer.max = cut;
+        let Some((queue, tail, _)) = sends.into_iter().max() else { return false };
+        for (queue_id, scan, response) in responses(history) {
+            if queue_id == queue && scan.as_deref() == Some("b2") {
+                response.records.retain(|seen| seen.offset < tail);
+                response.max = tail;
             }
         }
         true
@@ -266,13 +276,13 @@ fn a_queue_that_one_leader_has_without_its_last_confirmed_message_is_lost() {
 }
 
 #[test]
-fn a_confirmed_message_replaced_by_another_is_lost_and_its_place_diverges() {
+fn a_replaced_message_is_lost_and_diverges() {
     for expected in ["lost", "divergence"] {
         mutated(expected, |history| {
             let Some((_, _, mid)) = victim(history) else { return false };
-            for (_, scan, answer) in answers(history) {
+            for (_, scan, response) in responses(history) {
                 if scan.as_deref() == Some("b3") {
-                    answer.records.iter_mut().filter(|seen| seen.mid == mid).for_each(|seen| {
+                    response.records.iter_mut().filter(|seen| seen.mid == mid).for_each(|seen| {
                         seen.mid = "m-other".into();
                     });
                 }
@@ -286,9 +296,9 @@ fn a_confirmed_message_replaced_by_another_is_lost_and_its_place_diverges() {
 fn one_replica_with_another_store_time_diverges() {
     mutated("divergence", |history| {
         let Some((_, _, mid)) = victim(history) else { return false };
-        for (_, scan, answer) in answers(history) {
+        for (_, scan, response) in responses(history) {
             if scan.as_deref() == Some("b3") {
-                answer
+                response
                     .records
                     .iter_mut()
                     .filter(|seen| seen.mid == mid)
@@ -300,14 +310,14 @@ fn one_replica_with_another_store_time_diverges() {
 }
 
 #[test]
-fn a_message_told_at_another_place_is_a_duplicate_offset() {
+fn a_message_acknowledged_at_another_offset_is_a_duplicate_offset() {
     mutated("duplicate-offset", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if let Call::Send(Send { mid, place: Some(place) }) = &mut record.call
+            if let Operation::Send(Send { mid, position: Some(position) }) = &mut record.op
                 && *mid == victim
             {
-                place.offset += 1_000;
+                position.offset += 1_000;
             }
         }
         true
@@ -315,7 +325,7 @@ fn a_message_told_at_another_place_is_a_duplicate_offset() {
 }
 
 #[test]
-fn what_was_never_sent_is_a_phantom() {
+fn an_unsent_message_is_a_phantom() {
     mutated("phantom", |history| everywhere(history, |seen| seen.mid = "m-from-nowhere".into()));
 }
 
@@ -329,7 +339,7 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if matches!(&record.call, Call::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.op, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -342,39 +352,40 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
 fn a_falling_store_time_is_found() {
     mutated("store-time", |history| {
         let Some((queue, offset, _)) = victim(history) else { return false };
-        // The first record that anybody saw has nothing before it: there any time is legal.
-        let before = answers(history)
-            .any(|(of, _, answer)| of == queue && answer.records.iter().any(|seen| seen.offset < offset));
+        // The first observed record has no predecessor, so any store time is valid for it.
+        let before = responses(history).any(|(queue_id, _, response)| {
+            queue_id == queue && response.records.iter().any(|seen| seen.offset < offset)
+        });
         before && everywhere(history, |seen| seen.store_time = 1)
     });
 }
 
 #[test]
-fn an_answer_that_skips_a_record_has_a_hole() {
+fn a_response_that_skips_a_record_has_a_hole() {
     mutated("hole", |history| {
-        let long = answers(history).find(|(_, _, answer)| answer.records.len() > 2);
-        long.map(|(_, _, answer)| answer.records.remove(1)).is_some()
+        let long = responses(history).find(|(_, _, response)| response.records.len() > 2);
+        long.map(|(_, _, response)| response.records.remove(1)).is_some()
     });
 }
 
 #[test]
-fn a_pull_that_begins_behind_its_place_has_a_hole() {
+fn a_pull_that_skips_its_first_offset_has_a_hole() {
     mutated("hole", |history| {
         let mut followed = pulls(history).filter(|(_, pull)| !pull.seek && pull.scan.is_none());
-        let Some((_, pull)) =
-            followed.find(|(_, pull)| pull.answer.as_ref().is_some_and(|answer| answer.records.len() > 1))
+        let Some((_, pull)) = followed
+            .find(|(_, pull)| pull.response.as_ref().is_some_and(|response| response.records.len() > 1))
         else {
             return false;
         };
-        pull.answer.as_mut().is_some_and(|answer| !answer.records.remove(0).mid.is_empty())
+        pull.response.as_mut().is_some_and(|response| !response.records.remove(0).mid.is_empty())
     });
 }
 
 #[test]
-fn an_empty_answer_in_the_middle_of_a_queue_is_a_hole() {
+fn an_empty_response_in_the_middle_of_a_queue_is_a_hole() {
     mutated("hole", |history| {
-        let filled = answers(history).find(|(_, _, answer)| !answer.records.is_empty());
-        filled.map(|(_, _, answer)| answer.records.clear()).is_some()
+        let filled = responses(history).find(|(_, _, response)| !response.records.is_empty());
+        filled.map(|(_, _, response)| response.records.clear()).is_some()
     });
 }
 
@@ -382,15 +393,15 @@ fn an_empty_answer_in_the_middle_of_a_queue_is_a_hole() {
 fn a_pull_sequence_that_jumps_back_is_out_of_order() {
     mutated("order", |history| {
         let mut followed = pulls(history).filter(|(_, pull)| !pull.seek && pull.scan.is_none());
-        let Some(answer) = followed.find_map(|(_, pull)| {
+        let Some(response) = followed.find_map(|(_, pull)| {
             let from = pull.from;
-            pull.answer
+            pull.response
                 .as_mut()
                 .filter(|a| from > a.min && a.records.first().is_some_and(|s| s.offset == from))
         }) else {
             return false;
         };
-        answer.records[0].offset -= 1;
+        response.records[0].offset -= 1;
         true
     });
 }
@@ -398,13 +409,13 @@ fn a_pull_sequence_that_jumps_back_is_out_of_order() {
 #[test]
 fn a_later_send_at_a_smaller_offset_is_out_of_order() {
     mutated("order", |history| {
-        // Two confirmed sends of queue 0, far apart in time, change places for everybody.
+        // Swap the offsets of two acknowledged sends to queue 0 that are far apart in time.
         let sends: Vec<(u64, u64, String)> = history
             .records
             .iter()
             .filter(|record| record.ty == Kind::Ok)
-            .filter_map(|record| match &record.call {
-                Call::Send(Send { mid, place: Some(Place { queue: Some(0), offset }) }) => {
+            .filter_map(|record| match &record.op {
+                Operation::Send(Send { mid, position: Some(QueuePosition { queue: Some(0), offset }) }) => {
                     Some((record.t, *offset, mid.clone()))
                 }
                 _ => None,
@@ -422,14 +433,16 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
             }
         };
         for record in &mut history.records {
-            match &mut record.call {
-                Call::Send(Send { mid, place: Some(place) }) if *mid == first.2 => {
-                    debug_assert_eq!(place.offset, first.1);
-                    place.offset = last.1;
+            match &mut record.op {
+                Operation::Send(Send { mid, position: Some(position) }) if *mid == first.2 => {
+                    debug_assert_eq!(position.offset, first.1);
+                    position.offset = last.1;
                 }
-                Call::Send(Send { mid, place: Some(place) }) if *mid == last.2 => place.offset = first.1,
-                Call::Pull(Pull { answer: Some(answer), .. }) => {
-                    answer.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
+                Operation::Send(Send { mid, position: Some(position) }) if *mid == last.2 => {
+                    position.offset = first.1
+                }
+                Operation::Pull(Pull { response: Some(response), .. }) => {
+                    response.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
                 }
                 _ => {}
             }
@@ -439,12 +452,12 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
 }
 
 #[test]
-fn a_max_offset_below_a_confirmed_send_is_stale() {
+fn a_max_offset_below_an_acknowledged_send_is_stale() {
     mutated("stale-read", |history| {
         let last =
             history.records.iter_mut().rev().filter(|record| record.ty == Kind::Ok).find_map(|record| {
-                match &mut record.call {
-                    Call::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
+                match &mut record.op {
+                    Operation::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
                     _ => None,
                 }
             });
@@ -453,25 +466,25 @@ fn a_max_offset_below_a_confirmed_send_is_stale() {
 }
 
 #[test]
-fn a_scan_that_is_missing_or_ends_early_is_no_pass() {
+fn a_missing_or_incomplete_scan_is_reported() {
     let mut history = simulated(1);
     history.records.retain(
-        |record| !matches!(&record.call, Call::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
+        |record| !matches!(&record.op, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
     );
     let history = self::history("log", 1, &[], &NODES, history.records);
-    let missing = check(&history).expect("keeps the rules").missing;
+    let missing = check(&history).expect("well-formed history").missing;
     assert!(missing.iter().any(|line| line.contains("queue 1 was not scanned through b3")), "{missing:?}");
 
     let mut history = simulated(1);
     let last = pulls(&mut history).filter(|(_, pull)| pull.scan.is_some()).last();
-    last.and_then(|(_, pull)| pull.answer.as_mut()).expect("the scan ended").max += 5;
-    let missing = check(&history).expect("keeps the rules").missing;
+    last.and_then(|(_, pull)| pull.response.as_mut()).expect("the scan ended").max += 5;
+    let missing = check(&history).expect("well-formed history").missing;
     assert!(missing.iter().any(|line| line.contains("through b3 ended at")), "{missing:?}");
 }
 
 #[test]
-fn a_history_of_an_unknown_workload_is_refused() {
+fn a_history_of_an_unknown_workload_is_rejected() {
     let mut history = simulated(1);
     history.header.workload = "lgo".into();
-    assert!(check(&history).expect_err("nobody can judge it").to_string().contains("`lgo`"));
+    assert!(check(&history).expect_err("no such checker").to_string().contains("`lgo`"));
 }

@@ -1,90 +1,89 @@
-//! The log workload: what senders were told, what pulls and final scans saw, on the leader and on every replica.
+//! Checks the log workload: send results against pulls and final scans, on the leader and every replica.
 //!
-//! | finding | promise | in |
+//! | anomaly | guarantee | module |
 //! |---|---|---|
-//! | `divergence` | a place (queue, offset) names one message with one store time, for everybody and for ever | `places` |
-//! | `duplicate-offset` | a message lies at one place, the one that its sender was told | `places` |
-//! | `phantom`, `aborted-read`, `corrupt` | nothing is visible that was not sent, or was refused, or is not what was sent | `places` |
-//! | `store-time` | store times never fall within a queue | `places` |
-//! | `hole` | offsets are dense, within an answer and from one pull to the next; an answer lies between its min and max | `sequence` |
-//! | `order` | a pull sequence does not jump back; sends ordered in real time get offsets in that order | `sequence`, `order` |
-//! | `stale-read` | the leader's max offset is above every send confirmed before, and never falls | `order` |
-//! | `lost` | a scan through a leader shows every send that was confirmed before the scan began | `scan` |
+//! | `divergence` | a queue offset always holds the same message and store time | `offsets` |
+//! | `duplicate-offset` | a message is stored once, at the offset returned to its producer | `offsets` |
+//! | `phantom`, `aborted-read`, `corrupt` | no unsent, rejected or altered message is visible | `offsets` |
+//! | `store-time` | store times never decrease within a queue | `offsets` |
+//! | `hole` | offsets are dense within and across pulls, and within the response's min and max | `sequence` |
+//! | `order` | pulls never go backwards; offsets respect the real-time order of sends | `sequence`, `order` |
+//! | `stale-read` | the leader's max offset exceeds every acknowledged offset and never decreases | `order` |
+//! | `lost` | a scan through a leader returns every send acknowledged before it started | `scan` |
 //!
-//! Equal digests are the matter of `monitor`.
+//! `monitor` compares the digests.
 
+mod offsets;
 mod order;
-mod places;
 mod scan;
 mod sequence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Finding;
-use crate::history::record::{Call as Values, Pull, Pulled, Seen};
-use crate::history::{Call, Outcome};
+use super::Anomaly;
+use crate::history::record::{Operation as Values, Pull, PullResult, PulledRecord};
+use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
-type Place = (u32, u64);
+type QueuePosition = (u32, u64);
 
-/// An answered pull.
+/// A successful pull.
 #[derive(Debug, Clone, Copy)]
-struct Answer<'a> {
-    call: &'a Call,
+struct PullResponse<'a> {
+    op: &'a Operation,
     pull: &'a Pull,
-    pulled: &'a Pulled,
+    pulled: &'a PullResult,
 }
 
-impl<'a> Answer<'a> {
-    fn seen(self) -> impl Iterator<Item = (Place, &'a Seen)> {
+impl<'a> PullResponse<'a> {
+    fn seen(self) -> impl Iterator<Item = (QueuePosition, &'a PulledRecord)> {
         self.pulled.records.iter().map(move |seen| ((self.pull.queue, seen.offset), seen))
     }
 
-    /// Where the next pull of the sequence begins.
+    /// Returns the offset at which the next pull must start.
     fn next(self) -> u64 {
         self.pulled.records.last().map_or_else(|| self.begin(), |last| last.offset.saturating_add(1))
     }
 
-    /// Where this one had to begin: what retention took away is skipped.
+    /// Returns the offset at which this pull had to start, skipping purged records.
     fn begin(self) -> u64 {
         self.pull.from.max(self.pulled.min)
     }
 }
 
-/// A send that was not certainly refused.
+/// A send that did not definitely fail.
 #[derive(Debug, Clone, Copy)]
 struct Sent<'a> {
-    call: &'a Call,
+    op: &'a Operation,
     mid: &'a str,
-    /// What the sender was told, when it was told OK.
-    told: Option<(Option<u32>, u64)>,
+    /// The queue and offset returned to the producer, if acknowledged.
+    reported: Option<(Option<u32>, u64)>,
 }
 
-/// All findings of the log workload, without those that are the same for every workload.
-pub fn check(calls: &[Call]) -> Vec<Finding> {
-    let (answers, sends) = (answers(calls), sends(calls));
-    let (places, mut findings) = places::check(calls, &answers, &sends);
-    findings.extend(sequence::check(&answers));
-    findings.extend(order::sends(&sends, &places));
-    findings.extend(order::bounds(calls, &sends));
-    findings.extend(scan::lost(&answers, &sends));
-    findings
+/// Returns the anomalies specific to the log workload.
+pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
+    let (responses, sends) = (responses(operations), sends(operations));
+    let (positions, mut anomalies) = offsets::check(operations, &responses, &sends);
+    anomalies.extend(sequence::check(&responses));
+    anomalies.extend(order::sends(&sends, &positions));
+    anomalies.extend(order::bounds(operations, &sends));
+    anomalies.extend(scan::lost(&responses, &sends));
+    anomalies
 }
 
-/// What the final scans did not reach, in words.
-/// `nodes`: through each of them everything must have been read.
-pub fn missing(nodes: &[String], calls: &[Call]) -> Vec<String> {
-    scan::missing(&answers(calls), &sends(calls), nodes)
+/// Describes the queues that were not completely scanned through each of `nodes`.
+pub fn missing(nodes: &[String], operations: &[Operation]) -> Vec<String> {
+    scan::missing(&responses(operations), &sends(operations), nodes)
 }
 
-/// Counts for people.
-pub fn notes(calls: &[Call]) -> Vec<String> {
-    let answers = answers(calls);
-    let local = answers.iter().filter(|answer| answer.pull.replica.is_some());
-    let behind = local.clone().filter(|answer| answer.pulled.records.is_empty()).count();
-    let unknown: Vec<_> = sends(calls).into_iter().filter(|sent| sent.told.is_none()).collect();
+/// Returns statistics for the summary.
+pub fn notes(operations: &[Operation]) -> Vec<String> {
+    let responses = responses(operations);
+    let local = responses.iter().filter(|response| response.pull.replica.is_some());
+    let behind = local.clone().filter(|response| response.pulled.records.is_empty()).count();
+    let unknown: Vec<_> = sends(operations).into_iter().filter(|sent| sent.reported.is_none()).collect();
     let seen: std::collections::BTreeSet<&str> =
-        answers.iter().flat_map(|answer| answer.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
+        responses.iter().flat_map(|response| response.seen()).map(|(_, seen)| seen.mid.as_str()).collect();
     let stored = unknown.iter().filter(|sent| seen.contains(sent.mid)).count();
     vec![
         format!("sends with unknown outcome: {}, of these stored: {stored}", unknown.len()),
@@ -92,13 +91,13 @@ pub fn notes(calls: &[Call]) -> Vec<String> {
     ]
 }
 
-/// What was seen of each message first: the end of that call, its record, and the store time.
-pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
+/// Returns (completion time, record index, store time) of the first read of each message.
+pub(super) fn first_seen(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, u64)> {
     let mut first: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
-    for answer in answers(calls) {
-        let end = answer.call.end.unwrap_or(u64::MAX);
-        for (_, seen) in answer.seen() {
-            let found = (end, answer.call.invoked, seen.store_time);
+    for response in responses(operations) {
+        let end = response.op.end.unwrap_or(u64::MAX);
+        for (_, seen) in response.seen() {
+            let found = (end, response.op.invoked, seen.store_time);
             let known = first.entry(&seen.mid).or_insert(found);
             *known = found.min(*known);
         }
@@ -106,38 +105,42 @@ pub(super) fn first_seen(calls: &[Call]) -> BTreeMap<&str, (u64, u64, u64)> {
     first
 }
 
-/// The scans that read everything, by node: when each began, one of its records, and the messages it saw.
-pub(super) fn whole_scans(calls: &[Call]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
-    scan::whole(&answers(calls))
+/// Returns (start time, a record index, message ids) of each node's complete scan.
+pub(super) fn complete_scans(operations: &[Operation]) -> BTreeMap<&str, (u64, u64, BTreeSet<&str>)> {
+    scan::complete_by_node(&responses(operations))
 }
 
-fn answers(calls: &[Call]) -> Vec<Answer<'_>> {
-    calls
+fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
+    operations
         .iter()
-        .filter(|call| call.outcome == Outcome::Ok)
-        .filter_map(|call| match &call.values {
-            Values::Pull(pull) => pull.answer.as_ref().map(|pulled| Answer { call, pull, pulled }),
+        .filter(|op| op.outcome == Outcome::Ok)
+        .filter_map(|op| match &op.values {
+            Values::Pull(pull) => pull.response.as_ref().map(|pulled| PullResponse { op, pull, pulled }),
             _ => None,
         })
         .collect()
 }
 
-fn sends(calls: &[Call]) -> Vec<Sent<'_>> {
-    calls
+fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
+    operations
         .iter()
-        .filter(|call| call.outcome != Outcome::Fail)
-        .filter_map(|call| match &call.values {
+        .filter(|op| op.outcome != Outcome::Fail)
+        .filter_map(|op| match &op.values {
             Values::Send(send) => {
-                let place = send.place.filter(|_| call.outcome == Outcome::Ok);
-                Some(Sent { call, mid: &send.mid, told: place.map(|place| (place.queue, place.offset)) })
+                let position = send.position.filter(|_| op.outcome == Outcome::Ok);
+                Some(Sent {
+                    op,
+                    mid: &send.mid,
+                    reported: position.map(|position| (position.queue, position.offset)),
+                })
             }
-            // Where it lies is not known before it is shown.
-            Values::Hold(hold) => Some(Sent { call, mid: &hold.mid, told: None }),
+            // Its offset is assigned only when it becomes visible.
+            Values::Hold(hold) => Some(Sent { op, mid: &hold.mid, reported: None }),
             _ => None,
         })
         .collect()
 }
 
-fn shown((queue, offset): Place) -> String {
+fn describe((queue, offset): QueuePosition) -> String {
     format!("queue {queue} offset {offset}")
 }

@@ -1,17 +1,17 @@
-//! The final scans: every queue from its min to its max, through each node as leader.
+//! Checks the final scans, which read every queue through each node as leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Answer, Sent};
-use crate::checker::Finding;
+use super::{PullResponse, Sent};
+use crate::checker::Anomaly;
 
-/// All that one scan of one queue saw.
+/// The result of scanning one queue through one node.
 struct Scan<'a> {
-    /// When its first pull began.
+    /// Invocation time of the first pull.
     start: u64,
     record: u64,
     min: u64,
-    /// End of what it read, and the max offset of its last answer.
+    /// The offset reached, and the max offset in the last response.
     next: u64,
     max: u64,
     mids: BTreeSet<&'a str>,
@@ -23,33 +23,35 @@ impl Scan<'_> {
     }
 }
 
-fn scans<'a>(answers: &[Answer<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
+fn scans<'a>(responses: &[PullResponse<'a>]) -> BTreeMap<(&'a str, u32), Scan<'a>> {
     let mut scans: BTreeMap<(&str, u32), Scan<'_>> = BTreeMap::new();
-    for answer in answers {
-        let Some(node) = answer.pull.scan.as_deref() else { continue };
-        let scan = scans.entry((node, answer.pull.queue)).or_insert(Scan {
-            start: answer.call.start,
-            record: answer.call.invoked,
-            min: answer.pulled.min,
+    for response in responses {
+        let Some(node) = response.pull.scan.as_deref() else { continue };
+        let scan = scans.entry((node, response.pull.queue)).or_insert(Scan {
+            start: response.op.start,
+            record: response.op.invoked,
+            min: response.pulled.min,
             next: 0,
             max: 0,
             mids: BTreeSet::new(),
         });
-        // What retention takes away during the scan is no loss.
-        scan.min = scan.min.max(answer.pulled.min);
-        scan.next = scan.next.max(answer.next());
-        scan.max = answer.pulled.max;
-        scan.mids.extend(answer.seen().map(|(_, seen)| seen.mid.as_str()));
+        // Records purged by retention during the scan are not lost.
+        scan.min = scan.min.max(response.pulled.min);
+        scan.next = scan.next.max(response.next());
+        scan.max = response.pulled.max;
+        scan.mids.extend(response.seen().map(|(_, seen)| seen.mid.as_str()));
     }
     scans
 }
 
-/// The nodes through which every queue was read to its end that anybody read: (begin, record, messages).
-pub(super) fn whole<'a>(answers: &[Answer<'a>]) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
-    let queues: BTreeSet<u32> = answers.iter().map(|answer| answer.pull.queue).collect();
-    let scans = scans(answers);
+/// Returns (start time, a record index, message ids) for each node that completely scanned all pulled queues.
+pub(super) fn complete_by_node<'a>(
+    responses: &[PullResponse<'a>],
+) -> BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)> {
+    let queues: BTreeSet<u32> = responses.iter().map(|response| response.pull.queue).collect();
+    let scans = scans(responses);
     let nodes: BTreeSet<&str> = scans.keys().map(|(node, _)| *node).collect();
-    let whole = nodes.into_iter().filter_map(|node| {
+    let complete_by_node = nodes.into_iter().filter_map(|node| {
         let mut all = (u64::MAX, 0, BTreeSet::new());
         for queue in &queues {
             let scan = scans.get(&(node, *queue)).filter(|scan| scan.complete())?;
@@ -59,33 +61,35 @@ pub(super) fn whole<'a>(answers: &[Answer<'a>]) -> BTreeMap<&'a str, (u64, u64, 
         }
         Some((node, all))
     });
-    whole.collect()
+    complete_by_node.collect()
 }
 
-/// One finding per message, naming the first leader that does not have it.
-pub(super) fn lost(answers: &[Answer<'_>], sends: &[Sent<'_>]) -> Vec<Finding> {
-    let scans = scans(answers);
-    let mut findings = Vec::new();
+/// Returns one anomaly per lost message, naming the first leader that is missing it.
+pub(super) fn lost(responses: &[PullResponse<'_>], sends: &[Sent<'_>]) -> Vec<Anomaly> {
+    let scans = scans(responses);
+    let mut anomalies = Vec::new();
     for sent in sends {
-        let Some((Some(queue), offset)) = sent.told else { continue };
-        let lacking = scans.iter().find(|((_, of), scan)| {
+        let Some((Some(queue), offset)) = sent.reported else { continue };
+        let missing_from = scans.iter().find(|((_, scanned_queue), scan)| {
             let reached = scan.complete() || offset < scan.next;
-            let due = sent.call.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
-            *of == queue && due && reached && !scan.mids.contains(sent.mid)
+            let due = sent.op.end.is_some_and(|end| end < scan.start) && offset >= scan.min;
+            *scanned_queue == queue && due && reached && !scan.mids.contains(sent.mid)
         });
-        if let Some(((node, _), scan)) = lacking {
-            let text =
-                format!("{} was confirmed at queue {queue} offset {offset} and is not on {node}", sent.mid);
-            findings.push(Finding::new("lost", text, [sent.call.invoked, scan.record]));
+        if let Some(((node, _), scan)) = missing_from {
+            let text = format!(
+                "{} was acknowledged at queue {queue} offset {offset} and is not on {node}",
+                sent.mid
+            );
+            anomalies.push(Anomaly::new("lost", text, [sent.op.invoked, scan.record]));
         }
     }
-    findings
+    anomalies
 }
 
-/// Every queue that holds a confirmed send must be read to its end through every node of the list.
-pub(super) fn missing(answers: &[Answer<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
-    let scans = scans(answers);
-    let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.told?.0).collect();
+/// Describes queues with acknowledged sends that were not completely scanned through each of `nodes`.
+pub(super) fn missing(responses: &[PullResponse<'_>], sends: &[Sent<'_>], nodes: &[String]) -> Vec<String> {
+    let scans = scans(responses);
+    let queues: BTreeSet<u32> = sends.iter().filter_map(|sent| sent.reported?.0).collect();
     let mut missing = Vec::new();
     if nodes.is_empty() {
         missing.push("no node was to be scanned: losses cannot be excluded".to_owned());
@@ -103,10 +107,10 @@ pub(super) fn missing(answers: &[Answer<'_>], sends: &[Sent<'_>], nodes: &[Strin
             }
         }
     }
-    // A send that was confirmed without its queue is in no scan's account.
-    let nowhere = sends.iter().filter(|sent| matches!(sent.told, Some((None, _)))).count();
-    if nowhere > 0 {
-        missing.push(format!("{nowhere} confirmed sends do not say in which queue"));
+    // No scan can account for a send that was acknowledged without a queue number.
+    let without_queue = sends.iter().filter(|sent| matches!(sent.reported, Some((None, _)))).count();
+    if without_queue > 0 {
+        missing.push(format!("{without_queue} acknowledged sends have no queue number"));
     }
     missing
 }

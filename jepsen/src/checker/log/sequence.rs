@@ -1,50 +1,50 @@
-//! Pulls one after the other: nothing skipped, nothing again, nothing outside of the queue's bounds.
+//! Checks consecutive pulls for skipped, repeated and out-of-range offsets.
 
 use std::collections::BTreeMap;
 
-use super::Answer;
-use crate::checker::Finding;
+use super::PullResponse;
+use crate::checker::Anomaly;
 
-/// Checks each answer in itself, then each against the one before it of the same process and queue.
-pub(super) fn check(answers: &[Answer<'_>]) -> Vec<Finding> {
+/// Checks each response, and its continuity with the previous pull of the same process and queue.
+pub(super) fn check(responses: &[PullResponse<'_>]) -> Vec<Anomaly> {
     let mut next: BTreeMap<(u64, u32), (u64, u64)> = BTreeMap::new();
-    let mut findings = Vec::new();
-    for answer in answers {
-        let key = (answer.call.process, answer.pull.queue);
-        let (due, before) = match next.get(&key).filter(|_| !answer.pull.seek) {
-            // What retention took away meanwhile is skipped.
-            Some((due, record)) => ((*due).max(answer.pulled.min), *record),
-            None => (answer.begin(), answer.call.invoked),
+    let mut anomalies = Vec::new();
+    for response in responses {
+        let key = (response.op.process, response.pull.queue);
+        let (expected, before) = match next.get(&key).filter(|_| !response.pull.seek) {
+            // Skip records purged by retention in the meantime.
+            Some((expected, record)) => ((*expected).max(response.pulled.min), *record),
+            None => (response.begin(), response.op.invoked),
         };
-        findings.extend(inside(answer, due, before));
-        next.insert(key, (answer.next().max(due), answer.call.invoked));
+        anomalies.extend(check_response(response, expected, before));
+        next.insert(key, (response.next().max(expected), response.op.invoked));
     }
-    findings
+    anomalies
 }
 
-fn inside(answer: &Answer<'_>, due: u64, before: u64) -> Option<Finding> {
-    let (queue, index) = (answer.pull.queue, answer.call.invoked);
-    let (min, max) = (answer.pulled.min, answer.pulled.max);
+fn check_response(response: &PullResponse<'_>, expected: u64, before: u64) -> Option<Anomaly> {
+    let (queue, index) = (response.pull.queue, response.op.invoked);
+    let (min, max) = (response.pulled.min, response.pulled.max);
     let records = if before == index { vec![index] } else { vec![before, index] };
-    let mut due = due;
-    for seen in &answer.pulled.records {
-        if seen.offset > due {
-            let text = format!("queue {queue}: offset {} came where {due} was due", seen.offset);
-            return Some(Finding::new("hole", text, records));
+    let mut expected = expected;
+    for seen in &response.pulled.records {
+        if seen.offset > expected {
+            let text = format!("queue {queue}: offset {} returned, expected {expected}", seen.offset);
+            return Some(Anomaly::new("hole", text, records));
         }
-        if seen.offset < due {
-            let text = format!("queue {queue}: offset {} came again where {due} was due", seen.offset);
-            return Some(Finding::new("order", text, records));
+        if seen.offset < expected {
+            let text = format!("queue {queue}: offset {} returned again, expected {expected}", seen.offset);
+            return Some(Anomaly::new("order", text, records));
         }
         if seen.offset >= max {
-            let text = format!("queue {queue}: offset {due} came out of a queue of {min} to {max}");
-            return Some(Finding::new("hole", text, records));
+            let text = format!("queue {queue}: offset {expected} is outside the range {min} to {max}");
+            return Some(Anomaly::new("hole", text, records));
         }
-        due = due.saturating_add(1);
+        expected = expected.saturating_add(1);
     }
-    if answer.pulled.records.is_empty() && due < max {
-        let text = format!("queue {queue}: nothing came at {due} of a queue of {min} to {max}");
-        return Some(Finding::new("hole", text, records));
+    if response.pulled.records.is_empty() && expected < max {
+        let text = format!("queue {queue}: empty response at offset {expected} within {min} to {max}");
+        return Some(Anomaly::new("hole", text, records));
     }
     None
 }

@@ -1,0 +1,257 @@
+//! Checks delayed and transactional messages. Offsets are checked by [`log`].
+//!
+//! | anomaly | guarantee |
+//! |---|---|
+//! | `early` | a delayed message is not visible before its due time |
+//! | `late` | without faults, it is visible within one second of its due time |
+//! | `lost` | acknowledged messages that were not recalled, and committed ones, end up on every node |
+//! | `resurrected` | a recalled message is never visible |
+//! | `visible-early` | a half message is not visible before its commit |
+//! | `visible-after-rollback` | a half message is never visible after a successful rollback |
+//! | `double-resolution` | a commit and a rollback never both succeed |
+//! | `checked-after-end` | an ended transaction is not checked |
+//! | `unchecked` | an open transaction is checked |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Anomaly, log};
+use crate::history::record::{Operation as Values, Record};
+use crate::history::{History, Operation, Outcome};
+
+/// Grace period for a transaction check that was in flight when the transaction ended.
+const IN_FLIGHT_NS: u64 = 2_000_000_000;
+/// Maximum lateness of a delayed message without faults.
+const LATE_MS_MAX: u64 = 1_000;
+
+/// The operations on one message.
+#[derive(Default)]
+struct MessageHistory<'a> {
+    send: Option<&'a Operation>,
+    due_ms: Option<u64>,
+    recalls: Vec<&'a Operation>,
+    commits: Vec<&'a Operation>,
+    rollbacks: Vec<&'a Operation>,
+    /// (time, record index) of each transaction check.
+    checks: Vec<(u64, u64)>,
+    /// (completion time, record index, store time) of the first read that returned it.
+    seen: Option<(u64, u64, u64)>,
+}
+
+fn ok<'a>(operations: &[&'a Operation]) -> Option<&'a Operation> {
+    operations.iter().copied().filter(|op| op.outcome == Outcome::Ok).min_by_key(|op| op.end)
+}
+
+fn group_by_message<'a>(
+    history: &'a History,
+    operations: &'a [Operation],
+) -> BTreeMap<&'a str, MessageHistory<'a>> {
+    let mut messages: BTreeMap<&str, MessageHistory<'_>> = BTreeMap::new();
+    for op in operations {
+        match &op.values {
+            Values::Hold(hold) => {
+                let message = messages.entry(&hold.mid).or_default();
+                (message.send, message.due_ms) = (Some(op), hold.due_ms);
+            }
+            Values::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(op),
+            Values::End(end) => {
+                let message = messages.entry(&end.mid).or_default();
+                if end.commit { message.commits.push(op) } else { message.rollbacks.push(op) }
+            }
+            _ => {}
+        }
+    }
+    for record in &history.records {
+        if let Values::Check(check) = &record.op {
+            messages.entry(&check.mid).or_default().checks.push((record.t, record.i));
+        }
+    }
+    for (mid, seen) in log::first_seen(operations) {
+        messages.entry(mid).or_default().seen = Some(seen);
+    }
+    messages
+}
+
+/// Returns the anomalies of delayed and transactional messages.
+pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
+    let mut anomalies = log::check(operations);
+    let scans = log::complete_scans(operations);
+    let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
+    for (mid, message) in group_by_message(history, operations) {
+        let Some(send) = message.send else { continue };
+        anomalies.extend(match message.due_ms {
+            Some(due_ms) => check_delayed((mid, send, due_ms), &message, wall),
+            None => check_transaction((mid, send), &message, &history.records),
+        });
+        anomalies.extend(lost((mid, send), &message, &scans));
+        if let (Some(due_ms), Some(seen)) = (message.due_ms, message.seen)
+            && history.header.faults.is_empty()
+        {
+            let reported = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
+            if seen.2 > reported + LATE_MS_MAX {
+                let text = format!("{mid} became visible {} ms late", seen.2 - reported);
+                anomalies.push(Anomaly::new("late", text, [send.invoked, seen.1]));
+            }
+        }
+    }
+    anomalies
+}
+
+fn check_delayed(
+    (mid, send, due_ms): (&str, &Operation, u64),
+    message: &MessageHistory<'_>,
+    wall: u64,
+) -> Vec<Anomaly> {
+    let mut anomalies = Vec::new();
+    let Some((end, record, store_time)) = message.seen else { return anomalies };
+    // Check against both the broker's clock and the reader's.
+    let read_ms = end.saturating_add(wall) / 1_000_000;
+    if store_time < due_ms || read_ms < due_ms {
+        let text = format!("{mid} is due at {due_ms}, but was stored at {store_time} and read by {read_ms}");
+        anomalies.push(Anomaly::new("early", text, [send.invoked, record]));
+    }
+    if let Some(recall) = ok(&message.recalls) {
+        let text = format!("{mid} is visible after its recall");
+        anomalies.push(Anomaly::new("resurrected", text, [recall.invoked, record]));
+    }
+    anomalies
+}
+
+fn check_transaction(
+    (mid, send): (&str, &Operation),
+    message: &MessageHistory<'_>,
+    records: &[Record],
+) -> Vec<Anomaly> {
+    let mut anomalies = Vec::new();
+    let (committed, rolled_back) = (ok(&message.commits), ok(&message.rollbacks));
+    if let Some((end, record, _)) = message.seen {
+        if !message.commits.iter().any(|commit| commit.start <= end) {
+            let text = format!("{mid} was visible before its commit");
+            anomalies.push(Anomaly::new("visible-early", text, [send.invoked, record]));
+        }
+        if let Some(rollback) = rolled_back {
+            let text = format!("{mid} is visible after its rollback");
+            anomalies.push(Anomaly::new("visible-after-rollback", text, [rollback.invoked, record]));
+        }
+    }
+    if let Some((commit, rollback)) = committed.zip(rolled_back) {
+        let text = format!("{mid} was committed and rolled back, both with OK");
+        anomalies.push(Anomaly::new("double-resolution", text, [commit.invoked, rollback.invoked]));
+    }
+    let ended = [committed, rolled_back].into_iter().flatten().min_by_key(|end| end.end);
+    if let Some((op, end)) = ended.and_then(|op| Some((op, op.end?)))
+        && let Some((_, record)) = message
+            .checks
+            .iter()
+            .find(|(time, _)| *time > end + IN_FLIGHT_NS && !fault_nearby(records, (end, *time)))
+    {
+        let text = format!("transaction {mid} was checked after it ended");
+        anomalies.push(Anomaly::new("checked-after-end", text, [op.invoked, *record]));
+    }
+    let over =
+        records.iter().any(|record| matches!(&record.op, Values::Phase(phase) if phase.name == "drained"));
+    // An indeterminate request may have ended the transaction; a commit did only if the message is visible.
+    let unknown = |ends: &[&Operation]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
+    let maybe_ended = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
+    let open = ended.is_none() && !maybe_ended;
+    if over && send.outcome == Outcome::Ok && open && message.checks.is_empty() {
+        let text = format!("transaction {mid} was neither ended nor checked");
+        anomalies.push(Anomaly::new("unchecked", text, [send.invoked]));
+    }
+    anomalies
+}
+
+/// Returns whether a fault was active in or shortly before the interval, which may have delayed a check.
+fn fault_nearby(records: &[Record], (from, to): (u64, u64)) -> bool {
+    let mut active: BTreeSet<(&str, &str)> = BTreeSet::new();
+    for record in records.iter().take_while(|record| record.t <= to) {
+        if let Values::Fault(fault) = &record.op {
+            let key = (fault.class.as_str(), fault.node.as_str());
+            match fault.step.as_str() {
+                "start" | "probe" => {
+                    active.insert(key);
+                }
+                _ => {
+                    active.remove(&key);
+                }
+            }
+            if record.t + IN_FLIGHT_NS >= from {
+                return true;
+            }
+        }
+    }
+    !active.is_empty()
+}
+
+/// (start time, a record index, message ids) of each node's complete scan.
+type Scans<'a> = BTreeMap<&'a str, (u64, u64, BTreeSet<&'a str>)>;
+
+fn lost((mid, send): (&str, &Operation), message: &MessageHistory<'_>, scans: &Scans<'_>) -> Option<Anomaly> {
+    // The operation after which the message must be present.
+    let required_by = match message.due_ms {
+        Some(_) if send.outcome == Outcome::Ok => {
+            // A definitely failed recall has no effect.
+            let not_recalled = message.recalls.iter().all(|recall| recall.outcome == Outcome::Fail);
+            not_recalled.then_some(send)?
+        }
+        Some(_) => return None,
+        None => ok(&message.commits)?,
+    };
+    let lacking = scans
+        .iter()
+        .find(|(_, (start, _, mids))| required_by.end.is_some_and(|end| end < *start) && !mids.contains(mid));
+    lacking.map(|(node, (_, record, _))| {
+        Anomaly::new("lost", format!("{mid} is missing on {node}"), [required_by.invoked, *record])
+    })
+}
+
+/// Describes missing coverage: incomplete scans and too few operations of a kind.
+pub fn missing(history: &History, operations: &[Operation], transactions: bool) -> Vec<String> {
+    let scans = log::complete_scans(operations);
+    let nodes = history.header.scanners.iter().filter(|node| !scans.contains_key(node.as_str()));
+    let mut missing: Vec<String> = nodes
+        .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
+        .collect();
+    let count = |wanted: fn(&Values) -> bool| {
+        operations.iter().filter(|op| op.outcome == Outcome::Ok && wanted(&op.values)).count()
+    };
+    let checks = history.records.iter().filter(|record| matches!(record.op, Values::Check(_))).count();
+    let kinds = if transactions {
+        vec![
+            ("commits", count(|values| matches!(values, Values::End(end) if end.commit))),
+            ("rollbacks", count(|values| matches!(values, Values::End(end) if !end.commit))),
+            ("transaction checks", checks),
+        ]
+    } else {
+        vec![("recalls", count(|values| matches!(values, Values::Recall(_))))]
+    };
+    let few = kinds.into_iter().filter(|(_, count)| *count < 10);
+    missing.extend(few.map(|(kind, count)| format!("{count} {kind}, at least 10 are needed")));
+    missing
+}
+
+/// Returns statistics for the summary.
+pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
+    let messages = group_by_message(history, operations);
+    let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
+    let visible = messages.values().filter(|message| message.seen.is_some()).count();
+    let mut late: Vec<u64> = messages
+        .values()
+        .filter_map(|message| {
+            let (due, send) = (message.due_ms?, message.send?);
+            let reported = send.end.map_or(due, |end| (wall + end) / 1_000_000).max(due);
+            Some(message.seen?.2.saturating_sub(reported))
+        })
+        .collect();
+    late.sort_unstable();
+    let mut notes =
+        vec![format!("messages sent as pending: {}, of these visible: {visible}", messages.len())];
+    if let (Some(median), Some(max)) = (late.get(late.len() / 2), late.last()) {
+        let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
+        notes.push(format!("visible after due time: median {median} ms, max {max} ms; {over} over a second"));
+    }
+    let checks: usize = messages.values().map(|message| message.checks.len()).sum();
+    if checks > 0 {
+        notes.push(format!("transaction checks: {checks}"));
+    }
+    notes
+}

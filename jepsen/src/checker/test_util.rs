@@ -1,0 +1,206 @@
+//! Builds test histories from sequential operations of one millisecond each.
+
+use super::{Anomaly, check};
+use crate::history::History;
+use crate::history::record::{
+    Ack, Cause, Delivery, Header, Kind, Operation, Phase, Process, QueuePosition, Receive, Record, Role,
+    SCHEMA, Send,
+};
+
+/// A history builder. Every operation gets a new process number.
+pub(crate) struct HistoryBuilder {
+    history: History,
+    time: u64,
+    process: u64,
+    drained: bool,
+}
+
+/// An operation that has been invoked but not completed.
+#[derive(Clone, Copy)]
+pub(crate) struct Open(u64);
+
+/// Returns the names of all anomalies, in order.
+pub(crate) fn names(builder: &HistoryBuilder) -> Vec<&'static str> {
+    builder.anomalies().into_iter().map(|anomaly| anomaly.name).collect()
+}
+
+impl HistoryBuilder {
+    pub(crate) fn new(groups: &[&str]) -> Self {
+        let header = Header {
+            schema: SCHEMA,
+            run: "r".into(),
+            seed: 1,
+            workload: "queue".into(),
+            faults: Vec::new(),
+            topology: "ns3-b3".into(),
+            groups: groups.iter().map(ToString::to_string).collect(),
+            scanners: Vec::new(),
+            planned_sends: 0,
+            build: String::new(),
+            command: String::new(),
+        };
+        let history = History { header, records: Vec::new(), footer: None };
+        Self { history, time: 0, process: 0, drained: true }
+    }
+
+    pub(crate) fn anomalies(&self) -> Vec<Anomaly> {
+        let mut history = self.history.clone();
+        if self.drained {
+            let (i, t) = (history.records.len() as u64, self.time);
+            let op = Operation::Phase(Phase { name: "drained".into() });
+            let p = Process::Role(Role::Harness);
+            history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
+        }
+        check(&history).expect("well-formed history").anomalies
+    }
+
+    pub(crate) fn history(&self) -> History {
+        self.history.clone()
+    }
+
+    pub(crate) fn add(&mut self, p: Process, ty: Kind, op: Operation) {
+        self.time += 500_000;
+        let code = match op {
+            Operation::Ack(_) => "40013",
+            _ => "50002",
+        };
+        let err = (ty == Kind::Fail).then(|| Cause { code: code.into(), msg: String::new() });
+        let i = self.history.records.len() as u64;
+        self.history.records.push(Record { i, t: self.time, w: 0, p, ty, op, n: vec![], err });
+    }
+
+    pub(crate) fn record_event(&mut self, role: Role, op: Operation) -> &mut Self {
+        self.add(Process::Role(role), Kind::Info, op);
+        self
+    }
+
+    fn begin(&mut self, op: Operation) -> Open {
+        self.process += 1;
+        self.add(Process::Worker(self.process), Kind::Invoke, op);
+        Open(self.process)
+    }
+
+    fn completed(&mut self, begin: Operation, ty: Kind, end: Operation) -> &mut Self {
+        let Open(process) = self.begin(begin);
+        self.add(Process::Worker(process), ty, end);
+        self
+    }
+
+    pub(crate) fn pause_ms(&mut self, ms: u64) -> &mut Self {
+        self.time += ms * 1_000_000;
+        self
+    }
+
+    pub(crate) fn not_drained(&mut self) -> &mut Self {
+        self.drained = false;
+        self
+    }
+
+    pub(crate) fn begin_send(&mut self, mid: &str) -> Open {
+        self.begin(send(mid, None))
+    }
+
+    pub(crate) fn end_send(&mut self, Open(process): Open, mid: &str, queue: u32, offset: u64) -> &mut Self {
+        let position = QueuePosition { queue: Some(queue), offset };
+        self.add(Process::Worker(process), Kind::Ok, send(mid, Some(position)));
+        self
+    }
+
+    pub(crate) fn sent(&mut self, mid: &str, queue: u32, offset: u64) -> &mut Self {
+        self.completed(
+            send(mid, None),
+            Kind::Ok,
+            send(mid, Some(QueuePosition { queue: Some(queue), offset })),
+        )
+    }
+
+    pub(crate) fn sent_without_queue(&mut self, mid: &str, offset: u64) -> &mut Self {
+        self.completed(send(mid, None), Kind::Ok, send(mid, Some(QueuePosition { queue: None, offset })))
+    }
+
+    pub(crate) fn send_failed(&mut self, mid: &str) -> &mut Self {
+        self.completed(send(mid, None), Kind::Fail, send(mid, None))
+    }
+
+    pub(crate) fn send_unknown(&mut self, mid: &str) -> &mut Self {
+        self.completed(send(mid, None), Kind::Info, send(mid, None))
+    }
+
+    pub(crate) fn begin_receive(&mut self, group: &str) -> Open {
+        self.begin(receive(group, Vec::new()))
+    }
+
+    pub(crate) fn end_receive(
+        &mut self,
+        Open(process): Open,
+        group: &str,
+        mid: &str,
+        queue: u32,
+        offset: u64,
+        attempt: u32,
+    ) -> &mut Self {
+        let message = Delivery { mid: mid.into(), queue, offset, attempt, intact: true };
+        self.add(Process::Worker(process), Kind::Ok, receive(group, vec![message]));
+        self
+    }
+
+    pub(crate) fn delivered(
+        &mut self,
+        group: &str,
+        mid: &str,
+        queue: u32,
+        offset: u64,
+        attempt: u32,
+    ) -> &mut Self {
+        let open = self.begin_receive(group);
+        self.end_receive(open, group, mid, queue, offset, attempt)
+    }
+
+    /// Corrupts the body of the last delivery.
+    pub(crate) fn corrupt_body(&mut self) -> &mut Self {
+        if let Some(Record { op: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
+            receive.messages[0].intact = false;
+        }
+        self
+    }
+
+    pub(crate) fn receive_unknown(&mut self, group: &str) -> &mut Self {
+        self.completed(receive(group, Vec::new()), Kind::Info, receive(group, Vec::new()))
+    }
+
+    /// Adds an empty receive that was truncated by a leader failure.
+    pub(crate) fn receive_truncated(&mut self, group: &str) -> &mut Self {
+        let invisible_ms = 10_000;
+        let end = Operation::Receive(Receive {
+            group: group.into(),
+            invisible_ms,
+            messages: Vec::new(),
+            truncated: true,
+        });
+        self.completed(receive(group, Vec::new()), Kind::Ok, end)
+    }
+
+    pub(crate) fn acked(&mut self, group: &str, mid: &str) -> &mut Self {
+        self.completed(ack(group, mid), Kind::Ok, ack(group, mid))
+    }
+
+    pub(crate) fn ack_failed(&mut self, group: &str, mid: &str) -> &mut Self {
+        self.completed(ack(group, mid), Kind::Fail, ack(group, mid))
+    }
+
+    pub(crate) fn ack_unknown(&mut self, group: &str, mid: &str) -> &mut Self {
+        self.completed(ack(group, mid), Kind::Info, ack(group, mid))
+    }
+}
+
+fn send(mid: &str, position: Option<QueuePosition>) -> Operation {
+    Operation::Send(Send { mid: mid.into(), position })
+}
+
+fn receive(group: &str, messages: Vec<Delivery>) -> Operation {
+    Operation::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, truncated: false })
+}
+
+fn ack(group: &str, mid: &str) -> Operation {
+    Operation::Ack(Ack { group: group.into(), mid: mid.into(), attempt: 1 })
+}

@@ -1,0 +1,272 @@
+//! The command line of `mqjepsen`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use mq_jepsen::cluster::Options;
+use mq_jepsen::run;
+
+use crate::commands::{LedgerArgs, ListKind};
+
+#[derive(Parser)]
+#[command(name = "mqjepsen", version, about = "Jepsen-style fault tests for RaftMQ")]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Send each line of a file while leaders are killed, then consume and compare
+    Demo(Demo),
+    /// Run a workload under faults and check its history
+    Test(Test),
+    /// Measure the longest gap between acknowledged sends when the leader is killed, paused or stopped
+    Gaps(Gaps),
+    /// Check that this machine supports the sandbox and each kind of fault
+    Doctor,
+    /// Run a scripted fault scenario in a sandbox and check its history (needs root)
+    Script(Script),
+    /// Repeatedly cut the power of random machines under load, with three restarts after each cut
+    PowerCuts(PowerCuts),
+    /// Verify that the suite detects each seeded bug and passes without it
+    Mutants(Mutants),
+    /// Show, query or record the test runs of the current commit
+    Ledger(LedgerArgs),
+    /// List the seeded bugs or the scripts, one per line
+    List {
+        /// Kind of names to list
+        #[arg(value_enum)]
+        what: ListKind,
+    },
+    /// Check a recorded history
+    Check {
+        /// history.jsonl of a run
+        file: PathBuf,
+        /// Print the report as JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct ClusterArgs {
+    /// Script that starts and stops local clusters
+    #[arg(long, default_value = "deploy/cluster.sh")]
+    pub(crate) script: PathBuf,
+    /// Directory of the server binaries
+    #[arg(long)]
+    pub(crate) bin: Option<PathBuf>,
+    /// First of 120 ports, or `auto`; a sandbox always chooses its own
+    #[arg(long, value_parser = port_base)]
+    pub(crate) port_base: Option<String>,
+    /// Raft timer profile
+    #[arg(long, value_parser = ["lan", "wan", "test"])]
+    pub(crate) timers: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct Demo {
+    #[command(flatten)]
+    pub(crate) at: ClusterArgs,
+    /// Text file; each line becomes a message
+    #[arg(long, default_value = "Cargo.lock")]
+    pub(crate) file: PathBuf,
+    /// Cluster directory; must not exist, unless an earlier demo created it
+    #[arg(long, default_value = "./demo-data")]
+    pub(crate) dir: PathBuf,
+    /// Messages per second
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) rate: u32,
+    /// Leave the cluster running at the end
+    #[arg(long)]
+    pub(crate) hold: bool,
+    /// Print one JSON object per line
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Fault {
+    /// SIGKILL
+    Kill,
+    /// SIGSTOP, SIGCONT at the end of the round
+    Stop,
+    /// SIGTERM (graceful shutdown)
+    Term,
+}
+
+#[derive(Args)]
+pub(crate) struct Gaps {
+    #[command(flatten)]
+    pub(crate) at: ClusterArgs,
+    /// Fault to inject into the broker group's leader
+    #[arg(long, value_enum, default_value = "kill")]
+    pub(crate) fault: Fault,
+    /// Number of rounds
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) count: u32,
+    /// Sends per second
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    pub(crate) rate: u32,
+    /// Exit with 1 if the median gap exceeds this
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) median_max: Option<Duration>,
+    /// Exit with 1 if any gap exceeds this
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) longest_max: Option<Duration>,
+    /// Send at full speed for this long before each fault, and also time the first receive after it
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) full_load: Option<Duration>,
+    /// Exit with 1 if the first receive takes longer than this
+    #[arg(long, value_name = "TIME", requires = "full_load", value_parser = humantime::parse_duration)]
+    pub(crate) receive_max: Option<Duration>,
+    /// Cluster directory; must not exist
+    #[arg(long, default_value = "./gaps-data")]
+    pub(crate) dir: PathBuf,
+}
+
+#[derive(Args)]
+pub(crate) struct Mutants {
+    /// Directory of server binaries built with `--features seeded-bugs`
+    #[arg(long)]
+    pub(crate) bin: PathBuf,
+    /// Script that starts and stops local clusters
+    #[arg(long, default_value = "deploy/cluster.sh")]
+    pub(crate) script: PathBuf,
+    /// Seeded bugs to enable, one at a time [default: all]
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) only: Vec<String>,
+    /// First seed [default: random]
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Maximum number of seeds to try per bug
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
+    pub(crate) seeds: u64,
+    /// Output directory; valid runs are deleted
+    #[arg(long)]
+    pub(crate) out: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(crate) struct PowerCuts {
+    #[command(flatten)]
+    pub(crate) at: ClusterArgs,
+    /// Number of power cuts
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) count: u32,
+    /// Count the power cuts that the ledger already records for this commit
+    #[arg(long)]
+    pub(crate) resume: bool,
+    /// Seed of the first run [default: random]
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Output directory
+    #[arg(long, default_value = "jepsen-store")]
+    pub(crate) out: PathBuf,
+}
+
+#[derive(Args)]
+pub(crate) struct Script {
+    #[command(flatten)]
+    pub(crate) at: ClusterArgs,
+    /// Script name (see `mqjepsen list scripts`)
+    pub(crate) name: String,
+    /// Random seed [default: random]
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Directory for the history and results; must not contain an earlier run
+    #[arg(long)]
+    pub(crate) out: Option<PathBuf>,
+    /// Keep the cluster directory even if the run is valid
+    #[arg(long)]
+    pub(crate) keep_data: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct Test {
+    #[command(flatten)]
+    pub(crate) at: ClusterArgs,
+    /// Workload to run
+    #[arg(long, value_enum)]
+    pub(crate) workload: run::Workload,
+    /// Faults: kill, pause, kill-all; with --sandbox also cut, power, torn, full, stall, sync-error, file; empty for none
+    #[arg(long, value_delimiter = ',', default_value = "kill,pause")]
+    pub(crate) nemesis: Vec<String>,
+    /// Give each machine its own network and disk, so that these can fail (needs root)
+    #[arg(long)]
+    pub(crate) sandbox: bool,
+    /// Duration of the main phase
+    #[arg(long, default_value = "60s", value_parser = positive_duration)]
+    pub(crate) time_limit: Duration,
+    /// Sends per second
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) rate: u32,
+    /// Seed for messages and the fault schedule [default: random]
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Mean interval between faults
+    #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
+    pub(crate) interval: Duration,
+    /// Invisible duration for the queue workload [default: 4s]; below 10s, also lowers the brokers' minimum
+    #[arg(long, value_parser = positive_duration)]
+    pub(crate) invisible: Option<Duration>,
+    /// Directory for the history, results and cluster; must not contain an earlier run
+    #[arg(long)]
+    pub(crate) out: Option<PathBuf>,
+    /// Keep the cluster directory even if the run is valid
+    #[arg(long)]
+    pub(crate) keep_data: bool,
+}
+
+fn port_base(text: &str) -> Result<String, &'static str> {
+    match text.parse::<u16>() {
+        Ok(port @ 1_024..=65_000) => Ok(port.to_string()),
+        _ if text == "auto" => Ok(text.to_owned()),
+        _ => Err("expected `auto` or a port from 1024 to 65000"),
+    }
+}
+
+fn positive_duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if duration.as_millis() == 0 { Err("must be at least 1ms".to_owned()) } else { Ok(duration) }
+}
+
+impl Cli {
+    /// Rejects combinations in which an option would have no effect.
+    pub(crate) fn validate(self) -> Result<Self, clap::Error> {
+        if let Command::Script(Script { at, .. })
+        | Command::PowerCuts(PowerCuts { at, .. })
+        | Command::Test(Test { at, sandbox: true, .. }) = &self.command
+            && let Some(port) = at.port_base.as_ref().filter(|port| *port != "auto")
+        {
+            let message =
+                format!("--port-base {port}: a sandbox has its own network and chooses its own ports");
+            return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
+        }
+        Ok(self)
+    }
+}
+
+impl ClusterArgs {
+    /// Formats `--timers` for the command that reproduces a run; empty if it was not given.
+    pub(crate) fn timers_option(&self) -> String {
+        self.timers.as_ref().map_or_else(String::new, |timers| format!(" --timers {timers}"))
+    }
+
+    pub(crate) fn options(&self, dir: PathBuf, settings: Vec<String>) -> Options {
+        Options {
+            script: self.script.clone(),
+            dir,
+            bin: self.bin.clone(),
+            port_base: self.port_base.clone(),
+            timers: self.timers.clone(),
+            settings,
+            disks_mib: BTreeMap::new(),
+            sandbox: false,
+        }
+    }
+}

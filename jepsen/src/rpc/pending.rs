@@ -1,0 +1,128 @@
+//! Requests for delayed and transactional messages: send, recall, end and transaction check.
+
+use std::time::Duration;
+
+use mq_protocol::v2::settings::PubSub;
+use mq_protocol::v2::telemetry_command::Command;
+use mq_protocol::v2::{self, EndTransactionRequest, RecallMessageRequest};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use crate::body;
+use crate::rpc::{RequestError, Session, check, with_timeout};
+
+/// Maximum time that one poll of the stream blocks.
+const POLL_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The condition under which a message becomes visible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VisibleAt {
+    /// A due time, in Unix ms.
+    Due(u64),
+    /// The commit of its transaction.
+    End,
+}
+
+/// A producer's telemetry stream, which carries transaction checks.
+#[derive(Debug)]
+pub struct CheckStream {
+    commands: Streaming<v2::TelemetryCommand>,
+    /// Keeps the stream open.
+    _open: (mpsc::Sender<v2::TelemetryCommand>, Session),
+}
+
+/// A transaction check from the broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TransactionCheck {
+    /// Message id.
+    pub mid: String,
+    /// Id for ending the transaction.
+    pub transaction_id: String,
+}
+
+impl Session {
+    /// Sends a delayed or half message and returns its recall handle or transaction id.
+    pub async fn send_pending(
+        &mut self,
+        mid: &str,
+        body: Vec<u8>,
+        until: VisibleAt,
+    ) -> Result<String, RequestError> {
+        let mut request = self.send_request(mid, body, 0);
+        let message = request.get_mut().messages.first_mut();
+        if let Some(system) = message.and_then(|message| message.system_properties.as_mut()) {
+            match until {
+                VisibleAt::Due(ms) => {
+                    system.message_type = v2::MessageType::Delay.into();
+                    system.delivery_timestamp = Some(prost_types::Timestamp {
+                        seconds: i64::try_from(ms / 1_000).unwrap_or(i64::MAX),
+                        nanos: i32::try_from(ms % 1_000).unwrap_or(0) * 1_000_000,
+                    });
+                }
+                VisibleAt::End => system.message_type = v2::MessageType::Transaction.into(),
+            }
+        }
+        let entry = self.submit(request).await?;
+        Ok(match until {
+            VisibleAt::Due(_) => entry.recall_handle,
+            VisibleAt::End => entry.transaction_id,
+        })
+    }
+
+    /// Recalls a delayed message.
+    pub async fn recall(&mut self, handle: &str) -> Result<(), RequestError> {
+        let recall_handle = handle.to_owned();
+        let request = self.request(RecallMessageRequest { topic: Some(self.topic()), recall_handle });
+        check(with_timeout(self.client.recall_message(request)).await?.status.as_ref())
+    }
+
+    /// Ends a transaction.
+    pub async fn end(&mut self, mid: &str, transaction_id: &str, commit: bool) -> Result<(), RequestError> {
+        let resolution = match commit {
+            true => v2::TransactionResolution::Commit,
+            false => v2::TransactionResolution::Rollback,
+        };
+        let request = self.request(EndTransactionRequest {
+            topic: Some(self.topic()),
+            message_id: mid.to_owned(),
+            transaction_id: transaction_id.to_owned(),
+            resolution: resolution.into(),
+            ..Default::default()
+        });
+        check(with_timeout(self.client.end_transaction(request)).await?.status.as_ref())
+    }
+
+    /// Opens a producer telemetry stream for the topic.
+    pub async fn open_check_stream(&mut self) -> Result<CheckStream, RequestError> {
+        let (open, out) = mpsc::channel(4);
+        let mut request = self.request(ReceiverStream::new(out));
+        request.metadata_mut().remove("grpc-timeout");
+        let publishing = v2::Publishing { topics: vec![self.topic()], ..Default::default() };
+        let settings = v2::Settings {
+            client_type: Some(v2::ClientType::Producer.into()),
+            pub_sub: Some(PubSub::Publishing(publishing)),
+            ..v2::Settings::default()
+        };
+        let command = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
+        open.send(command).await.map_err(RequestError::connect)?;
+        let commands = with_timeout(self.client.telemetry(request)).await?;
+        Ok(CheckStream { commands, _open: (open, self.clone()) })
+    }
+}
+
+impl CheckStream {
+    /// Returns the next check, or `None` if none arrives shortly. An error ends the stream.
+    pub async fn next(&mut self) -> Result<Option<TransactionCheck>, RequestError> {
+        let Ok(command) = tokio::time::timeout(POLL_TIMEOUT, self.commands.message()).await else {
+            return Ok(None);
+        };
+        let ended = || RequestError::connect("the stream has ended");
+        let command = command.map_err(|status| RequestError::broken(&status))?.ok_or_else(ended)?;
+        let Some(Command::RecoverOrphanedTransactionCommand(check)) = command.command else {
+            return Ok(None);
+        };
+        let (mid, _) = body::parse(&check.message.unwrap_or_default().body);
+        Ok(Some(TransactionCheck { mid, transaction_id: check.transaction_id }))
+    }
+}
