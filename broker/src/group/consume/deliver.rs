@@ -12,8 +12,8 @@ use mq_store::{LogOffset, QueueId};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::hold::Hold;
-use super::pick::QueuePick;
+use super::reservation::Hold;
+use super::selector::QueuePick;
 use super::read::{self, Stored};
 use super::receive::Subject;
 use super::{Consumer, Receive, slow_files};

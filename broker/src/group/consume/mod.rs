@@ -4,22 +4,17 @@
 //! leaders, or two calls, never hand out the same delivery, and who has what survives a failover.
 
 mod ack;
-mod budget;
 mod dead_letter;
 mod deliver;
-mod entry;
 mod filter;
-mod hold;
-mod notices;
+mod monitor;
 mod offset;
-mod pick;
-mod picker;
+mod selector;
 mod pull;
 pub(crate) mod read;
 mod receive;
 mod reservation;
-mod standing;
-mod unwanted;
+mod skipped;
 pub(crate) mod upkeep;
 
 #[cfg(test)]
@@ -36,15 +31,15 @@ use tokio::sync::{Semaphore, watch};
 pub use crate::config::ConsumeSection;
 pub use ack::Subscription;
 pub use filter::Filter;
-pub(crate) use notices::{Contradiction, loses_order};
+pub(crate) use monitor::{Contradiction, loses_order};
 pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 
 use crate::model::BrokerError;
 use crate::state::StateView;
-use notices::Notices;
-use picker::Picker;
-use unwanted::Unwanted;
+use monitor::Notices;
+use selector::Picker;
+use skipped::Unwanted;
 
 /// The refusal of a receive whose files did not answer before its deadline; nothing was proposed.
 fn slow_files() -> BrokerError {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use mq_store::{QueueId, QueueOffset, StoreError, Unit};
 
 use super::offset::queue_id;
-use super::picker::ANSWER_BYTES;
+use super::selector::ANSWER_BYTES;
 use super::read;
 use super::{Consumer, Filter, MAX_BATCH, MAX_RECEIVES, Subscription, slow_files};
 use crate::model::{BrokerError, Delivery, PullResponse};

@@ -7,7 +7,7 @@ use mq_protocol::command;
 use mq_protocol::message::{MessageItem, Place, Record, properties};
 use mq_store::{ItemRead, LogOffset, StoreError};
 
-use super::pick::PickError;
+use super::selector::PickError;
 use crate::model::{BrokerError, Delivery};
 use crate::state::RecordReader;
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use mq_store::Term;
 
-use super::hold::Hold;
-use super::pick::{PickError, PickKey, Picked, Wanted};
+use super::reservation::Hold;
+use super::selector::{PickError, PickKey, Picked, Wanted};
 use super::{Consumer, MAX_BATCH, MAX_RECEIVES, Receive, Subscription, slow_files};
 use crate::model::{BrokerError, Delivery};
 use crate::state::keys::GroupRef;

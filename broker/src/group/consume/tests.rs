@@ -25,7 +25,7 @@ mod filters;
 mod order;
 mod pull;
 mod push;
-mod slow_files;
+mod slow_disk;
 
 use super::{ConsumeSection, Consumer, Filter, Receive, Subscription};
 use crate::model::BrokerError;

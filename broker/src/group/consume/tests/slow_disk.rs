@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use crate::group::consume::pick::PickKey;
+use crate::group::consume::selector::PickKey;
 use crate::state::keys::GroupRef;
 
 use super::{Node, bodies, handle, poll};

@@ -12,15 +12,236 @@ use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-use super::budget::{Budget, Look, MessageGroups};
-use super::entry::{Cold, Ended, Entry, Turn};
-use super::pick::{Candidate, PickError, PickKey, Picked, QueuePick, Wanted};
+use super::filter::Filter;
 use super::read;
-use super::reservation::{GroupTopic, QueueReservation, Reserved};
-use super::standing::{DueRetry, Standing, standing};
-use super::unwanted::Unwanted;
+use super::reservation::{Cold, Ended, Entry, GroupTopic, QueueReservation, Reserved, Turn};
+use super::skipped::Unwanted;
+use crate::model::BrokerError;
+use crate::state::delivery::Progress;
 use crate::state::keys::{GroupRef, ProgressKey};
-use crate::state::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE, StateView};
+use crate::state::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE, StateView, SubscriptionGroup, Topic};
+
+/// One life of a group with one life of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PickKey {
+    pub group: GroupRef,
+    pub topic_id: u32,
+    pub incarnation: u32,
+}
+
+impl PickKey {
+    pub(crate) fn of(group: &SubscriptionGroup, topic: &Topic) -> Self {
+        let group = GroupRef { id: group.id, incarnation: group.incarnation };
+        Self { group, topic_id: topic.id, incarnation: topic.incarnation }
+    }
+}
+
+/// What a receive asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted<'a> {
+    pub topic: &'a Topic,
+    pub group: &'a SubscriptionGroup,
+    pub filter: &'a Filter,
+    /// Messages at most.
+    pub batch: usize,
+    /// Who asks, and the key by which an ordered group knows the same receive again.
+    pub client_id: &'a str,
+    pub attempt_id: &'a str,
+    pub term: Term,
+    /// Lease time now.
+    pub lease_time: u64,
+    /// Positions passed over may be a `deliver` without messages.
+    pub may_skip: bool,
+    /// Files may be read; else the pick ends with [`PickError::Cold`].
+    pub may_block: bool,
+}
+
+/// A message that was picked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub position: u64,
+    pub unit: Unit,
+    /// Of a retry: what it comes from.
+    pub again: Option<Redelivery>,
+}
+
+/// What was picked in one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct QueuePick {
+    pub queue: QueueId,
+    /// New positions lie in this range of the cursor; empty without.
+    pub from: u64,
+    pub to: u64,
+    pub candidates: Vec<Candidate>,
+    pub reserved: Reserved,
+}
+
+/// What was picked in all queues.
+#[derive(Debug, Default)]
+pub(crate) struct Picked {
+    pub queues: Vec<QueuePick>,
+    /// Positions were passed over that no `deliver` covers yet.
+    pub skipped: bool,
+    /// Something was left because too much is in flight.
+    pub limited: bool,
+    /// Lease time at which the next retry becomes due, or one that is due is passed over for too long.
+    pub next_due: Option<u64>,
+}
+
+impl Picked {
+    pub(crate) fn messages(&self) -> usize {
+        self.queues.iter().map(|queue| queue.candidates.len()).sum()
+    }
+}
+
+/// Why nothing was picked.
+#[derive(Debug)]
+pub(crate) enum PickError {
+    /// A file would have to be read.
+    Cold,
+    /// It could not be read.
+    Store(StoreError),
+    /// What was read is no message.
+    Record(BrokerError),
+}
+
+impl From<StoreError> for PickError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl From<PickError> for BrokerError {
+    fn from(error: PickError) -> Self {
+        match error {
+            PickError::Store(error) => error.into(),
+            PickError::Record(error) => error,
+            PickError::Cold => Self::Internal { detail: "a read that may wait did not".to_owned() },
+        }
+    }
+}
+
+/// Records that one pick reads, and bytes of them, where only the record says what is wanted.
+const LOOK_RECORDS: u64 = super::selector::SKIP_AT_ONCE;
+const LOOK_BYTES: u64 = 8 << 20;
+
+/// Message groups that a pick has a message of, in one queue.
+pub(super) type MessageGroups = rustc_hash::FxHashSet<String>;
+
+/// What one answer may still take.
+#[derive(Debug)]
+pub(super) struct Budget {
+    pub(super) batch: usize,
+    pub(super) bytes: u64,
+    /// Messages that the broker group may still have in flight.
+    pub(super) total: u64,
+    pub(super) look: Look,
+}
+
+/// Records that may still be read, and their bytes.
+#[derive(Debug)]
+pub(super) struct Look {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+}
+
+impl Look {
+    pub(super) const FULL: Self = Self { records: LOOK_RECORDS, bytes: LOOK_BYTES };
+}
+
+impl Budget {
+    pub(super) fn is_used_up(&self) -> bool {
+        self.batch == 0 || self.bytes == 0
+    }
+
+    /// No further record may be read.
+    pub(super) fn has_looked_enough(&self) -> bool {
+        self.look.records == 0 || self.look.bytes == 0
+    }
+
+    pub(super) fn look(&mut self, unit: &Unit) {
+        self.look.records = self.look.records.saturating_sub(1);
+        self.look.bytes = self.look.bytes.saturating_sub(u64::from(unit.size));
+    }
+
+    pub(super) fn take(&mut self, unit: &Unit) {
+        self.batch = self.batch.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(u64::from(unit.size));
+    }
+}
+
+/// Due retries that one pick with a tag filter looks at in one queue.
+const SCAN_RETRIES: usize = 1_024;
+
+/// What apply's state says of one queue, copied out.
+#[derive(Debug, Default)]
+pub(super) struct Standing {
+    /// The group has been in the queue.
+    pub(super) known: bool,
+    pub(super) cursor: u64,
+    pub(super) in_flight: u64,
+    /// Everything in flight is due.
+    pub(super) all_due: bool,
+    /// Due retries, by position.
+    pub(super) due: Vec<DueRetry>,
+    /// (position, deliver index, attempt) of what the same receive of an ordered group has got already.
+    pub(super) repeats: Vec<(u64, u64, u32)>,
+}
+
+/// A delivery that ended without success.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DueRetry {
+    pub(super) position: u64,
+    pub(super) deliver_index: u64,
+    pub(super) next_attempt: u32,
+    /// Lease time at which it ended.
+    pub(super) ended: u64,
+}
+
+/// Copies out what a receive needs to know of a queue; `next_due` becomes the earliest time at which more is due.
+pub(super) fn standing(
+    progress: &Progress,
+    reservation: &QueueReservation,
+    wanted: &Wanted<'_>,
+    next_due: &mut Option<u64>,
+) -> Standing {
+    let now = wanted.lease_time;
+    let enough = if wanted.filter.is_all() { wanted.batch } else { SCAN_RETRIES };
+    let enough = if wanted.group.ordered { usize::MAX } else { enough + reservation.retries() };
+    let due = progress.due.range(..=(now, u64::MAX));
+    let due = due.filter_map(|(_, position)| Some((*position, progress.in_flight.get(position)?)));
+    // What was handed out for the last time becomes a dead letter.
+    let due = due.filter(|(_, entry)| !entry.last_attempt).take(enough);
+    let mut due: Vec<DueRetry> = due
+        .filter(|(position, _)| !reservation.holds(*position))
+        .map(|(position, entry)| DueRetry {
+            position,
+            deliver_index: entry.deliver_index,
+            next_attempt: entry.attempt.saturating_add(1),
+            ended: entry.invisible_end,
+        })
+        .collect();
+    due.sort_unstable();
+    let repeats = match wanted.group.ordered && !wanted.attempt_id.is_empty() {
+        true => {
+            let held = progress.in_flight.iter().filter(|(position, _)| !reservation.holds(**position));
+            let repeats =
+                held.filter(|(_, entry)| entry.matches_retry(wanted.client_id, wanted.attempt_id, now));
+            repeats.map(|(position, entry)| (*position, entry.deliver_index, entry.attempt)).collect()
+        }
+        false => Vec::new(),
+    };
+    let later = progress.due.range((now.saturating_add(1), 0)..).next().map(|(end, _)| *end);
+    *next_due = [*next_due, later].into_iter().flatten().min();
+    Standing {
+        known: true,
+        cursor: progress.cursor,
+        in_flight: progress.in_flight.len() as u64,
+        all_due: reservation.is_idle() && due.len() == progress.in_flight.len(),
+        due,
+        repeats,
+    }
+}
 
 /// Skipped positions of a queue that are worth a `deliver` of their own.
 pub(super) const SKIP_AT_ONCE: u64 = 1_024;
