@@ -1,25 +1,26 @@
-//! How long deliveries stay with consumers that the server renews them for.
+//! Settings for auto-renewed deliveries and skipped retries.
 
 use serde::{Deserialize, Serialize};
 
-/// `[consume]`. Deliveries that the server renews (push consumers) come to others at the latest `client_silence_ms` +
-/// `renew_step_ms` after the last sign of life of their client: with the shipped values within 55 s.
+/// `[consume]`. An auto-renewed (push consumer) delivery is redelivered at most `client_silence_ms` +
+/// `renew_step_ms` after its client's last heartbeat: 55 s with the defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ConsumeSection {
-    /// Invisible time of a delivery that the server renews, in ms; so late comes again what did not reach its client. Default
-    /// 30,000; 500 – 600,000.
+    /// Initial invisible duration of an auto-renewed delivery, in ms. A message that never reached its client
+    /// is redelivered after this time. Default 30,000; 500 – 600,000.
     pub renewed_invisible_ms: u64,
-    /// A renewal moves its end so far from now, in ms. Default 30,000; 500 – 600,000.
+    /// A renewal extends the invisible duration to this long from now, in ms. Default 30,000; 500 – 600,000.
     pub renew_step_ms: u64,
-    /// It is renewed so long before its end, in ms. Default 10,000; 200 ms up to half of the step.
+    /// How long before expiry a delivery is renewed, in ms. Default 10,000; 200 up to half of
+    /// `renew_step_ms`.
     pub renew_ahead_ms: u64,
-    /// Nothing is renewed for a client that was not heard of for so long, in ms; clients send heartbeats every 10 s. Default
-    /// 25,000; 500 – 600,000.
+    /// Renewal stops when a client has not been seen for this long, in ms. Clients send a heartbeat every 10
+    /// s. Default 25,000; 500 – 600,000.
     pub client_silence_ms: u64,
-    /// Nothing is renewed so long after its delivery, in ms. Default 3 h; 1,000 – 12 h.
+    /// Renewal stops this long after the delivery, in ms. Default 3 h; 1,000 – 12 h.
     pub renew_ms_max: u64,
-    /// A retry that the filters of all receives of its group pass over for so long becomes a dead letter, in ms. Default
+    /// A retry that every receive of its group filters out for this long is dead-lettered, in ms. Default
     /// 60,000; 1,000 – 12 h.
     pub unwanted_retry_ms: u64,
 }

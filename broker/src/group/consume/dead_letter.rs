@@ -1,5 +1,5 @@
-//! Makes dead letters: a pointer to the record in `%DLQ%group`, for deliveries without an attempt left, for those that
-//! their client gives up, and for those that no receive wants any more.
+//! Dead-letters deliveries that have no attempts left, that a client forwards, or that no filter matches any
+//! more. A dead letter is a pointer to the original record, stored in `%DLQ%group`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,164 +9,151 @@ use mq_protocol::cluster::{ItemResult, TopicCommand, item_result::Code, topic_co
 use mq_protocol::command;
 use mq_protocol::message::place::Source;
 use mq_protocol::message::properties::{self, PropertiesBuilder, VALUE_END, name};
-use mq_protocol::message::{Place as Pointer, Record};
+use mq_protocol::message::{Place as MessagePointer, Record};
 use mq_protocol::token::ReceiptHandle;
+use mq_store::Term;
 use mq_store::item::EncodedItem;
-use mq_store::{QueueOffset, StoreError, Term, Unit};
 
-use super::ack::item;
+use super::ack::{encode_item, progress_key};
 use super::read::{self, Stored};
-use super::{Consumer, Subscription};
+use super::{Consumer, READ_TIMEOUT, Subscription};
 use crate::model::{BrokerError, HANDLE_OVER};
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason, dead_letter_topic};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{READ, StateView, SubscriptionGroup, Topic, WRITE};
 
-/// A dead letter, and the number of its deliveries.
+/// A delivery to dead-letter, with the number of attempts made.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Burial {
+pub(super) struct DeadLetterRequest {
     pub letter: DeadLetter,
     pub attempts: u32,
 }
 
 impl Consumer {
-    /// A client gives a delivery up: the message goes to `%DLQ%group`. Asked for again it is OK and changes nothing.
-    ///
-    /// # Errors
-    /// Nothing was changed, or, with `Unknown`, perhaps.
+    /// Moves a delivery to `%DLQ%group` at the client's request. Idempotent.
     pub async fn forward_to_dead_letter_queue(
         &self,
         subscription: Subscription<'_>,
         handle: &str,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        let term = self.leading()?;
-        let (topic, group) = self.found(subscription, deadline).await?;
-        let handle = self.handle(handle, group.id, topic.id)?;
-        let key = ProgressKey {
-            group: GroupRef { id: handle.group_id, incarnation: handle.group_incarnation },
-            queue: mq_store::QueueId::new(handle.topic_id, handle.incarnation, handle.queue),
+        let term = self.leader_term()?;
+        let resolved = self.resolve_consistent(subscription, deadline).await?;
+        let handle = self.decode_handle(handle, &resolved)?;
+        let key = progress_key(&handle);
+        let expired = || BrokerError::InvalidHandle { reason: HANDLE_OVER };
+        let mut state = self.handle_state(key, &handle);
+        if state == HandleState::Unknown {
+            // A deposed leader may not have seen the delivery.
+            self.read_barrier(deadline).await?;
+            state = self.handle_state(key, &handle);
+        }
+        let attempts = match state {
+            HandleState::Unknown => return Err(expired()),
+            HandleState::Completed => return Ok(()),
+            HandleState::InFlight(attempts) => attempts,
         };
-        let over = || BrokerError::InvalidHandle { reason: HANDLE_OVER };
-        let attempts = match self.held(key, &handle) {
-            Held::Unknown => {
-                // A leader that was deposed may not have heard of the delivery.
-                self.caught_up(deadline).await?;
-                match self.held(key, &handle) {
-                    Held::Unknown => return Err(over()),
-                    Held::Settled => return Ok(()),
-                    Held::Attempt(attempts) => attempts,
-                }
-            }
-            Held::Settled => return Ok(()),
-            Held::Attempt(attempts) => attempts,
-        };
-        let letter = DeadLetter {
-            key,
-            queue_offset: handle.position,
-            deliver_index: handle.deliver_index,
-            reason: DeadLetterReason::ClientRequest,
-        };
-        let results =
-            self.make_dead_letters(term, &group, vec![Burial { letter, attempts }], deadline).await?;
-        // Nothing was proposed: the record is gone, and with it the delivery.
+        let ReceiptHandle { position: queue_offset, deliver_index, .. } = handle;
+        let letter = DeadLetter { key, queue_offset, deliver_index, reason: DeadLetterReason::ClientRequest };
+        let requests = vec![DeadLetterRequest { letter, attempts }];
+        let results = self.propose_dead_letters(term, &resolved.group, requests, deadline).await?;
+        // No result means that the record was purged, and the delivery with it.
         let Some(result) = results.first() else { return Ok(()) };
         match result.code() {
             Code::Ok | Code::SourceGone => Ok(()),
-            Code::HandleExpired => Err(over()),
+            Code::HandleExpired => Err(expired()),
             _ => BrokerError::from_result(result, subscription.topic).map_or(Ok(()), Err),
         }
     }
 
-    fn held(&self, key: ProgressKey, handle: &ReceiptHandle) -> Held {
+    fn handle_state(&self, key: ProgressKey, handle: &ReceiptHandle) -> HandleState {
         let shared = self.view.shared();
         let deliveries = shared.deliveries.lock();
-        let Some(progress) = deliveries.progress(&key) else { return Held::Unknown };
+        let Some(progress) = deliveries.progress(&key) else { return HandleState::Unknown };
         match progress.in_flight.get(&handle.position) {
-            Some(entry) if entry.deliver_index == handle.deliver_index => Held::Attempt(entry.attempt),
-            None if handle.position < progress.cursor => Held::Settled,
-            _ => Held::Unknown,
+            Some(entry) if entry.deliver_index == handle.deliver_index => {
+                HandleState::InFlight(entry.attempt)
+            }
+            None if handle.position < progress.cursor => HandleState::Completed,
+            _ => HandleState::Unknown,
         }
     }
 
-    /// Makes dead letters of what ended without success and has no attempt left.
-    pub(super) async fn bury_the_dead(
+    /// Dead-letters up to `limit` deliveries whose last attempt has expired. Returns how many were found.
+    pub(super) async fn dead_letter_exhausted(
         &self,
         term: Term,
-        most: usize,
+        limit: usize,
         deadline: Instant,
     ) -> Result<usize, BrokerError> {
-        let dead = self.view.shared().deliveries.lock().exhausted(self.raft.lease_now(), most);
-        let burials = dead.into_iter().map(|(key, position, entry)| {
-            let letter = DeadLetter {
-                key,
-                queue_offset: position,
-                deliver_index: entry.deliver_index,
-                reason: DeadLetterReason::AttemptsExhausted,
-            };
-            Burial { letter, attempts: entry.attempt }
+        let exhausted = self.view.shared().deliveries.lock().exhausted(self.raft.lease_now(), limit);
+        let requests = exhausted.into_iter().map(|(key, queue_offset, entry)| {
+            let reason = DeadLetterReason::AttemptsExhausted;
+            let letter = DeadLetter { key, queue_offset, deliver_index: entry.deliver_index, reason };
+            DeadLetterRequest { letter, attempts: entry.attempt }
         });
-        self.bury_all(term, burials.collect(), deadline).await
+        self.dead_letter_all(term, requests.collect(), deadline).await
     }
 
-    /// Makes dead letters of what no receive wants any more.
-    pub(super) async fn bury_the_unwanted(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
-        let burials = self.picker.unwanted.take(&self.view.shared().deliveries, self.raft.lease_now());
-        if burials.is_empty() {
+    /// Dead-letters retries that receives have skipped for too long.
+    pub(super) async fn dead_letter_skipped(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
+        let requests = self.selector.skipped.take(&self.view.shared().deliveries, self.raft.lease_now());
+        if requests.is_empty() {
             return Ok(());
         }
+        let deliveries = requests.len();
         tracing::warn!(
             group = self.name,
-            deliveries = burials.len(),
-            "deliveries without success that no consumer of their groups asks for any more become dead letters"
+            deliveries,
+            "dead-lettering retries that match no consumer's filter"
         );
-        self.bury_all(term, burials, deadline).await.map(drop)
+        self.dead_letter_all(term, requests, deadline).await.map(drop)
     }
 
-    async fn bury_all(
+    async fn dead_letter_all(
         &self,
         term: Term,
-        burials: Vec<Burial>,
+        requests: Vec<DeadLetterRequest>,
         deadline: Instant,
     ) -> Result<usize, BrokerError> {
-        let count = burials.len();
-        let mut by_group: BTreeMap<GroupRef, Vec<Burial>> = BTreeMap::new();
-        for burial in burials {
-            by_group.entry(burial.letter.key.group).or_default().push(burial);
+        let count = requests.len();
+        let mut by_group: BTreeMap<GroupRef, Vec<DeadLetterRequest>> = BTreeMap::new();
+        for request in requests {
+            by_group.entry(request.letter.key.group).or_default().push(request);
         }
-        for (life, burials) in by_group {
-            let group = self.view.group_by_id(life.id);
-            let Some(group) = group.filter(|group| group.incarnation == life.incarnation) else { continue };
-            self.make_dead_letters(term, &group, burials, deadline).await?;
+        for (group_ref, requests) in by_group {
+            let group = self.view.group_by_id(group_ref.id);
+            let Some(group) = group.filter(|group| group.incarnation == group_ref.incarnation) else {
+                continue;
+            };
+            self.propose_dead_letters(term, &group, requests, deadline).await?;
         }
         Ok(count)
     }
 
-    /// One result per proposed pointer; fewer than burials where the log was given up.
-    async fn make_dead_letters(
+    /// Returns one result per proposed pointer. Requests whose record was purged are omitted.
+    async fn propose_dead_letters(
         &self,
         term: Term,
         group: &SubscriptionGroup,
-        burials: Vec<Burial>,
+        requests: Vec<DeadLetterRequest>,
         deadline: Instant,
     ) -> Result<Vec<ItemResult>, BrokerError> {
         let topic = self.dead_letter_topic(term, group, deadline).await?;
         let view = self.view.clone();
-        let making = tokio::task::spawn_blocking(move || -> Result<Vec<EncodedItem>, BrokerError> {
-            let items = burials.iter().map(|burial| pointer(&view, &topic, burial));
+        let encoding = tokio::task::spawn_blocking(move || -> Result<Vec<EncodedItem>, BrokerError> {
+            let items = requests.iter().map(|request| encode_pointer(&view, &topic, request));
             items.filter_map(Result::transpose).collect()
         });
-        let Ok(made) = tokio::time::timeout_at(deadline.into(), making).await else {
-            return Err(super::slow_files());
-        };
-        let items = made??;
+        let items =
+            tokio::time::timeout_at(deadline.into(), encoding).await.map_err(|_| READ_TIMEOUT)???;
         if items.is_empty() {
             return Ok(Vec::new());
         }
         self.propose(term, items, deadline).await
     }
 
-    /// The group's dead letter topic, made now if it is not there.
+    /// Returns the group's dead-letter topic, creating it if necessary.
     async fn dead_letter_topic(
         &self,
         term: Term,
@@ -185,55 +172,40 @@ impl Consumer {
             permission: Some(READ | WRITE),
             ..TopicCommand::default()
         };
-        let results = self.propose(term, vec![item(command::TOPIC, &create)], deadline).await?;
+        let results = self.propose(term, vec![encode_item(command::TOPIC, &create)], deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
         if result.code() != Code::Exists
             && let Some(error) = BrokerError::from_result(&result, &name)
         {
             return Err(error);
         }
-        let topic = self.view.topic(&group.namespace, &name);
-        topic.ok_or(BrokerError::UnknownTopic { topic: name })
+        self.topic(&group.namespace, &name)
     }
 }
 
-/// What a handle still holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Held {
-    /// Its delivery, the so-and-so-manieth of its message.
-    Attempt(u32),
-    /// Nothing: the message was acked, or is a dead letter already.
-    Settled,
-    /// Nothing that is known here.
+enum HandleState {
+    /// The handle is current. Holds the attempt number.
+    InFlight(u32),
+    /// The message was already acknowledged or dead-lettered.
+    Completed,
     Unknown,
 }
 
-/// The pointer of a dead letter; `None` = the log was given up there. Waits for files.
-fn pointer(view: &StateView, topic: &Topic, burial: &Burial) -> Result<Option<EncodedItem>, BrokerError> {
-    let Burial { letter, attempts } = burial;
-    let shared = view.shared();
-    let unit = match shared.queues.read(letter.key.queue, QueueOffset(letter.queue_offset), 1) {
-        Err(StoreError::BelowMinimum { .. }) => None,
-        units => units?.pop(),
+/// Encodes the pointer for a dead letter, or returns `None` if the record was purged. Blocks on disk.
+fn encode_pointer(
+    view: &StateView,
+    topic: &Topic,
+    request: &DeadLetterRequest,
+) -> Result<Option<EncodedItem>, BrokerError> {
+    let DeadLetterRequest { letter, attempts } = request;
+    let Some((unit, stored)) = read::read_at(view, letter.key.queue, letter.queue_offset)? else {
+        return Ok(None);
     };
-    let Some(unit) = unit else { return Ok(None) };
-    let Some(stored) = read::read_one(&shared.records, unit.offset)? else { return Ok(None) };
     let origin = view.topic_by_id(letter.key.queue.topic_id);
     let overlay = overlay(&stored, origin.as_ref().map_or("", |origin| &origin.name))?;
-    encoded(topic, burial, &unit, &stored, &overlay, attempts.saturating_add(stored.attempts_before))
-        .map(Some)
-}
-
-fn encoded(
-    topic: &Topic,
-    burial: &Burial,
-    unit: &Unit,
-    stored: &Stored,
-    overlay: &[u8],
-    attempts: u32,
-) -> Result<EncodedItem, BrokerError> {
-    let source_key = burial.letter.encode();
-    let pointer = Pointer {
+    let source_key = letter.encode();
+    let pointer = MessagePointer {
         topic_id: topic.id,
         incarnation: topic.incarnation,
         queue: 0,
@@ -242,14 +214,15 @@ fn encoded(
         tag_hash: unit.tag_hash,
         source: Source::DeadLetter,
         source_key: &source_key,
-        attempt: attempts,
-        overlay,
+        attempt: attempts.saturating_add(stored.attempts_before),
+        overlay: &overlay,
     };
     let body = pointer.encode().map_err(|error| internal(&error))?;
-    Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
+    Ok(Some(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body])))
 }
 
-/// What is laid over the record: what lay there, and where it comes from; a dead letter that dies again keeps its origin.
+/// Returns the existing overlay plus the origin topic and message id. A message that is dead-lettered again
+/// keeps its first origin.
 fn overlay(stored: &Stored, topic: &str) -> Result<Vec<u8>, BrokerError> {
     let mut overlay = stored.overlay.to_vec();
     if properties::find(&overlay, name::DLQ_ORIGIN_TOPIC).is_some() {
@@ -269,5 +242,5 @@ fn overlay(stored: &Stored, topic: &str) -> Result<Vec<u8>, BrokerError> {
 }
 
 fn internal(error: &dyn std::fmt::Display) -> BrokerError {
-    BrokerError::Internal { detail: format!("dead letter: {error}") }
+    BrokerError::Internal { detail: format!("failed to encode dead letter: {error}") }
 }

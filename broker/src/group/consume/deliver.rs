@@ -1,8 +1,8 @@
-//! Proposes what was picked and makes messages of what apply accepted.
+//! Proposes a selection and builds deliveries from the messages that the state machine accepted.
 
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::{DeliverCommand, ItemResult, QueueRef, item_result::Code};
+use mq_protocol::cluster::{DeliverCommand, ItemResult, item_result::Code};
 use mq_protocol::command;
 use mq_protocol::token::ReceiptHandle;
 use mq_raft::{Lost, ProposeError, Proposed, RaftGroup};
@@ -12,220 +12,191 @@ use mq_store::{LogOffset, QueueId};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::reservation::Hold;
-use super::selector::QueuePick;
+use super::ack::{encode_item, queue_ref};
 use super::read::{self, Stored};
-use super::receive::Subject;
-use super::{Consumer, Receive, slow_files};
+use super::reservation::ReservationGuard;
+use super::selector::QueueSelection;
+use super::{Consumer, READ_TIMEOUT, Receive, ResolvedSubscription};
 use crate::model::{BrokerError, Delivery};
-use crate::state::keys::ProgressKey;
+use crate::state::keys::{GroupRef, ProgressKey};
 
-/// Pause between two tries to learn what became of a `deliver` whose outcome is unknown.
-const FENCE_PAUSE: Duration = Duration::from_secs(1);
-/// How long one such try takes at most.
-const FENCE_WITHIN: Duration = Duration::from_secs(10);
+/// Backoff between attempts to fence a `deliver` command whose outcome is unknown.
+const FENCE_BACKOFF: Duration = Duration::from_secs(1);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A message under way to its consumer.
-#[derive(Clone, Debug)]
-struct Sending {
+/// The record of a selected message.
+struct Loaded {
     queue: QueueId,
-    position: u64,
-    /// `None`: the log was given up there after the pick, or cannot be read.
+    offset: u64,
+    /// `None` if the record was purged after the selection or cannot be read.
     stored: Option<Stored>,
 }
 
-/// Where a picked message lies.
-#[derive(Clone, Copy, Debug)]
-struct Place {
+struct Location {
     queue: QueueId,
-    position: u64,
-    offset: LogOffset,
+    offset: u64,
+    physical_offset: LogOffset,
 }
 
-/// One delivery that apply accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A delivery that the state machine accepted.
 struct Accepted {
     queue: QueueId,
-    position: u64,
+    offset: u64,
     attempt: u32,
     deliver_index: u64,
 }
 
 impl Consumer {
-    /// Hands out what was picked; the answer holds what apply accepted, in the order of the pick.
+    /// Proposes the selection and returns the accepted messages in selection order.
     pub(super) async fn deliver(
         &self,
-        call: &Receive,
-        subject: &Subject,
-        mut hold: Hold,
+        request: &Receive,
+        resolved: &ResolvedSubscription,
+        mut guard: ReservationGuard,
     ) -> Result<Vec<Delivery>, BrokerError> {
-        // Without a filter nothing is waited for between pick and log: proposals that overtake each other are rejected.
-        let places = call.filter.is_all().then(|| places(&hold.picks));
-        let filtered = match places {
+        // Without a filter, propose before reading records: proposals that overtake each other are rejected.
+        let unread = request.filter.is_all().then(|| locations(&guard.queues));
+        let mut loaded = match unread {
             Some(_) => Vec::new(),
-            None => self.read_and_filter(call, &mut hold).await?,
+            None => self.load_and_filter(request, &mut guard).await?,
         };
-        let invisible = self.invisible(call);
-        let command = |pick| item(&deliver_command(call, subject, invisible, pick));
-        let items = hold.picks.iter().map(command).collect();
-        let fence = hold.picks.first().map(|pick| item(&fence_command(subject, pick)));
-        let (answer, outcome) = oneshot::channel();
-        let proposal = Proposal { raft: self.raft.clone(), items, fence, deadline: call.deadline };
-        let mut proposing = Box::pin(proposal.run(hold, answer));
-        // The first poll puts it into the queue of the log; the rest must go on even if the caller goes away.
+        let invisible = if request.auto_renew { None } else { request.invisible };
+        let invisible_ms = invisible.map_or(self.settings.renewed_invisible_ms, |duration| {
+            duration.as_millis().try_into().unwrap_or(u64::MAX)
+        });
+        let (group, encode) = (resolved.key().group, |command| encode_item(command::DELIVER, &command));
+        let items = guard
+            .queues
+            .iter()
+            .map(|queue| encode(deliver_command(request, group, invisible_ms, queue)))
+            .collect();
+        let fence = guard.queues.first().map(|first| encode(empty_command(group, first.queue)));
+        let (result_tx, outcome) = oneshot::channel();
+        let proposal = Proposal { raft: self.raft.clone(), items, fence, deadline: request.deadline };
+        let mut proposing = Box::pin(proposal.run(guard, result_tx));
+        // The first poll enqueues the proposal. The rest must run even if the request is cancelled.
         if futures::poll!(&mut proposing).is_pending() {
             tasks::spawn("deliver", proposing);
         }
-        let sending = match places {
-            Some(places) => {
-                match tokio::time::timeout_at(call.deadline.into(), self.read(places, true)).await {
-                    Ok(sending) => sending?,
-                    // It may be in the log already.
-                    Err(_) => {
-                        return Err(BrokerError::Unknown {
-                            reason: "the deadline passed during the reading",
-                        });
-                    }
-                }
-            }
-            None => filtered,
-        };
-        let accepted = match tokio::time::timeout_at(call.deadline.into(), outcome).await {
+        if let Some(locations) = unread {
+            // On timeout the proposal may already be in the log.
+            let timed_out = |_| BrokerError::Unknown { reason: "deadline exceeded while reading messages" };
+            let loading = tokio::time::timeout_at(request.deadline.into(), self.load(locations, true));
+            loaded = loading.await.map_err(timed_out)??;
+        }
+        let accepted = match tokio::time::timeout_at(request.deadline.into(), outcome).await {
             Ok(Ok(outcome)) => outcome?,
             Ok(Err(_)) => return Err(BrokerError::Unknown { reason: "the node stopped" }),
-            Err(_) => return Err(BrokerError::Unknown { reason: "the deadline passed during the delivery" }),
+            Err(_) => return Err(BrokerError::Unknown { reason: "deadline exceeded during delivery" }),
         };
-        let messages = accepted.into_iter().map(|accepted| self.message(call, subject, &sending, accepted));
-        messages.filter_map(Result::transpose).collect()
+        let mut deliveries = Vec::with_capacity(accepted.len());
+        for Accepted { queue, offset, attempt, deliver_index } in accepted {
+            let Some(found) = loaded.iter().find(|loaded| loaded.queue == queue && loaded.offset == offset)
+            else {
+                let detail = format!(
+                    "state machine accepted offset {offset} of queue {queue}, which was not proposed"
+                );
+                return Err(BrokerError::Internal { detail });
+            };
+            let Some(stored) = &found.stored else { continue };
+            let handle = ReceiptHandle {
+                broker_group: self.name.clone(),
+                group_id: group.id,
+                group_incarnation: group.incarnation,
+                topic_id: queue.topic_id,
+                incarnation: queue.incarnation,
+                queue: queue.queue,
+                position: offset,
+                deliver_index,
+            };
+            let delivery = stored.delivery(queue.queue, offset, attempt);
+            deliveries.push(Delivery { receipt_handle: handle.encode(), invisible_ms, ..delivery });
+        }
+        Ok(deliveries)
     }
 
-    fn invisible(&self, call: &Receive) -> Duration {
-        let renewed = Duration::from_millis(self.settings.renewed_invisible_ms);
-        if call.auto_renew { renewed } else { call.invisible.unwrap_or(renewed) }
-    }
-
-    /// `proposed`: they may count as delivered already, so one that cannot be read must not cost the others an attempt.
-    async fn read(&self, places: Vec<Place>, proposed: bool) -> Result<Vec<Sending>, BrokerError> {
-        let offsets = places.iter().map(|place| place.offset).collect();
+    /// Reads the records. If they were already `proposed` they may count as delivered, so an unreadable
+    /// record is omitted rather than costing the others a delivery attempt.
+    async fn load(&self, locations: Vec<Location>, proposed: bool) -> Result<Vec<Loaded>, BrokerError> {
+        let offsets = locations.iter().map(|location| location.physical_offset).collect();
         let records = &self.view.shared().records;
         let records = match proposed {
-            true => read::read_readable(records, offsets).await?,
+            true => read::read_best_effort(records, offsets).await?,
             false => read::read(records, offsets).await?,
         };
-        let sending = places.into_iter().zip(records);
-        Ok(sending
-            .map(|(Place { queue, position, .. }, stored)| Sending { queue, position, stored })
-            .collect())
+        let loaded = locations.into_iter().zip(records);
+        Ok(loaded.map(|(Location { queue, offset, .. }, stored)| Loaded { queue, offset, stored }).collect())
     }
 
-    /// Reads the records and drops from the pick what only shares a hash with a wanted tag.
-    async fn read_and_filter(&self, call: &Receive, hold: &mut Hold) -> Result<Vec<Sending>, BrokerError> {
-        let (group, now) = (hold.group(), self.raft.lease_now());
-        let reading = self.read(places(&hold.picks), false);
-        let records = tokio::time::timeout_at(call.deadline.into(), reading).await;
-        let mut records = records.map_err(|_| slow_files())??.into_iter();
-        let mut sending = Vec::with_capacity(records.len());
-        for pick in &mut hold.picks {
-            let mut wanted = Vec::with_capacity(pick.candidates.len());
-            for candidate in pick.candidates.drain(..) {
+    /// Reads the records and removes candidates that matched only through a tag hash collision.
+    async fn load_and_filter(
+        &self,
+        request: &Receive,
+        guard: &mut ReservationGuard,
+    ) -> Result<Vec<Loaded>, BrokerError> {
+        let (group, now) = (guard.group, self.raft.lease_now());
+        let loading = self.load(locations(&guard.queues), false);
+        let records = tokio::time::timeout_at(request.deadline.into(), loading).await;
+        let mut records = records.map_err(|_| READ_TIMEOUT)??.into_iter();
+        let mut loaded = Vec::with_capacity(records.len());
+        for selection in &mut guard.queues {
+            let mut matching = Vec::with_capacity(selection.candidates.len());
+            for candidate in selection.candidates.drain(..) {
                 let Some(record) = records.next() else { break };
                 let Some(stored) = &record.stored else { continue };
-                if call.filter.matches(&stored.properties()?) {
-                    sending.push(record);
-                    wanted.push(candidate);
-                } else if let Some(again) = candidate.again {
-                    let place = (ProgressKey { group, queue: pick.queue }, candidate.position);
-                    let _ = self.picker.unwanted.passed_over(place, again.previous_deliver_index, (0, now));
+                if request.filter.matches(&stored.properties()?) {
+                    loaded.push(record);
+                    matching.push(candidate);
+                } else if let Some(retry) = candidate.redelivery {
+                    self.selector.skipped.record(
+                        ProgressKey { group, queue: selection.queue },
+                        retry,
+                        0,
+                        now,
+                    );
                 }
             }
-            pick.candidates = wanted;
+            selection.candidates = matching;
         }
-        Ok(sending)
-    }
-
-    fn message(
-        &self,
-        call: &Receive,
-        subject: &Subject,
-        sending: &[Sending],
-        accepted: Accepted,
-    ) -> Result<Option<Delivery>, BrokerError> {
-        let Accepted { queue, position, attempt, deliver_index } = accepted;
-        let found = sending.iter().find(|sending| sending.queue == queue && sending.position == position);
-        let Some(Sending { stored, .. }) = found else {
-            let detail =
-                format!("apply accepted position {position} of queue {queue}, which was not asked for");
-            return Err(BrokerError::Internal { detail });
-        };
-        let Some(stored) = stored else { return Ok(None) };
-        let handle = ReceiptHandle {
-            broker_group: self.name.clone(),
-            group_id: subject.group.id,
-            group_incarnation: subject.group.incarnation,
-            topic_id: queue.topic_id,
-            incarnation: queue.incarnation,
-            queue: queue.queue,
-            position,
-            deliver_index,
-        };
-        Ok(Some(Delivery {
-            receipt_handle: handle.encode(),
-            invisible_ms: self.invisible(call).as_millis().try_into().unwrap_or(u64::MAX),
-            ..stored.delivery(queue.queue, position, attempt)
-        }))
+        Ok(loaded)
     }
 }
 
 fn deliver_command(
-    call: &Receive,
-    subject: &Subject,
-    invisible: Duration,
-    pick: &QueuePick,
+    request: &Receive,
+    group: GroupRef,
+    invisible_ms: u64,
+    selection: &QueueSelection,
 ) -> DeliverCommand {
-    let QueueId { topic_id, incarnation, queue } = pick.queue;
-    let new = pick.candidates.iter().filter(|candidate| candidate.again.is_none());
+    let new = selection.candidates.iter().filter(|candidate| candidate.redelivery.is_none());
     DeliverCommand {
-        group_id: subject.group.id,
-        group_incarnation: subject.group.incarnation,
-        queue: Some(QueueRef { topic_id, incarnation, queue }),
-        expected_cursor: pick.from,
-        next_cursor: pick.to,
-        taken: new.map(|candidate| candidate.position).collect(),
-        again: pick.candidates.iter().filter_map(|candidate| candidate.again).collect(),
-        invisible_ms: u64::try_from(invisible.as_millis()).unwrap_or(u64::MAX),
-        auto_renew: call.auto_renew,
-        client_id: call.client_id.clone(),
-        attempt_id: call.attempt_id.clone(),
+        expected_cursor: selection.from,
+        next_cursor: selection.to,
+        taken: new.map(|candidate| candidate.offset).collect(),
+        again: selection.candidates.iter().filter_map(|candidate| candidate.redelivery).collect(),
+        invisible_ms,
+        auto_renew: request.auto_renew,
+        client_id: request.client_id.clone(),
+        attempt_id: request.attempt_id.clone(),
+        ..empty_command(group, selection.queue)
     }
 }
 
-/// Changes nothing and is rejected; what was proposed before it is applied before it.
-fn fence_command(subject: &Subject, pick: &QueuePick) -> DeliverCommand {
-    let QueueId { topic_id, incarnation, queue } = pick.queue;
-    DeliverCommand {
-        group_id: subject.group.id,
-        group_incarnation: subject.group.incarnation,
-        queue: Some(QueueRef { topic_id, incarnation, queue }),
-        ..DeliverCommand::default()
-    }
+/// Returns a command that is rejected without effect. It serves as a fence: earlier proposals are applied
+/// first.
+fn empty_command(group: GroupRef, queue: QueueId) -> DeliverCommand {
+    let queue = Some(queue_ref(queue));
+    DeliverCommand { group_id: group.id, group_incarnation: group.incarnation, queue, ..Default::default() }
 }
 
-fn item(command: &DeliverCommand) -> EncodedItem {
-    EncodedItem::new(command::DELIVER, 0, command::VERSION, &[&command.encode_to_vec()])
-}
-
-fn places(picks: &[QueuePick]) -> Vec<Place> {
-    let places = picks.iter().flat_map(|pick| {
-        pick.candidates.iter().map(|candidate| Place {
-            queue: pick.queue,
-            position: candidate.position,
-            offset: candidate.unit.offset,
-        })
+fn locations(queues: &[QueueSelection]) -> Vec<Location> {
+    let locations = queues.iter().flat_map(|&QueueSelection { queue, ref candidates, .. }| {
+        candidates.iter().map(move |c| Location { queue, offset: c.offset, physical_offset: c.unit.offset })
     });
-    places.collect()
+    locations.collect()
 }
 
-/// The `deliver` items of one pick, on their way through the log.
+/// The `deliver` commands of one selection.
 struct Proposal {
     raft: RaftGroup,
     items: Vec<EncodedItem>,
@@ -234,63 +205,66 @@ struct Proposal {
 }
 
 impl Proposal {
-    /// Proposes and ends the reservations with the outcome, whether or not the receive still waits for it.
-    async fn run(self, hold: Hold, answer: oneshot::Sender<Result<Vec<Accepted>, BrokerError>>) {
+    /// Proposes the commands and releases the reservations, whether or not the receive is still waiting.
+    async fn run(
+        self,
+        guard: ReservationGuard,
+        result_tx: oneshot::Sender<Result<Vec<Accepted>, BrokerError>>,
+    ) {
         let Self { raft, items, fence, deadline } = self;
-        let outcome = match raft.propose(hold.term(), items, deadline).await {
-            Ok(proposed) => accepted(&proposed, hold),
+        let outcome = match raft.propose(guard.term, items, deadline).await {
+            Ok(proposed) => accepted(&proposed, guard),
             Err(error) if error.certainly_not_stored() => {
-                drop(hold);
+                drop(guard);
                 Err(error.into())
             }
             Err(error) => {
-                // A poll ends without messages when leadership does.
+                // Losing leadership ends the poll without messages.
                 let outcome = match error {
                     ProposeError::Unknown(Lost::Discarded) => Ok(Vec::new()),
                     error => Err(error.into()),
                 };
-                drop(answer.send(outcome));
-                return settle(&raft, fence, hold).await;
+                drop(result_tx.send(outcome));
+                return fence_and_release(&raft, fence, guard).await;
             }
         };
-        // A receive that went away gets nothing: what was handed out comes again after its invisible time.
-        drop(answer.send(outcome));
+        // If the receive was cancelled, its messages are redelivered after their invisible duration.
+        drop(result_tx.send(outcome));
     }
 }
 
-/// Waits until an entry of unknown outcome is applied or can no longer be, or its term is over; then ends its
-/// reservations.
-async fn settle(raft: &RaftGroup, fence: Option<EncodedItem>, hold: Hold) {
-    let Some(fence) = fence else { return hold.unknown() };
+/// Releases the reservations of an entry with unknown outcome once it has been applied, can no longer be
+/// applied, or its term has ended.
+async fn fence_and_release(raft: &RaftGroup, fence: Option<EncodedItem>, guard: ReservationGuard) {
+    let Some(fence) = fence else { return guard.keep_until_term_ends() };
     let leadership = raft.leadership();
-    // A refusal alone says nothing: a leader that fails to hand over goes on in its term.
-    while leadership.borrow().term == hold.term() {
-        tokio::time::sleep(FENCE_PAUSE).await;
-        match raft.propose(hold.term(), vec![fence.clone()], Instant::now() + FENCE_WITHIN).await {
-            // What follows in the chain picks up the applied cursor once the chain has ended.
-            Ok(_) => return drop(hold),
+    // A rejected fence proves nothing: after a failed leadership transfer the leader continues in its term.
+    while leadership.borrow().term == guard.term {
+        tokio::time::sleep(FENCE_BACKOFF).await;
+        match raft.propose(guard.term, vec![fence.clone()], Instant::now() + FENCE_TIMEOUT).await {
+            // Once the chain has drained, selection resumes from the applied cursor.
+            Ok(_) => return drop(guard),
             Err(ProposeError::Stopped | ProposeError::Unknown(Lost::Stopped)) => break,
             Err(_) => {}
         }
     }
-    hold.unknown();
+    guard.keep_until_term_ends();
 }
 
-fn accepted(proposed: &Proposed, hold: Hold) -> Result<Vec<Accepted>, BrokerError> {
+fn accepted(proposed: &Proposed, guard: ReservationGuard) -> Result<Vec<Accepted>, BrokerError> {
     let results: Vec<ItemResult> =
         proposed.results.iter().map(|bytes| ItemResult::decode(bytes.clone()).unwrap_or_default()).collect();
-    let delivered = |number: usize| results.get(number).and_then(|result| result.deliver.as_ref());
-    let picks = hold.applied(|number| delivered(number).is_some_and(|deliver| deliver.moved));
+    let delivered = |i: usize| results.get(i).and_then(|result| result.deliver.as_ref());
+    let queues = guard.release_applied(|i| delivered(i).is_some_and(|deliver| deliver.moved));
     let mut accepted = Vec::new();
-    for (number, pick) in picks.iter().enumerate() {
-        let Some(deliver) = delivered(number) else { continue };
-        let index = results[number].index;
-        let one = |position, attempt| Accepted { queue: pick.queue, position, attempt, deliver_index: index };
-        accepted.extend(deliver.again.iter().map(|again| one(again.position, again.attempt)));
-        accepted.extend(deliver.taken.iter().map(|position| one(*position, 1)));
+    for (i, selection) in queues.iter().enumerate() {
+        let Some(deliver) = delivered(i) else { continue };
+        let deliver_index = results[i].index;
+        let accept = |offset, attempt| Accepted { queue: selection.queue, offset, attempt, deliver_index };
+        accepted.extend(deliver.again.iter().map(|retry| accept(retry.position, retry.attempt)));
+        accepted.extend(deliver.taken.iter().map(|offset| accept(*offset, 1)));
     }
-    let refused = results.iter().find(|result| result.code() == Code::InFlightLimit);
-    if accepted.is_empty() && refused.is_some() {
+    if accepted.is_empty() && results.iter().any(|result| result.code() == Code::InFlightLimit) {
         return Err(BrokerError::in_flight_limit());
     }
     Ok(accepted)

@@ -1,4 +1,4 @@
-//! Which messages a receive wants: by tag, or by a condition on the properties.
+//! Message filters: by tag, or by an SQL-92 condition on the properties.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,53 +9,48 @@ use mq_protocol::sql::Expression;
 
 use crate::model::BrokerError;
 
-/// Most tags of one expression.
 const MAX_TAGS: usize = 1_024;
-/// Most bytes of an expression of tags.
+/// Maximum length of a tag expression.
 const MAX_BYTES: usize = 16 << 10;
 
-/// The messages that a receive takes; others are passed over for its group.
+/// Selects the messages for a receive. Other messages are skipped for the whole consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filter(Wanted);
+pub struct Filter(Kind);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Wanted {
-    /// All messages, tagged or not.
+enum Kind {
     #[default]
     All,
-    /// Wanted tags with their hashes.
+    /// Tags with their hashes.
     Tags(Vec<(i64, String)>),
-    /// Those of which this is true.
     Sql(Arc<Expression>),
 }
 
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Wanted::All => f.write_str("*"),
-            Wanted::Tags(tags) => {
+            Kind::All => f.write_str("*"),
+            Kind::Tags(tags) => {
                 let names: Vec<&str> = tags.iter().map(|(_, tag)| tag.as_str()).collect();
                 f.write_str(&names.join(" || "))
             }
-            Wanted::Sql(condition) => f.write_str(condition.text()),
+            Kind::Sql(condition) => f.write_str(condition.text()),
         }
     }
 }
 
 impl Filter {
-    /// All messages.
+    /// Returns a filter that matches every message, tagged or not.
     #[must_use]
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// From a tag expression: `*` or nothing = all, `a || b` = any of them.
-    ///
-    /// # Errors
-    /// An expression without a tag, with more than 1,024, or longer than 16 KiB.
+    /// Parses a tag expression: `a || b` matches either tag; `*` or an empty string matches everything. Fails
+    /// if the expression has no tag or more than 1,024 tags, or is longer than 16 KiB.
     pub fn tags(expression: &str) -> Result<Self, BrokerError> {
         if expression.len() > MAX_BYTES {
-            let detail = format!("{} bytes of tags, the limit is {MAX_BYTES}", expression.len());
+            let detail = format!("tag expression has {} bytes, limit is {MAX_BYTES}", expression.len());
             return Err(BrokerError::InvalidFilter { detail });
         }
         let expression = expression.trim();
@@ -70,58 +65,55 @@ impl Filter {
             .take(MAX_TAGS + 1)
             .collect();
         if tags.is_empty() {
-            return Err(BrokerError::InvalidFilter { detail: format!("{expression:?} names no tag") });
+            return Err(BrokerError::InvalidFilter { detail: format!("{expression:?} contains no tag") });
         }
         if tags.len() > MAX_TAGS {
-            let detail = format!("more than {MAX_TAGS} tags, which is the limit");
+            let detail = format!("tag expression exceeds the limit of {MAX_TAGS} tags");
             return Err(BrokerError::InvalidFilter { detail });
         }
-        // `*` among others still means everything.
+        // `*` matches everything even when combined with other tags.
         let all = tags.iter().any(|(_, tag)| tag == "*");
-        Ok(if all { Self::all() } else { Self(Wanted::Tags(tags)) })
+        Ok(if all { Self::all() } else { Self(Kind::Tags(tags)) })
     }
 
-    /// From an SQL-92 condition on the properties; nothing = all.
-    ///
-    /// # Errors
-    /// An expression that is no condition, or beyond the limits of [`mq_protocol::sql`].
+    /// Parses an SQL-92 condition on the properties; `*` or an empty string matches everything. Fails if the
+    /// expression is not a condition or exceeds the limits of [`mq_protocol::sql`].
     pub fn sql(expression: &str) -> Result<Self, BrokerError> {
         if matches!(expression.trim(), "" | "*") {
             return Ok(Self::all());
         }
         match Expression::parse(expression) {
-            Ok(expression) => Ok(Self(Wanted::Sql(Arc::new(expression)))),
+            Ok(expression) => Ok(Self(Kind::Sql(Arc::new(expression)))),
             Err(error) => Err(BrokerError::InvalidFilter { detail: error.to_string() }),
         }
     }
 
     pub(crate) fn is_all(&self) -> bool {
-        self.0 == Wanted::All
+        self.0 == Kind::All
     }
 
-    /// Whether only the record says which messages are wanted.
+    /// Returns whether the filter can only be evaluated on the record, not on the tag hash.
     pub(crate) fn needs_record(&self) -> bool {
-        matches!(self.0, Wanted::Sql(_))
+        matches!(self.0, Kind::Sql(_))
     }
 
-    /// False when no wanted tag has this hash; true decides nothing yet, for tags may share a hash.
+    /// Returns false if the tag hash rules out a match. True is inconclusive, because hashes can collide.
     pub(crate) fn may_match(&self, hash: i64) -> bool {
         match &self.0 {
-            Wanted::All | Wanted::Sql(_) => true,
-            Wanted::Tags(tags) => tags.iter().any(|(wanted, _)| *wanted == hash),
+            Kind::All | Kind::Sql(_) => true,
+            Kind::Tags(tags) => tags.iter().any(|(expected, _)| *expected == hash),
         }
     }
 
-    /// Whether a message with these properties is wanted.
     pub(crate) fn matches(&self, encoded_properties: &[u8]) -> bool {
         match &self.0 {
-            Wanted::All => true,
-            Wanted::Tags(tags) => {
+            Kind::All => true,
+            Kind::Tags(tags) => {
                 let tag = properties::find(encoded_properties, name::TAGS);
-                tag.is_some_and(|tag| tags.iter().any(|(_, wanted)| wanted == tag))
+                tag.is_some_and(|tag| tags.iter().any(|(_, expected)| expected == tag))
             }
-            // Decoded once: a condition may name hundreds.
-            Wanted::Sql(expression) => Properties::parse(encoded_properties)
+            // Parse once: a condition may refer to hundreds of properties.
+            Kind::Sql(expression) => Properties::parse(encoded_properties)
                 .is_ok_and(|all| expression.matches(&|name| all.get(name))),
         }
     }
@@ -136,32 +128,31 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_bounded_in_bytes() {
+    fn tag_expression_length_is_limited() {
         assert!(Filter::tags(&"x".repeat(MAX_BYTES)).is_ok());
-        let refused = Filter::tags(&"x".repeat(MAX_BYTES + 1)).expect_err("too long").to_string();
-        assert!(refused.contains("16385") && refused.contains("16384"), "{refused}");
+        let error = Filter::tags(&"x".repeat(MAX_BYTES + 1)).expect_err("too long").to_string();
+        assert!(error.contains("16385") && error.contains("16384"), "{error}");
     }
 
-    /// RB-98
     #[test]
-    fn expressions_name_all_or_some_tags() {
+    fn tag_expressions_match_all_or_listed_tags() {
         for all in ["", "*", "  * ", "a || *"] {
             assert!(Filter::tags(all).expect(all).is_all(), "{all:?}");
         }
         let some = Filter::tags(" a||b ||").expect("two tags");
         assert!(some.matches(&tagged("a")) && some.matches(&tagged("b")));
-        assert!(!some.matches(&tagged("c")) && !some.matches(b""), "no tag matches only `*`");
+        assert!(!some.matches(&tagged("c")) && !some.matches(b""), "an untagged message matches only `*`");
         assert!(some.may_match(tag_hash(Some("b"))) && !some.may_match(0));
         let exact = Filter::tags("A").expect("a tag");
         assert!(
             exact.matches(&tagged("A")) && !exact.matches(&tagged("a")) && !exact.matches(&tagged("A B"))
         );
-        Filter::tags("||").expect_err("names nothing");
+        Filter::tags("||").expect_err("no tag");
         Filter::tags(&"t||".repeat(1_025)).expect_err("too many");
     }
 
     #[test]
-    fn tags_of_equal_hash_are_told_apart() {
+    fn tags_with_colliding_hashes_are_distinguished() {
         // "Aa" and "BB" have the same Java hash.
         let filter = Filter::tags("Aa").expect("one tag");
         assert!(filter.may_match(tag_hash(Some("BB"))));
@@ -170,12 +161,12 @@ mod tests {
     }
 
     #[test]
-    fn conditions_look_at_user_properties_and_the_tag() {
+    fn sql_filter_sees_user_properties_and_tag() {
         let filter = Filter::sql("TAGS = 'a' AND price > 5").expect("a condition");
         assert!(filter.needs_record() && filter.may_match(0) && !filter.is_all());
         assert!(filter.matches("TAGS\u{1}a\u{2}price\u{1}7\u{2}".as_bytes()));
         assert!(!filter.matches(&tagged("a")), "no price");
-        assert!(Filter::sql(" ").expect("nothing").is_all());
+        assert!(Filter::sql(" ").expect("empty expression").is_all());
         assert!(matches!(Filter::sql("price >"), Err(BrokerError::InvalidFilter { .. })));
     }
 }

@@ -1,7 +1,9 @@
-//! How messages reach consumers (POP): the leader picks, `deliver` items in the log decide, acks settle.
+//! Delivers messages to consumers (POP): the leader selects messages, `deliver` commands in the log assign
+//! them, and acks complete them.
 //!
-//! What always holds: a message is handed out only when apply accepted its `deliver` in the term of the pick. So two
-//! leaders, or two calls, never hand out the same delivery, and who has what survives a failover.
+//! Invariant: a message is delivered only if the state machine accepted its `deliver` command in the term of
+//! the selection. Two leaders or two requests therefore never make the same delivery, and assignments survive
+//! a failover.
 
 mod ack;
 mod dead_letter;
@@ -9,11 +11,11 @@ mod deliver;
 mod filter;
 mod monitor;
 mod offset;
-mod selector;
 mod pull;
 pub(crate) mod read;
 mod receive;
 mod reservation;
+mod selector;
 mod skipped;
 pub(crate) mod upkeep;
 
@@ -21,78 +23,74 @@ pub(crate) mod upkeep;
 mod tests;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mq_protocol::token::ReceiptHandle;
 use mq_raft::{Leadership, RaftGroup};
 use mq_store::Term;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 pub use crate::config::ConsumeSection;
-pub use ack::Subscription;
 pub use filter::Filter;
 pub(crate) use monitor::{Contradiction, loses_order};
 pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
+pub use receive::Receive;
 
 use crate::model::BrokerError;
-use crate::state::StateView;
-use monitor::Notices;
-use selector::Picker;
-use skipped::Unwanted;
+use crate::state::keys::GroupRef;
+use crate::state::{StateView, SubscriptionGroup, Topic};
+use monitor::SubscriptionMonitor;
+use selector::{Selector, SelectorKey};
+use skipped::SkippedRetries;
 
-/// The refusal of a receive whose files did not answer before its deadline; nothing was proposed.
-fn slow_files() -> BrokerError {
-    BrokerError::ReadTimeout { operation: "receive" }
-}
-
-/// Messages of one answer, at most.
+/// Maximum messages per response.
 pub const MAX_BATCH: usize = 32;
-/// Invisible time that is left when a client goes away.
-const GONE_INVISIBLE: Duration = Duration::from_secs(1);
-/// Receives of one broker group that may be under way.
+/// Record bytes after which no further message is added to a response.
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
+/// Maximum concurrent receives and pulls per broker group.
 const MAX_RECEIVES: usize = 10_000;
+/// A disk read missed the request deadline. Nothing was proposed.
+const READ_TIMEOUT: BrokerError = BrokerError::ReadTimeout { operation: "receive" };
 
-/// A receive.
-#[derive(Clone, Debug)]
-pub struct Receive {
+/// A consumer group and a topic, by name.
+#[derive(Clone, Copy, Debug)]
+pub struct Subscription<'a> {
     /// Namespace of the topic.
-    pub namespace: String,
+    pub namespace: &'a str,
     /// Namespace of the group.
-    pub group_namespace: String,
-    /// Subscription group.
-    pub group: String,
-    /// Topic.
-    pub topic: String,
-    /// Wanted messages.
-    pub filter: Filter,
-    /// Messages at most; cut to 32.
-    pub batch: usize,
-    /// How long others do not see what is handed out; when absent, as if the server renewed it.
-    pub invisible: Option<Duration>,
-    /// The server renews the invisible time, whatever `invisible` says.
-    pub auto_renew: bool,
-    /// Who receives.
-    pub client_id: String,
-    /// Key of a repeated receive of an ordered group.
-    pub attempt_id: String,
-    /// Until when to wait for a message.
-    pub poll_until: Instant,
-    /// Until when the answer must be there.
-    pub deadline: Instant,
+    pub group_namespace: &'a str,
+    /// Consumer group name.
+    pub group: &'a str,
+    /// Topic name.
+    pub topic: &'a str,
 }
 
-/// Deliveries of one broker group.
+/// The current metadata of a [`Subscription`].
+#[derive(Clone, Debug)]
+struct ResolvedSubscription {
+    topic: Arc<Topic>,
+    group: Arc<SubscriptionGroup>,
+}
+
+impl ResolvedSubscription {
+    fn key(&self) -> SelectorKey {
+        let group = GroupRef { id: self.group.id, incarnation: self.group.incarnation };
+        SelectorKey { group, topic_id: self.topic.id, incarnation: self.topic.incarnation }
+    }
+}
+
+/// Serves the consumers of one broker group.
 pub struct Consumer {
     raft: RaftGroup,
     /// Name of the broker group; part of each receipt handle.
     name: String,
     view: StateView,
-    picker: Arc<Picker>,
+    selector: Arc<Selector>,
     leadership: watch::Receiver<Leadership>,
     receives: Semaphore,
     settings: ConsumeSection,
-    notices: Notices,
+    monitor: SubscriptionMonitor,
 }
 
 impl std::fmt::Debug for Consumer {
@@ -102,30 +100,35 @@ impl std::fmt::Debug for Consumer {
 }
 
 impl Consumer {
-    /// Serves the deliveries of the broker group `name`.
+    /// Creates the service for the broker group `name`.
     #[must_use]
     pub fn new(name: &str, raft: RaftGroup, view: StateView, settings: ConsumeSection) -> Arc<Self> {
-        let leadership = raft.leadership();
         Arc::new(Self {
-            raft,
             name: name.to_owned(),
-            picker: Arc::new(Picker::new(view.clone(), Unwanted::new(settings.unwanted_retry_ms))),
+            selector: Arc::new(Selector::new(view.clone(), SkippedRetries::new(settings.unwanted_retry_ms))),
             view,
-            leadership,
             receives: Semaphore::new(MAX_RECEIVES),
+            leadership: raft.leadership(),
+            raft,
             settings,
-            notices: Notices::default(),
+            monitor: SubscriptionMonitor::default(),
         })
     }
 
-    /// Receives under way, most of which wait.
+    /// Returns the number of receives and pulls in progress, most of which are long polls.
     #[must_use]
     pub fn receives(&self) -> usize {
         MAX_RECEIVES - self.receives.available_permits()
     }
 
-    /// The term in which this node leads and has applied its own first entry.
-    fn leading(&self) -> Result<Term, BrokerError> {
+    fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, BrokerError> {
+        let limit = MAX_RECEIVES as u64;
+        let busy = |_| BrokerError::Busy { what: "concurrent receives", value: limit, limit };
+        self.receives.try_acquire().map_err(busy)
+    }
+
+    /// Returns the current term if this node is the leader and has applied its first entry of that term.
+    fn leader_term(&self) -> Result<Term, BrokerError> {
         let leadership = self.leadership.borrow();
         match leadership.me && leadership.ready {
             true => Ok(leadership.term),
@@ -133,26 +136,42 @@ impl Consumer {
         }
     }
 
-    /// Everything that was answered before this call is visible here when it returns: that there is no such thing is
-    /// said behind it only, because a deposed leader may not have heard of it yet.
-    async fn caught_up(&self, deadline: Instant) -> Result<(), BrokerError> {
+    /// Waits until all acknowledged writes are visible. Call this before returning "not found": a deposed
+    /// leader may have stale state.
+    async fn read_barrier(&self, deadline: Instant) -> Result<(), BrokerError> {
         Ok(self.raft.read_barrier(deadline).await.map(drop)?)
     }
 
-    /// Takes a receipt handle apart and checks that it belongs to this topic and group of this broker group.
-    fn handle(&self, text: &str, group_id: u32, topic_id: u32) -> Result<ReceiptHandle, BrokerError> {
+    fn resolve(&self, subscription: Subscription<'_>) -> Result<ResolvedSubscription, BrokerError> {
+        let Subscription { namespace, group_namespace, group, topic } = subscription;
+        let topic = self.topic(namespace, topic)?;
+        let found = self.view.group(group_namespace, group);
+        let group = found.ok_or_else(|| BrokerError::UnknownGroup { group: group.to_owned() })?;
+        Ok(ResolvedSubscription { topic, group })
+    }
+
+    fn topic(&self, namespace: &str, name: &str) -> Result<Arc<Topic>, BrokerError> {
+        self.view.topic(namespace, name).ok_or_else(|| BrokerError::UnknownTopic { topic: name.to_owned() })
+    }
+
+    /// Decodes a receipt handle and checks that it belongs to this broker group and subscription.
+    fn decode_handle(
+        &self,
+        text: &str,
+        resolved: &ResolvedSubscription,
+    ) -> Result<ReceiptHandle, BrokerError> {
         let invalid = |reason| BrokerError::InvalidHandle { reason };
         let handle = ReceiptHandle::decode(text).map_err(|error| {
-            tracing::debug!(%error, "receipt handle refused");
-            invalid("it was not made here")
+            tracing::debug!(%error, "failed to decode receipt handle");
+            invalid("it was not issued by this broker")
         })?;
         if handle.broker_group != self.name {
             return Err(invalid("it belongs to another broker group"));
         }
-        if handle.group_id != group_id {
-            return Err(invalid("it belongs to another subscription group"));
+        if handle.group_id != resolved.group.id {
+            return Err(invalid("it belongs to another consumer group"));
         }
-        if handle.topic_id != topic_id {
+        if handle.topic_id != resolved.topic.id {
             return Err(invalid("it belongs to another topic"));
         }
         Ok(handle)

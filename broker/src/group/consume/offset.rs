@@ -1,17 +1,17 @@
-//! Positions of groups and queues, for clients that pull.
+//! Commits, queries and resets consumer offsets, and searches queue offsets.
 
 use std::time::Instant;
 
 use mq_protocol::cluster::{CommitOffsetCommand, ItemResult, QueueReset, item_result::Code};
 use mq_protocol::command;
+use mq_store::QueueId;
 use mq_store::item::EncodedItem;
-use mq_store::{QueueId, QueueOffset, StoreError};
 
-use super::ack::{item, queue_ref};
+use super::ack::{encode_item, queue_ref};
 use super::read;
 use super::{Consumer, Subscription};
 use crate::model::BrokerError;
-use crate::state::keys::{GroupRef, ProgressKey};
+use crate::state::keys::ProgressKey;
 use crate::state::{StateView, Topic};
 
 /// A queue as a client names it.
@@ -19,37 +19,35 @@ use crate::state::{StateView, Topic};
 pub struct QueueName<'a> {
     /// Namespace of the topic.
     pub namespace: &'a str,
-    /// Topic.
+    /// Topic name.
     pub topic: &'a str,
-    /// Number of the queue.
+    /// Queue number.
     pub queue: u32,
 }
 
-/// Which position of a queue is wanted.
+/// The queue offset to search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchBy {
-    /// The first one.
+    /// The minimum offset.
     First,
-    /// The one that the next message gets.
+    /// The offset that the next message will get.
     End,
-    /// The first message stored at this time (ms) or later; the end when there is none.
+    /// The first message stored at or after this time (ms), or the end if there is none.
     Time(u64),
 }
 
-/// Where a group is to go on.
+/// The target of an offset reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetTo {
-    /// At the first message stored at this time (ms) or later; behind the last one when there is none.
+    /// The first message stored at or after this time (ms), or the end if there is none.
     StoredAt(u64),
-    /// At this position.
+    /// An explicit queue offset.
     Offset(u64),
 }
 
 impl Consumer {
-    /// The group goes on at `offset` in the queue. What it had in flight there is over; an OK is never forgotten.
-    ///
-    /// # Errors
-    /// `OffsetOutOfRange` above the queue's end. Nothing was changed, or, with `Unknown`, perhaps.
+    /// Durably moves the group's cursor to `offset` and cancels its in-flight deliveries in the queue.
+    /// Returns `OffsetOutOfRange` if `offset` is beyond the end.
     pub async fn commit_offset(
         &self,
         subscription: Subscription<'_>,
@@ -57,19 +55,16 @@ impl Consumer {
         offset: u64,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        let term = self.leading()?;
+        let term = self.leader_term()?;
         let items = vec![self.commit_item(subscription, queue, offset)?];
         let results = self.propose(term, items, deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
-        self.committed_at(subscription, (queue, offset), &result)
+        self.check_commit(subscription, queue, offset, &result)
     }
 
-    /// The first position that the group has not settled in the queue; `None` when it never was there.
-    ///
-    /// # Errors
-    /// Unknown names.
+    /// Returns the group's first unacknowledged offset, or `None` if it has never consumed from the queue.
     pub fn committed(&self, subscription: Subscription<'_>, queue: u32) -> Result<Option<u64>, BrokerError> {
-        self.leading()?;
+        self.leader_term()?;
         let key = self.progress_key(subscription, queue)?;
         let shared = self.view.shared();
         let deliveries = shared.deliveries.lock();
@@ -78,34 +73,26 @@ impl Consumer {
         }))
     }
 
-    /// A position of a queue.
-    ///
-    /// # Errors
-    /// Unknown names; files that cannot be read.
+    /// Returns the offset in a queue that `by` describes.
     pub async fn search(&self, name: QueueName<'_>, by: SearchBy) -> Result<u64, BrokerError> {
-        let QueueName { namespace, topic, queue } = name;
-        let found = self.view.topic(namespace, topic);
-        let topic = found.ok_or_else(|| BrokerError::UnknownTopic { topic: topic.to_owned() })?;
-        let id = queue_id(&topic, queue)?;
+        let topic = self.topic(name.namespace, name.topic)?;
+        let id = queue_id(&topic, name.queue)?;
         let (min, end) = self.view.queue_range(id);
         match by {
             SearchBy::First => Ok(min),
             SearchBy::End => Ok(end),
             SearchBy::Time(time) => {
                 let view = self.view.clone();
-                let searching = tokio::task::spawn_blocking(move || first_stored_at(&view, id, time));
-                searching
-                    .await
-                    .map_err(|error| BrokerError::Internal { detail: format!("searching thread: {error}") })?
+                let found = tokio::task::spawn_blocking(move || first_stored_at(&view, id, time)).await;
+                found.map_err(|error| BrokerError::Internal {
+                    detail: format!("search task failed: {error}"),
+                })?
             }
         }
     }
 
-    /// The group goes on elsewhere in the queues of a topic, in all of them at once or in none. What it had in flight there is
-    /// over: nothing of before settles anything afterwards.
-    ///
-    /// # Errors
-    /// Unknown names, an offset out of range. Nothing was changed, or, with `Unknown`, perhaps.
+    /// Atomically resets the group's offset in one queue or in all queues of a topic. In-flight deliveries
+    /// are cancelled, and their receipt handles acknowledge nothing afterwards.
     pub async fn reset(
         &self,
         subscription: Subscription<'_>,
@@ -113,8 +100,8 @@ impl Consumer {
         to: ResetTo,
         deadline: Instant,
     ) -> Result<Vec<QueueReset>, BrokerError> {
-        let term = self.leading()?;
-        let (topic, _) = self.named(subscription)?;
+        let term = self.leader_term()?;
+        let topic = self.resolve(subscription)?.topic;
         let queues = queue.map_or(0..topic.queues, |queue| queue..queue.saturating_add(1));
         let mut resets = Vec::new();
         for queue in queues {
@@ -129,7 +116,7 @@ impl Consumer {
         let items = resets.iter().map(|reset| self.commit_item(subscription, reset.queue, reset.after));
         let results = self.propose(term, items.collect::<Result<_, _>>()?, deadline).await?;
         for (reset, result) in resets.iter().zip(results) {
-            self.committed_at(subscription, (reset.queue, reset.after), &result)?;
+            self.check_commit(subscription, reset.queue, reset.after, &result)?;
         }
         Ok(resets)
     }
@@ -147,61 +134,45 @@ impl Consumer {
             queue: Some(queue_ref(key.queue)),
             offset,
         };
-        Ok(item(command::COMMIT_OFFSET, &command))
+        Ok(encode_item(command::COMMIT_OFFSET, &command))
     }
 
-    /// What apply said about a position.
-    fn committed_at(
+    fn check_commit(
         &self,
         subscription: Subscription<'_>,
-        (queue, offset): (u32, u64),
+        queue: u32,
+        offset: u64,
         result: &ItemResult,
     ) -> Result<(), BrokerError> {
         if result.code() == Code::OffsetAboveEnd {
             let (min, end) = self.view.queue_range(self.progress_key(subscription, queue)?.queue);
-            let detail = format!("{offset}; the queue holds {min} to {end}");
+            let detail = format!("{offset}; the queue's range is {min} to {end}");
             return Err(BrokerError::OffsetOutOfRange { detail });
         }
         BrokerError::from_result(result, subscription.topic).map_or(Ok(()), Err)
     }
 
     fn progress_key(&self, subscription: Subscription<'_>, queue: u32) -> Result<ProgressKey, BrokerError> {
-        let (topic, group) = self.named(subscription)?;
-        let group = GroupRef { id: group.id, incarnation: group.incarnation };
-        Ok(ProgressKey { group, queue: queue_id(&topic, queue)? })
+        let resolved = self.resolve(subscription)?;
+        Ok(ProgressKey { group: resolved.key().group, queue: queue_id(&resolved.topic, queue)? })
     }
 }
 
-/// A queue that the topic has.
+/// Returns the id of a queue, or an error if the topic has no such queue.
 pub(super) fn queue_id(topic: &Topic, queue: u32) -> Result<QueueId, BrokerError> {
     if queue < topic.queues {
         return Ok(QueueId::new(topic.id, topic.incarnation, queue));
     }
-    let detail = format!("queue {queue} of topic {:?}, which has {}", topic.name, topic.queues);
+    let detail = format!("queue {queue} does not exist: topic {:?} has {} queues", topic.name, topic.queues);
     Err(BrokerError::Invalid { detail })
 }
 
-/// Halves: store times do not fall along a queue. Waits for files.
+/// Returns the first offset stored at or after `time`. Store times never decrease along a queue. Blocks on
+/// disk.
 fn first_stored_at(view: &StateView, id: QueueId, time: u64) -> Result<u64, BrokerError> {
-    let (mut low, mut high) = view.queue_range(id);
-    while low < high {
-        let middle = low + (high - low) / 2;
-        match store_time(view, id, middle)? {
-            Some(stored) if stored >= time => high = middle,
-            _ => low = middle + 1,
-        }
-    }
-    Ok(low.max(view.queue_range(id).0))
-}
-
-/// `None`: the log was given up there.
-fn store_time(view: &StateView, id: QueueId, position: u64) -> Result<Option<u64>, BrokerError> {
-    let shared = view.shared();
-    let unit = match shared.queues.read(id, QueueOffset(position), 1) {
-        Err(StoreError::BelowMinimum { .. }) => return Ok(None),
-        units => units?.pop(),
-    };
-    let Some(unit) = unit else { return Ok(None) };
-    let stored = read::read_now(&shared.records, unit.offset, true)?;
-    Ok(stored.map(|stored| stored.store_time))
+    let offset = read::binary_search(view, id, |offset| {
+        read::read_at(view, id, offset)
+            .map(|found| found.is_some_and(|(_, stored)| stored.store_time >= time))
+    })?;
+    Ok(offset.max(view.queue_range(id).0))
 }

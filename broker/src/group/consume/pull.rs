@@ -1,151 +1,137 @@
-//! Messages of one queue from a position that the client keeps: nothing is handed out, nothing is in flight.
+//! Handles pulls: reads a queue from an offset that the client manages, leaving nothing in flight.
 
 use std::pin::pin;
 use std::time::Instant;
 
-use mq_store::{QueueId, QueueOffset, StoreError, Unit};
+use mq_store::{QueueId, QueueOffset, Unit};
 
 use super::offset::queue_id;
-use super::selector::ANSWER_BYTES;
 use super::read;
-use super::{Consumer, Filter, MAX_BATCH, MAX_RECEIVES, Subscription, slow_files};
+use super::{Consumer, Filter, MAX_BATCH, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
 use crate::model::{BrokerError, Delivery, PullResponse};
 
-/// Units that one look passes over at most.
-const SCAN_UNITS: usize = 1_024;
+/// Maximum consume queue units per scan.
+const MAX_SCAN_UNITS: usize = 1_024;
 
-/// A pull.
+/// A pull request.
 #[derive(Clone, Debug)]
 pub struct Pull {
     /// Namespace of the topic.
     pub namespace: String,
     /// Namespace of the group.
     pub group_namespace: String,
-    /// Subscription group.
+    /// Consumer group name.
     pub group: String,
-    /// Topic.
+    /// Topic name.
     pub topic: String,
-    /// Number of the queue.
+    /// Queue number.
     pub queue: u32,
-    /// First position that is wanted.
+    /// First queue offset to read.
     pub offset: u64,
-    /// Others are passed over.
+    /// Messages that do not match are skipped.
     pub filter: Filter,
-    /// Messages at most; cut to 32.
+    /// Maximum messages, capped at [`MAX_BATCH`].
     pub batch: usize,
-    /// Until when to wait for a message.
+    /// End of the long poll.
     pub poll_until: Instant,
-    /// Until when the answer must be there.
+    /// Deadline for the response.
     pub deadline: Instant,
 }
 
 impl Consumer {
-    /// Reads messages, or waits for some until `poll_until`.
-    ///
-    /// # Errors
-    /// Unknown or unreadable names; files that cannot be read or are too slow.
-    pub async fn pull(&self, call: Pull) -> Result<PullResponse, BrokerError> {
-        let limit = MAX_RECEIVES as u64;
-        let _permit = self.receives.try_acquire().map_err(|_| BrokerError::Busy {
-            what: "receives that wait",
-            value: limit,
-            limit,
-        })?;
+    /// Reads messages, waiting until `poll_until` if there are none.
+    pub async fn pull(&self, request: Pull) -> Result<PullResponse, BrokerError> {
+        let _permit = self.acquire_permit()?;
+        let Pull { namespace, group_namespace, group, topic, .. } = &request;
         let mut leadership = self.leadership.clone();
-        let (mut at, mut caught_up) = (call.offset, false);
+        let (mut offset, mut caught_up) = (request.offset, false);
         loop {
-            self.leading()?;
-            let names = Subscription {
-                namespace: &call.namespace,
-                group_namespace: &call.group_namespace,
-                group: &call.group,
-                topic: &call.topic,
-            };
-            let subject = self.readable(names)?;
-            // A pull takes nothing from others: each consumer that pulls gets every message.
-            if !subject.group.broadcast_enabled {
-                return Err(BrokerError::NoBroadcast { group: subject.group.name.clone() });
+            self.leader_term()?;
+            let resolved =
+                self.resolve_readable(Subscription { namespace, group_namespace, group, topic })?;
+            // Pulling is broadcast consumption: every consumer gets every message.
+            if !resolved.group.broadcast_enabled {
+                return Err(BrokerError::NoBroadcast { group: resolved.group.name.clone() });
             }
-            let id = queue_id(&subject.topic, call.queue)?;
-            let bell = self.view.shared().arrivals.notifier(id.topic_id);
-            // Before the look: what comes between look and wait rings.
-            let mut ring = pin!(bell.notified());
-            ring.as_mut().enable();
+            let id = queue_id(&resolved.topic, request.queue)?;
+            let notifier = self.view.shared().arrivals.notifier(id.topic_id);
+            // Register before scanning, so that a message that arrives in between is not missed.
+            let mut notified = pin!(notifier.notified());
+            notified.as_mut().enable();
             let (min, end) = self.view.queue_range(id);
-            if at > end && !std::mem::replace(&mut caught_up, true) {
-                // A leader that was deposed may not have heard of the messages that the client has.
-                self.caught_up(call.deadline).await?;
+            if offset > end && !std::mem::replace(&mut caught_up, true) {
+                // A deposed leader may lack messages that the client has already seen.
+                self.read_barrier(request.deadline).await?;
                 continue;
             }
-            if !(min..=end).contains(&at) {
-                let next_offset = at.clamp(min, end);
+            if !(min..=end).contains(&offset) {
+                let next_offset = offset.clamp(min, end);
                 return Ok(PullResponse { messages: Vec::new(), next_offset, out_of_range: true });
             }
-            let looking = self.look(&call, id, at);
-            let looked = tokio::time::timeout_at(call.deadline.into(), looking).await;
-            let (messages, next_offset) = looked.map_err(|_| slow_files())??;
-            let nothing = messages.is_empty();
-            if !nothing || Instant::now() >= call.poll_until {
+            let scanning = self.scan(&request, id, offset);
+            let scanned = tokio::time::timeout_at(request.deadline.into(), scanning).await;
+            let (messages, next_offset) = scanned.map_err(|_| READ_TIMEOUT)??;
+            if !messages.is_empty() || Instant::now() >= request.poll_until {
                 return Ok(PullResponse { messages, next_offset, out_of_range: false });
             }
-            if next_offset > at {
-                at = next_offset;
+            if next_offset > offset {
+                offset = next_offset;
                 continue;
             }
             tokio::select! {
-                () = ring => {}
-                () = tokio::time::sleep_until(call.poll_until.into()) => {}
-                // The next round says what it means; when the group is gone nobody says it any more.
+                () = notified => {}
+                () = tokio::time::sleep_until(request.poll_until.into()) => {}
+                // The next iteration handles a leadership change. An error means that the Raft group has
+                // stopped.
                 changed = leadership.changed() => {
                     if changed.is_err() {
-                        return Ok(PullResponse { messages: Vec::new(), next_offset: at, out_of_range: false });
+                        return Ok(PullResponse { messages: Vec::new(), next_offset: offset, out_of_range: false });
                     }
                 }
             }
         }
     }
 
-    /// The wanted messages from `from` on that one look finds, and where it ended.
-    async fn look(&self, call: &Pull, id: QueueId, from: u64) -> Result<(Vec<Delivery>, u64), BrokerError> {
-        let batch = call.batch.clamp(1, MAX_BATCH);
-        let scan = if call.filter.is_all() { batch } else { SCAN_UNITS };
-        let units = self.units(id, from, scan).await?;
+    /// Scans once, starting at `from`. Returns the matching messages and the next offset.
+    async fn scan(
+        &self,
+        request: &Pull,
+        id: QueueId,
+        from: u64,
+    ) -> Result<(Vec<Delivery>, u64), BrokerError> {
+        let batch = request.batch.clamp(1, MAX_BATCH);
+        let units =
+            self.units(id, from, if request.filter.is_all() { batch } else { MAX_SCAN_UNITS }).await?;
         let mut next = from;
-        let (mut places, mut bytes) = (Vec::new(), 0);
-        for (position, unit) in (from..).zip(&units) {
-            if places.len() == batch || bytes >= ANSWER_BYTES {
+        let (mut matches, mut bytes) = (Vec::new(), 0);
+        for (offset, unit) in (from..).zip(&units) {
+            if matches.len() == batch || bytes >= MAX_RESPONSE_BYTES {
                 break;
             }
-            next = position + 1;
-            if call.filter.may_match(unit.tag_hash) {
-                places.push((position, unit.offset));
+            next = offset + 1;
+            if request.filter.may_match(unit.tag_hash) {
+                matches.push((offset, unit.offset));
                 bytes += u64::from(unit.size);
             }
         }
-        let offsets = places.iter().map(|(_, offset)| *offset).collect();
+        let offsets = matches.iter().map(|(_, physical_offset)| *physical_offset).collect();
         let records = read::read(&self.view.shared().records, offsets).await?;
         let mut messages = Vec::with_capacity(records.len());
-        for ((position, _), stored) in places.into_iter().zip(records) {
+        for ((offset, _), stored) in matches.into_iter().zip(records) {
             let Some(stored) = stored else { continue };
-            if !call.filter.matches(&stored.properties()?) {
-                continue;
+            if request.filter.matches(&stored.properties()?) {
+                messages.push(stored.delivery(id.queue, offset, 1));
             }
-            messages.push(stored.delivery(id.queue, position, 1));
         }
         Ok((messages, next))
     }
 
-    async fn units(&self, id: QueueId, from: u64, most: usize) -> Result<Vec<Unit>, BrokerError> {
+    async fn units(&self, id: QueueId, from: u64, max: usize) -> Result<Vec<Unit>, BrokerError> {
         let shared = self.view.shared();
-        if let Some(units) = shared.queues.read_hot(id, QueueOffset(from), most) {
+        if let Some(units) = shared.queues.read_hot(id, QueueOffset(from), max) {
             return Ok(units);
         }
-        let reading = tokio::task::spawn_blocking(move || shared.queues.read(id, QueueOffset(from), most));
-        let read = reading.await?;
-        match read {
-            // Given up since the look at the range: the next look finds that out.
-            Err(StoreError::BelowMinimum { .. }) => Ok(Vec::new()),
-            units => Ok(units?),
-        }
+        let reading = tokio::task::spawn_blocking(move || shared.queues.read(id, QueueOffset(from), max));
+        read::empty_if_purged(reading.await?)
     }
 }

@@ -1,26 +1,25 @@
-//! Reads the records of messages that are to be handed out.
+//! Reads stored messages by physical offset, following pointers.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 use mq_protocol::command;
-use mq_protocol::message::{MessageItem, Place, Record, properties};
-use mq_store::{ItemRead, LogOffset, StoreError};
+use mq_protocol::message::{MessageItem, Place as MessagePointer, Record, properties};
+use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
-use super::selector::PickError;
 use crate::model::{BrokerError, Delivery};
-use crate::state::RecordReader;
+use crate::state::{RecordReader, StateView};
 
-/// A stored message, as its queue shows it.
+/// A stored message as seen from one queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
     pub record: Bytes,
     pub store_time: u64,
-    /// What a further pointer to the record names: where the body of the item lies that stored it first.
+    /// Physical offset of the original item's body, which a new pointer to this record must refer to.
     pub target: LogOffset,
-    /// Properties that a pointer lays over the record's, encoded; empty without.
+    /// Encoded properties with which a pointer overrides those of the record. Empty if there are none.
     pub overlay: Bytes,
-    /// Deliveries that went before those of this queue.
+    /// Delivery attempts made before the message entered this queue.
     pub attempts_before: u32,
 }
 
@@ -38,10 +37,9 @@ impl Stored {
         }
     }
 
-    /// The encoded properties, with those of a pointer.
+    /// Returns the encoded properties, including the overlay.
     pub(crate) fn properties(&self) -> Result<Cow<'_, [u8]>, BrokerError> {
-        let properties =
-            Record::parse(&self.record).map(|record| record.properties).map_err(|error| damaged(&error))?;
+        let properties = Record::parse(&self.record).map_err(|error| corrupt(&error))?.properties;
         if self.overlay.is_empty() {
             return Ok(Cow::Borrowed(properties));
         }
@@ -49,132 +47,157 @@ impl Stored {
         if all.last().is_some_and(|last| *last != properties::VALUE_END) {
             all.push(properties::VALUE_END);
         }
-        // Of a key that stands twice the last value counts.
+        // For a duplicate key, the last value wins.
         all.extend_from_slice(&self.overlay);
         Ok(Cow::Owned(all))
     }
 }
 
-/// A pointer that waits for its record.
-#[derive(Clone, Debug)]
-struct Pointing {
-    target: LogOffset,
-    overlay: Bytes,
-    attempts_before: u32,
-    store_time: u64,
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error("unexpected cache miss in a blocking read")]
+    WouldBlock,
+    #[error(transparent)]
+    Failed(#[from] BrokerError),
 }
 
-fn damaged(error: &dyn std::fmt::Display) -> BrokerError {
-    BrokerError::Internal { detail: format!("stored record: {error}") }
+impl From<ReadError> for BrokerError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Failed(error) => error,
+            ReadError::WouldBlock => Self::Internal { detail: error.to_string() },
+        }
+    }
 }
 
-/// What is at one place; `None` = the log was given up there meanwhile.
-type Found = Result<Option<Stored>, BrokerError>;
+fn corrupt(error: &dyn std::fmt::Display) -> BrokerError {
+    BrokerError::Internal { detail: format!("failed to parse stored record: {error}") }
+}
 
-/// The messages at these places, in this order, or the first error. What memory does not hold is read on a thread that may
-/// wait.
+/// `None` means that the record has been purged.
+type ReadResult = Result<Option<Stored>, BrokerError>;
+
+/// Returns the messages at `offsets` in order, or the first error. Cache misses are read on a blocking
+/// thread.
 pub(crate) async fn read(
     records: &RecordReader,
-    places: Vec<LogOffset>,
+    offsets: Vec<LogOffset>,
 ) -> Result<Vec<Option<Stored>>, BrokerError> {
-    read_each(records, places).await?.into_iter().collect()
+    read_each(records, offsets).await?.into_iter().collect()
 }
 
-/// The same for messages that are on their way already: one that cannot be read is left out, unless all are such.
-pub(crate) async fn read_readable(
+/// Like [`read`], but returns `None` for an unreadable message unless all of them are unreadable.
+pub(super) async fn read_best_effort(
     records: &RecordReader,
-    places: Vec<LogOffset>,
+    offsets: Vec<LogOffset>,
 ) -> Result<Vec<Option<Stored>>, BrokerError> {
-    let mut found = read_each(records, places.clone()).await?;
+    let mut found = read_each(records, offsets.clone()).await?;
     if found.iter().all(Result::is_err)
         && let Some(Err(error)) = found.pop()
     {
         return Err(error);
     }
-    let readable = found.into_iter().zip(places).map(|(found, place)| {
+    let readable = found.into_iter().zip(offsets).map(|(found, offset)| {
         found.unwrap_or_else(|error| {
-            tracing::warn!(%place, %error, "a message cannot be read; the others of its answer are handed out");
+            tracing::warn!(physical_offset = %offset, %error, "failed to read message; delivering the rest of the batch");
             None
         })
     });
     Ok(readable.collect())
 }
 
-async fn read_each(records: &RecordReader, places: Vec<LogOffset>) -> Result<Vec<Found>, BrokerError> {
-    let hot: Vec<Found> =
-        places.iter().map(|place| resolve(*place, |at| Ok(records.read_cached(at)))).collect();
-    if !hot.iter().any(|found| matches!(found, Ok(None))) {
-        return Ok(hot);
+async fn read_each(records: &RecordReader, offsets: Vec<LogOffset>) -> Result<Vec<ReadResult>, BrokerError> {
+    let cached: Vec<ReadResult> =
+        offsets.iter().map(|offset| resolve(*offset, |at| Ok(records.read_cached(at)))).collect();
+    if !cached.iter().any(|found| matches!(found, Ok(None))) {
+        return Ok(cached);
     }
     let records = records.clone();
-    let cold = move || {
-        let found = places.iter().zip(hot);
-        found
-            .map(|(place, found)| match found {
-                Ok(None) => read_one(&records, *place),
-                found => found,
-            })
-            .collect()
+    let read_misses = move || {
+        let read_miss = |(offset, found): (&LogOffset, ReadResult)| match found {
+            Ok(None) => read_one(&records, *offset),
+            found => found,
+        };
+        offsets.iter().zip(cached).map(read_miss).collect()
     };
-    let reading = tokio::task::spawn_blocking(cold).await;
-    reading.map_err(BrokerError::from)
+    Ok(tokio::task::spawn_blocking(read_misses).await?)
 }
 
-/// The message at a place, read here and now: `Cold` when that would have to wait for a file and may not. `None` = the
-/// log was given up there meanwhile.
-pub(crate) fn read_now(
+/// Reads a message on the current thread, or returns `None` if it was purged. A cache miss needs `may_block`.
+pub(super) fn read_inline(
     records: &RecordReader,
-    place: LogOffset,
+    offset: LogOffset,
     may_block: bool,
-) -> Result<Option<Stored>, PickError> {
-    match resolve(place, |at| Ok(records.read_cached(at))).map_err(PickError::Record)? {
+) -> Result<Option<Stored>, ReadError> {
+    match resolve(offset, |at| Ok(records.read_cached(at)))? {
         Some(stored) => Ok(Some(stored)),
-        None if may_block => read_one(records, place).map_err(PickError::Record),
-        None => Err(PickError::Cold),
+        None if may_block => Ok(read_one(records, offset)?),
+        None => Err(ReadError::WouldBlock),
     }
 }
 
-/// The message at one place; `None` = the log was given up there meanwhile. Waits for the disk.
-pub(crate) fn read_one(records: &RecordReader, place: LogOffset) -> Result<Option<Stored>, BrokerError> {
-    resolve(place, |at| records.read(at))
+/// Reads a message, or returns `None` if it was purged. Blocks on disk.
+pub(crate) fn read_one(records: &RecordReader, offset: LogOffset) -> Result<Option<Stored>, BrokerError> {
+    resolve(offset, |at| records.read(at))
 }
 
-/// The message that the item at `place` is or points to, if `item` has all that this takes.
+/// Reads the message at a queue offset, or returns `None` if it was purged. Blocks on disk.
+pub(super) fn read_at(
+    view: &StateView,
+    id: QueueId,
+    offset: u64,
+) -> Result<Option<(Unit, Stored)>, BrokerError> {
+    let shared = view.shared();
+    let unit = empty_if_purged(shared.queues.read(id, QueueOffset(offset), 1))?.pop();
+    let Some(unit) = unit else { return Ok(None) };
+    Ok(read_one(&shared.records, unit.offset)?.map(|stored| (unit, stored)))
+}
+
+/// Treats units that were purged after the caller checked the queue's range as an empty result.
+pub(super) fn empty_if_purged(units: Result<Vec<Unit>, StoreError>) -> Result<Vec<Unit>, BrokerError> {
+    match units {
+        Err(StoreError::BelowMinimum { .. }) => Ok(Vec::new()),
+        units => Ok(units?),
+    }
+}
+
+/// Returns the first offset of a queue for which the monotonic predicate `reached` holds, or the queue's end.
+pub(super) fn binary_search<E>(
+    view: &StateView,
+    id: QueueId,
+    reached: impl Fn(u64) -> Result<bool, E>,
+) -> Result<u64, E> {
+    let (mut low, mut high) = view.queue_range(id);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if reached(middle)? { high = middle } else { low = middle + 1 }
+    }
+    Ok(low)
+}
+
+/// Returns the message that the item at `offset` holds or points to, or `None` if `read_item` misses either.
 fn resolve(
-    place: LogOffset,
-    mut item: impl FnMut(LogOffset) -> Result<Option<ItemRead>, StoreError>,
-) -> Result<Option<Stored>, BrokerError> {
-    let Some(found) = item(place)? else { return Ok(None) };
-    match found.kind {
-        command::MESSAGE => {
-            let store_time = found.store_time;
-            message(&found, Pointing { target: place, overlay: Bytes::new(), attempts_before: 0, store_time })
+    offset: LogOffset,
+    read_item: impl Fn(LogOffset) -> Result<Option<ItemRead>, StoreError>,
+) -> ReadResult {
+    let unexpected = |source, kind| BrokerError::Internal {
+        detail: format!("{source} refers to an item of kind {}", command::kind_name(kind)),
+    };
+    let Some(mut item) = read_item(offset)? else { return Ok(None) };
+    let store_time = item.store_time;
+    let (mut target, mut overlay, mut attempts_before) = (offset, Bytes::new(), 0);
+    if item.kind == command::PLACE {
+        let pointer = MessagePointer::parse(&item.body).map_err(|error| corrupt(&error))?;
+        (target, attempts_before) = (LogOffset(pointer.target_offset), pointer.attempt);
+        overlay = item.body.slice_ref(pointer.overlay);
+        let Some(original) = read_item(target)? else { return Ok(None) };
+        if original.kind != command::MESSAGE {
+            return Err(unexpected("pointer", original.kind));
         }
-        command::PLACE => {
-            let pointer = Place::parse(&found.body).map_err(|error| damaged(&error))?;
-            let pointing = Pointing {
-                target: LogOffset(pointer.target_offset),
-                overlay: found.body.slice_ref(pointer.overlay),
-                attempts_before: pointer.attempt,
-                store_time: found.store_time,
-            };
-            let Some(target) = item(pointing.target)? else { return Ok(None) };
-            message(&target, pointing)
-        }
-        kind => {
-            let detail = format!("a unit points to an item of kind {}", command::kind_name(kind));
-            Err(BrokerError::Internal { detail })
-        }
+        item = original;
+    } else if item.kind != command::MESSAGE {
+        return Err(unexpected("consume queue unit", item.kind));
     }
-    .map(Some)
-}
-
-fn message(item: &ItemRead, pointing: Pointing) -> Result<Stored, BrokerError> {
-    if item.kind != command::MESSAGE {
-        let detail = format!("a pointer names an item of kind {}", command::kind_name(item.kind));
-        return Err(BrokerError::Internal { detail });
-    }
-    let message = MessageItem::parse(&item.body, item.flags).map_err(|error| damaged(&error))?;
-    let Pointing { target, overlay, attempts_before, store_time } = pointing;
-    Ok(Stored { record: message.record, store_time, target, overlay, attempts_before })
+    let record = MessageItem::parse(&item.body, item.flags).map_err(|error| corrupt(&error))?.record;
+    Ok(Some(Stored { record, store_time, target, overlay, attempts_before }))
 }

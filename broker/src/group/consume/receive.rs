@@ -1,4 +1,4 @@
-//! A receive: pick, hand out, or wait for something to pick.
+//! Handles receives: selects and delivers messages, or long-polls until there are some.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -6,211 +6,213 @@ use std::time::{Duration, Instant};
 
 use mq_store::Term;
 
-use super::reservation::Hold;
-use super::selector::{PickError, PickKey, Picked, Wanted};
-use super::{Consumer, MAX_BATCH, MAX_RECEIVES, Receive, Subscription, slow_files};
+use super::read::ReadError;
+use super::reservation::ReservationGuard;
+use super::selector::{SelectRequest, Selection};
+use super::{Consumer, Filter, MAX_BATCH, READ_TIMEOUT, ResolvedSubscription, Subscription};
 use crate::model::{BrokerError, Delivery};
-use crate::state::keys::GroupRef;
-use crate::state::{SubscriptionGroup, Topic};
 
-/// How long positions that the filter passes over wait for a message to go with.
-const SKIP_AFTER: Duration = Duration::from_millis(100);
-/// Pause after a pick of which apply accepted nothing; doubles up to 64 times that while it stays so.
-const REJECTED_PAUSE: Duration = Duration::from_millis(2);
+/// How long skipped offsets wait for a matching message before they get a `deliver` command of their own.
+const SKIP_DELAY: Duration = Duration::from_millis(100);
+/// Backoff after the state machine rejected a whole selection. Doubles with each rejection, up to 64 times
+/// this.
+const REJECTED_BACKOFF: Duration = Duration::from_millis(2);
 
-/// Topic and group of a receive as they are now.
+/// A POP request.
 #[derive(Clone, Debug)]
-pub(super) struct Subject {
-    pub topic: Arc<Topic>,
-    pub group: Arc<SubscriptionGroup>,
+pub struct Receive {
+    /// Namespace of the topic.
+    pub namespace: String,
+    /// Namespace of the group.
+    pub group_namespace: String,
+    /// Consumer group name.
+    pub group: String,
+    /// Topic name.
+    pub topic: String,
+    /// Messages that do not match are skipped.
+    pub filter: Filter,
+    /// Maximum messages, capped at [`MAX_BATCH`].
+    pub batch: usize,
+    /// Invisible duration. Defaults to that of auto-renewed deliveries.
+    pub invisible: Option<Duration>,
+    /// The broker renews the invisible duration and ignores `invisible`.
+    pub auto_renew: bool,
+    /// The receiving client.
+    pub client_id: String,
+    /// Identifies a retry of the same receive in an ordered group.
+    pub attempt_id: String,
+    /// End of the long poll.
+    pub poll_until: Instant,
+    /// Deadline for the response.
+    pub deadline: Instant,
 }
 
-impl Subject {
-    fn group_ref(&self) -> GroupRef {
-        GroupRef { id: self.group.id, incarnation: self.group.incarnation }
+impl Receive {
+    fn to_select<'a>(
+        &'a self,
+        resolved: &'a ResolvedSubscription,
+        term: Term,
+        lease_time: u64,
+        may_skip: bool,
+    ) -> SelectRequest<'a> {
+        let Self { filter, client_id, attempt_id, .. } = self;
+        let (batch, may_block) = (self.batch.clamp(1, MAX_BATCH), false);
+        SelectRequest {
+            resolved,
+            filter,
+            batch,
+            client_id,
+            attempt_id,
+            term,
+            lease_time,
+            may_skip,
+            may_block,
+        }
     }
 }
 
 impl Consumer {
-    /// Hands out messages, or waits for some until `poll_until`; empty = there were none.
+    /// Delivers messages, waiting until `poll_until` if there are none.
     ///
-    /// # Errors
-    /// `NotLeader` only while nothing was proposed. `Unknown` when the deadline passed with messages on the way to the
-    /// caller: they come again after their invisible time.
-    pub async fn receive(&self, call: Receive) -> Result<Vec<Delivery>, BrokerError> {
-        let limit = MAX_RECEIVES as u64;
-        let _permit = self.receives.try_acquire().map_err(|_| BrokerError::Busy {
-            what: "receives that wait",
-            value: limit,
-            limit,
-        })?;
-        let mut term = self.leading()?;
+    /// Returns `NotLeader` only if nothing was proposed. Returns `Unknown` if the deadline passes during a
+    /// delivery; those messages are redelivered after their invisible duration.
+    pub async fn receive(&self, request: Receive) -> Result<Vec<Delivery>, BrokerError> {
+        let _permit = self.acquire_permit()?;
+        let Receive { namespace, group_namespace, group, topic, client_id, filter, .. } = &request;
+        let mut term = self.leader_term()?;
         let mut leadership = self.leadership.clone();
-        let mut passed_over: Option<Instant> = None;
+        let mut skipped_since: Option<Instant> = None;
         let mut rejected = 0;
         loop {
-            let subject = self.subject(&call)?;
-            let Receive { client_id, filter, .. } = &call;
-            self.notices.receiving(&subject.topic, &subject.group, client_id, filter);
-            let bell = self.view.shared().arrivals.notifier(subject.topic.id);
-            // Before the look: what comes between look and wait rings.
-            let mut ring = pin!(bell.notified());
-            ring.as_mut().enable();
-            let may_skip = passed_over.is_some_and(|since| since.elapsed() >= SKIP_AFTER);
-            let picked = self.pick(&call, &subject, term, may_skip).await?;
-            let (next_due, limited, skipped) = (picked.next_due, picked.limited, picked.skipped);
-            if !picked.queues.is_empty() {
-                let messages = picked.messages() > 0;
-                let hold = Hold::new(Arc::clone(&self.picker), subject.group_ref(), term, picked.queues);
-                let delivered = match self.deliver(&call, &subject, hold).await {
+            let resolved =
+                self.resolve_readable(Subscription { namespace, group_namespace, group, topic })?;
+            self.monitor.observe(&resolved, client_id, filter);
+            let notifier = self.view.shared().arrivals.notifier(resolved.topic.id);
+            // Register before selecting, so that a message that arrives in between is not missed.
+            let mut notified = pin!(notifier.notified());
+            notified.as_mut().enable();
+            let may_skip = skipped_since.is_some_and(|since| since.elapsed() >= SKIP_DELAY);
+            let Selection { queues, next_due, limited, skipped } =
+                self.select(&request, &resolved, term, may_skip).await?;
+            if !queues.is_empty() {
+                let has_messages = queues.iter().any(|queue| !queue.candidates.is_empty());
+                let (selector, group) = (Arc::clone(&self.selector), resolved.key().group);
+                let guard = ReservationGuard { selector, group, term, queues };
+                let delivered = match self.deliver(&request, &resolved, guard).await {
                     Ok(delivered) => delivered,
-                    // The caller proposed nothing by itself yet; another node may serve it from the start.
-                    Err(error @ BrokerError::NotLeader { .. }) if passed_over.is_none() => return Err(error),
+                    // This request has proposed nothing yet, so another node can serve it from the start.
+                    Err(error @ BrokerError::NotLeader { .. }) if skipped_since.is_none() => {
+                        return Err(error);
+                    }
                     Err(BrokerError::NotLeader { .. }) => return Ok(Vec::new()),
                     Err(error) => return Err(error),
                 };
-                if !delivered.is_empty() || Instant::now() >= call.poll_until {
+                if !delivered.is_empty() || Instant::now() >= request.poll_until {
                     return Ok(delivered);
                 }
-                passed_over = None;
-                if messages {
-                    tokio::time::sleep(REJECTED_PAUSE * (1 << rejected)).await;
+                skipped_since = None;
+                if has_messages {
+                    tokio::time::sleep(REJECTED_BACKOFF * (1 << rejected)).await;
                     rejected = 6.min(rejected + 1);
                 }
             } else if limited {
                 return Err(BrokerError::in_flight_limit());
             } else {
-                if Instant::now() >= call.poll_until {
+                if Instant::now() >= request.poll_until {
                     return Ok(Vec::new());
                 }
-                passed_over = if skipped { passed_over.or_else(|| Some(Instant::now())) } else { None };
-                let wake = self.wake_time(&call, next_due, passed_over);
+                skipped_since = if skipped { skipped_since.or_else(|| Some(Instant::now())) } else { None };
+                let wake = self.wake_time(&request, next_due, skipped_since);
                 tokio::select! {
-                    () = ring => {}
+                    () = notified => {}
                     () = tokio::time::sleep_until(wake.into()) => {}
                     changed = leadership.changed() => {
-                        // The group is gone, and with it whoever would say that it no longer leads.
+                        // The Raft group has stopped and will report no further leadership changes.
                         if changed.is_err() {
                             return Ok(Vec::new());
                         }
                     }
                 }
             }
-            match self.leading() {
-                Ok(now) => term = now,
-                // A poll ends without messages when leadership does; the client asks again and is led on.
-                Err(_) => return Ok(Vec::new()),
-            }
+            // Losing leadership ends the poll without messages. The client's next request goes to the new
+            // leader.
+            let Ok(current) = self.leader_term() else { return Ok(Vec::new()) };
+            term = current;
         }
     }
 
-    /// Topic and group, if they are there and may be consumed.
-    fn subject(&self, call: &Receive) -> Result<Subject, BrokerError> {
-        self.readable(Subscription {
-            namespace: &call.namespace,
-            group_namespace: &call.group_namespace,
-            group: &call.group,
-            topic: &call.topic,
-        })
-    }
-
-    pub(super) fn readable(&self, subscription: Subscription<'_>) -> Result<Subject, BrokerError> {
-        let (topic, group) = self.named(subscription)?;
+    /// Resolves a subscription and checks that both topic and group allow consumption.
+    pub(super) fn resolve_readable(
+        &self,
+        subscription: Subscription<'_>,
+    ) -> Result<ResolvedSubscription, BrokerError> {
+        let ResolvedSubscription { topic, group } = self.resolve(subscription)?;
         if !topic.readable() {
             return Err(BrokerError::NotReadable { name: topic.name.clone() });
         }
         if !group.consume_enabled {
             return Err(BrokerError::NotReadable { name: group.name.clone() });
         }
-        Ok(Subject { topic, group })
+        Ok(ResolvedSubscription { topic, group })
     }
 
-    async fn pick(
+    async fn select(
         &self,
-        call: &Receive,
-        subject: &Subject,
+        request: &Receive,
+        resolved: &ResolvedSubscription,
         term: Term,
         may_skip: bool,
-    ) -> Result<Picked, BrokerError> {
-        let lease_time = self.raft.lease_now();
-        match self.picker.pick(wanted(call, subject, term, lease_time, may_skip)) {
-            Ok(picked) => Ok(picked),
-            Err(PickError::Cold) => {
-                let picking = self.pick_with_files(call, subject, term, may_skip);
-                tokio::time::timeout_at(call.deadline.into(), picking)
-                    .await
-                    .unwrap_or_else(|_| Err(slow_files()))
+    ) -> Result<Selection, BrokerError> {
+        match self.selector.select(request.to_select(resolved, term, self.raft.lease_now(), may_skip)) {
+            Err(ReadError::WouldBlock) => {
+                let selecting = self.select_from_disk(request, resolved, term, may_skip);
+                tokio::time::timeout_at(request.deadline.into(), selecting).await.unwrap_or(Err(READ_TIMEOUT))
             }
-            Err(error) => Err(error.into()),
+            result => Ok(result?),
         }
     }
 
-    /// Picks on a thread that may wait for files; one at a time of a group and topic, so that many receives that wait for
-    /// the same files do not take all such threads.
-    async fn pick_with_files(
+    /// Selects on a blocking thread. Only one such selection runs per group and topic, so that receives
+    /// waiting for the same files cannot exhaust the thread pool.
+    async fn select_from_disk(
         &self,
-        call: &Receive,
-        subject: &Subject,
+        request: &Receive,
+        resolved: &ResolvedSubscription,
         term: Term,
         may_skip: bool,
-    ) -> Result<Picked, BrokerError> {
-        let turn = self.picker.turn(PickKey::of(&subject.group, &subject.topic)).lock_owned().await;
+    ) -> Result<Selection, BrokerError> {
+        let disk_lock = Arc::clone(&self.selector.reservations(resolved.key()).disk_lock);
+        let disk_guard = disk_lock.lock_owned().await;
         let lease_time = self.raft.lease_now();
-        // Those before it may have read what this one needs.
-        match self.picker.pick(wanted(call, subject, term, lease_time, may_skip)) {
-            Err(PickError::Cold) => {}
-            Err(error) => return Err(error.into()),
-            Ok(picked) => return Ok(picked),
+        // The previous lock holder may have loaded the data into the cache.
+        match self.selector.select(request.to_select(resolved, term, lease_time, may_skip)) {
+            Err(ReadError::WouldBlock) => {}
+            result => return Ok(result?),
         }
-        let (picker, subject, call) = (Arc::clone(&self.picker), subject.clone(), call.clone());
-        // The hold gives the reservations back if this call goes away while the thread still picks.
-        let cold = move || -> Result<(Picked, Hold), PickError> {
-            let _turn = turn;
-            let wanted = wanted(&call, &subject, term, lease_time, may_skip);
-            let mut picked = picker.pick(Wanted { may_block: true, ..wanted })?;
-            let picks = std::mem::take(&mut picked.queues);
-            let hold = Hold::new(Arc::clone(&picker), subject.group_ref(), term, picks);
-            Ok((picked, hold))
+        let (selector, resolved, request) = (Arc::clone(&self.selector), resolved.clone(), request.clone());
+        // The guard releases the reservations if the request is cancelled while the thread is running.
+        let select = move || -> Result<(Selection, ReservationGuard), ReadError> {
+            let _disk_guard = disk_guard;
+            let select = request.to_select(&resolved, term, lease_time, may_skip);
+            let mut selection = selector.select(SelectRequest { may_block: true, ..select })?;
+            let queues = std::mem::take(&mut selection.queues);
+            Ok((selection, ReservationGuard { selector, group: resolved.key().group, term, queues }))
         };
-        match tokio::task::spawn_blocking(cold).await {
-            Ok(Ok((mut picked, mut hold))) => {
-                picked.queues = std::mem::take(&mut hold.picks);
-                Ok(picked)
-            }
-            Ok(Err(PickError::Cold)) => Ok(Picked::default()),
+        match tokio::task::spawn_blocking(select).await {
+            Ok(Ok((rest, mut guard))) => Ok(Selection { queues: std::mem::take(&mut guard.queues), ..rest }),
+            Ok(Err(ReadError::WouldBlock)) => Ok(Selection::default()),
             Ok(Err(error)) => Err(error.into()),
-            Err(error) => Err(BrokerError::Internal { detail: format!("picking thread: {error}") }),
+            Err(error) => Err(BrokerError::Internal { detail: format!("selection task failed: {error}") }),
         }
     }
 
-    /// When to look again although nothing rang.
-    fn wake_time(&self, call: &Receive, next_due: Option<u64>, passed_over: Option<Instant>) -> Instant {
+    /// Returns when to select again if no notification arrives.
+    fn wake_time(&self, request: &Receive, next_due: Option<u64>, skipped_since: Option<Instant>) -> Instant {
         let now = Instant::now();
         let lease_time = self.raft.lease_now();
-        // One ms more: a lease time is cut to whole ms.
+        // Add 1 ms because lease time is truncated to milliseconds.
         let due = next_due.map(|due| now + Duration::from_millis(due.saturating_sub(lease_time) + 1));
-        let skip = passed_over.map(|since| since + SKIP_AFTER);
-        [due, skip].into_iter().flatten().fold(call.poll_until, Instant::min)
-    }
-}
-
-fn wanted<'a>(
-    call: &'a Receive,
-    subject: &'a Subject,
-    term: Term,
-    lease_time: u64,
-    may_skip: bool,
-) -> Wanted<'a> {
-    Wanted {
-        topic: &subject.topic,
-        group: &subject.group,
-        filter: &call.filter,
-        batch: call.batch.clamp(1, MAX_BATCH),
-        client_id: &call.client_id,
-        attempt_id: &call.attempt_id,
-        term,
-        lease_time,
-        may_skip,
-        may_block: false,
+        let skip = skipped_since.map(|since| since + SKIP_DELAY);
+        [due, skip].into_iter().flatten().fold(request.poll_until, Instant::min)
     }
 }

@@ -1,11 +1,11 @@
-//! What a leader has picked and proposed, but not seen applied yet.
+//! Tracks messages that the leader has selected and proposed but not yet applied.
 //!
-//! What always holds, per subscription group and queue, on the leader of a term:
-//! * A position is under way in at most one proposal: two receives never ask for the same message.
-//! * New positions form a chain: each proposal expects the cursor where the one before it ends. When one fails, those
-//!   behind it fail in apply, too; nothing new is picked until the last of them is done.
-//! * A reservation ends when its entry is applied, when it was refused before the log, or with the term. An entry
-//!   whose outcome is unknown keeps it: the entry may still be applied.
+//! Invariants, per consumer group and queue, on the leader of a term:
+//! * An offset is in at most one pending proposal, so two receives never ask for the same message.
+//! * Proposals for new offsets form a chain: each expects the cursor at which the previous one ends. If one fails,
+//!   its successors fail on apply too, and no new offsets are selected until the last of them has completed.
+//! * A reservation is released when its entry is applied, when it is rejected before reaching the log, or when the
+//!   term ends. An entry with an unknown outcome keeps its reservation, because it may still be applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,232 +15,204 @@ use mq_store::Term;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 
-use super::selector::{Picker, QueuePick};
+use super::selector::{QueueSelection, Selector};
 use crate::state::keys::GroupRef;
 
-/// Reservations in one queue.
-#[derive(Debug, Default)]
-pub(crate) struct QueueReservation {
-    /// Where the last proposal under way ends.
-    chain_end: u64,
-    /// Proposals under way with new positions.
-    chained: u32,
-    /// One of the chain failed.
-    broken: bool,
-    /// New positions that the chain hands out.
-    taken: u64,
-    /// Retries under way.
-    again: FxHashSet<u64>,
-}
+/// How long a non-blocking selection waits for another in-memory selection of the same group and topic.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 
-impl QueueReservation {
-    /// Where new positions may be picked when the applied cursor is `cursor`; `None` while a broken chain ends.
-    pub(crate) fn start(&self, cursor: u64) -> Option<u64> {
-        match self.chained {
-            0 => Some(cursor),
-            _ => (!self.broken).then_some(self.chain_end),
-        }
-    }
-
-    pub(crate) fn taken(&self) -> u64 {
-        self.taken
-    }
-
-    pub(crate) fn holds(&self, position: u64) -> bool {
-        self.again.contains(&position)
-    }
-
-    pub(crate) fn retries(&self) -> usize {
-        self.again.len()
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.chained == 0 && self.again.is_empty()
-    }
-
-    pub(crate) fn reserve(&mut self, reserved: &Reserved) {
-        if let Some(end) = reserved.chain_end {
-            self.chain_end = end;
-            self.chained += 1;
-            self.taken += reserved.taken;
-        }
-        self.again.extend(&reserved.again);
-    }
-
-    pub(crate) fn release(&mut self, reserved: &Reserved, chain_moved: bool) {
-        if reserved.chain_end.is_some() {
-            self.chained = self.chained.saturating_sub(1);
-            self.taken = self.taken.saturating_sub(reserved.taken);
-            self.broken = (self.broken || !chain_moved) && self.chained > 0;
-        }
-        for position in &reserved.again {
-            self.again.remove(position);
-        }
-    }
-}
-
-/// What one proposal reserves in one queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reserved {
-    /// Where its new positions end; `None` without new positions.
+/// The offsets that one proposal reserves in one queue.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reservation {
+    /// End of the range of new offsets, if the proposal has any.
     pub chain_end: Option<u64>,
-    /// How many of them it hands out.
+    /// Number of new messages that it delivers.
     pub taken: u64,
-    /// Its retries.
-    pub again: Vec<u64>,
+    pub retries: Vec<u64>,
 }
 
-impl Reserved {
-    /// Whether its end may leave something to pick that was not to be had before.
-    pub(crate) fn gives_back(&self, chain_moved: bool) -> bool {
-        !chain_moved || self.taken == 0 || !self.again.is_empty()
+impl Reservation {
+    /// Returns whether releasing this reservation may make messages available to other receives.
+    pub(super) fn frees_messages(&self, cursor_moved: bool) -> bool {
+        !cursor_moved || self.taken == 0 || !self.retries.is_empty()
     }
 }
 
-/// Reservations of one subscription group in one topic.
 #[derive(Debug, Default)]
-pub(crate) struct GroupTopic {
-    pub term: Term,
-    /// Where the next receive begins to look among the queues.
-    pub turn: u32,
-    pub queues: Vec<QueueReservation>,
+pub(super) struct QueueReservations {
+    /// Cursor after the last pending proposal.
+    chain_end: u64,
+    /// Number of pending proposals with new offsets.
+    chain_len: u32,
+    /// A proposal in the chain failed.
+    broken: bool,
+    /// Number of new messages that the chain delivers.
+    pub taken: u64,
+    /// Offsets with a pending redelivery.
+    pub retries: FxHashSet<u64>,
 }
 
-impl GroupTopic {
-    /// Reservations of another term are over.
-    pub(crate) fn enter(&mut self, term: Term, queues: u32) {
+impl QueueReservations {
+    /// Returns the next offset to select given the applied `cursor`, or `None` while a broken chain drains.
+    pub(super) fn start(&self, cursor: u64) -> Option<u64> {
+        if self.chain_len == 0 { Some(cursor) } else { (!self.broken).then_some(self.chain_end) }
+    }
+
+    pub(super) fn holds(&self, offset: u64) -> bool {
+        self.retries.contains(&offset)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.chain_len == 0 && self.retries.is_empty()
+    }
+
+    pub(super) fn reserve(&mut self, reservation: &Reservation) {
+        if let Some(end) = reservation.chain_end {
+            self.chain_end = end;
+            self.chain_len += 1;
+            self.taken += reservation.taken;
+        }
+        self.retries.extend(&reservation.retries);
+    }
+
+    fn release(&mut self, reservation: &Reservation, cursor_moved: bool) {
+        if reservation.chain_end.is_some() {
+            self.chain_len = self.chain_len.saturating_sub(1);
+            self.taken = self.taken.saturating_sub(reservation.taken);
+            self.broken = (self.broken || !cursor_moved) && self.chain_len > 0;
+        }
+        for offset in &reservation.retries {
+            self.retries.remove(offset);
+        }
+    }
+}
+
+/// Reservations of one consumer group in one topic.
+#[derive(Debug, Default)]
+pub(super) struct TopicReservations {
+    term: Term,
+    /// The queue at which the next round-robin scan starts.
+    pub next_queue: u32,
+    pub queues: Vec<QueueReservations>,
+}
+
+impl TopicReservations {
+    /// Drops the reservations of any other term and grows to `queues` queues.
+    pub(super) fn enter_term(&mut self, term: Term, queues: u32) {
         if self.term != term {
             self.term = term;
             self.queues.clear();
         }
         if self.queues.len() < queues as usize {
-            self.queues.resize_with(queues as usize, QueueReservation::default);
+            self.queues.resize_with(queues as usize, QueueReservations::default);
         }
     }
 
-    /// Ends a reservation of `term`; `chain_moved`: apply accepted its new positions.
-    pub(crate) fn release(&mut self, term: Term, queue: u32, reserved: &Reserved, chain_moved: bool) {
+    fn release(&mut self, term: Term, queue: u32, reservation: &Reservation, cursor_moved: bool) {
         if self.term == term
             && let Some(queue) = self.queues.get_mut(queue as usize)
         {
-            queue.release(reserved, chain_moved);
+            queue.release(reservation, cursor_moved);
         }
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.queues.iter().all(QueueReservation::is_idle)
+    fn is_idle(&self) -> bool {
+        self.queues.iter().all(QueueReservations::is_idle)
     }
 }
 
-/// Another pick of the same group and topic may take this long in memory; with files, longer.
-const HOT_PICK: Duration = Duration::from_millis(2);
-
-/// Reservations of one group in one topic. A pick holds them as long as it reads, from files maybe; so what ends is
-/// noted beside, without a wait, and carried out by the next pick.
+/// [`TopicReservations`] shared between selections and completing proposals. A selection holds the lock while it
+/// reads, possibly from disk, so releases are queued without waiting and performed by the next selection.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
-    pub(super) reservations: Mutex<GroupTopic>,
-    pub(super) ended: Mutex<Vec<Ended>>,
-    /// Picks that may wait for files: the others do not wait for them.
-    pub(super) cold: AtomicUsize,
-    /// Whose turn it is to pick with files.
-    pub(super) turn: Arc<Turn>,
+pub(super) struct SharedReservations {
+    pub reservations: Mutex<TopicReservations>,
+    pub pending: Mutex<Vec<PendingRelease>>,
+    /// Number of selections that may block on disk. Non-blocking selections do not wait for them.
+    pub blocking: AtomicUsize,
+    /// Held by the one selection that may read from disk. The others wait here without occupying a thread.
+    pub disk_lock: Arc<tokio::sync::Mutex<()>>,
 }
-
-/// Held by the one pick of a group and topic that may wait for files: those behind it wait without a thread.
-pub(super) type Turn = tokio::sync::Mutex<()>;
 
 #[derive(Debug)]
-pub(super) struct Ended {
-    pub(super) term: Term,
-    pub(super) queue: u32,
-    pub(super) reserved: Reserved,
-    pub(super) chain_moved: bool,
+pub(super) struct PendingRelease {
+    pub term: Term,
+    pub queue: u32,
+    pub reservation: Reservation,
+    pub cursor_moved: bool,
 }
 
-impl Entry {
-    /// The reservations, without those that ended; none when another pick has them for too long.
-    pub(super) fn reservations(&self, may_block: bool) -> Option<MutexGuard<'_, GroupTopic>> {
-        let mut reservations = match may_block {
+impl SharedReservations {
+    /// Locks the reservations and performs pending releases. Returns `None` if that would block and must not.
+    pub(super) fn lock(&self, may_block: bool) -> Option<MutexGuard<'_, TopicReservations>> {
+        let reservations = match may_block {
             true => self.reservations.lock(),
-            false if self.cold.load(Ordering::Acquire) > 0 => return None,
-            false => self.reservations.try_lock_for(HOT_PICK)?,
+            false if self.blocking.load(Ordering::Acquire) > 0 => return None,
+            false => self.reservations.try_lock_for(LOCK_TIMEOUT)?,
         };
-        self.carry_out(&mut reservations);
-        Some(reservations)
+        Some(self.release_pending(reservations))
     }
 
-    fn carry_out(&self, reservations: &mut GroupTopic) {
-        for ended in std::mem::take(&mut *self.ended.lock()) {
-            reservations.release(ended.term, ended.queue, &ended.reserved, ended.chain_moved);
+    fn release_pending<'a>(
+        &self,
+        mut locked: MutexGuard<'a, TopicReservations>,
+    ) -> MutexGuard<'a, TopicReservations> {
+        for release in std::mem::take(&mut *self.pending.lock()) {
+            locked.release(release.term, release.queue, &release.reservation, release.cursor_moved);
         }
+        locked
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.reservations.try_lock().is_some_and(|mut reservations| {
-            self.carry_out(&mut reservations);
-            reservations.is_idle()
-        })
+        self.reservations.try_lock().is_some_and(|locked| self.release_pending(locked).is_idle())
     }
 }
 
-/// Counts a pick that may wait for files, for as long as it lasts.
-pub(super) struct Cold<'a>(&'a AtomicUsize);
+/// Counts a blocking selection until dropped.
+pub(super) struct BlockingGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Cold<'a> {
-    pub(super) fn begin(count: &'a AtomicUsize) -> Self {
+impl<'a> BlockingGuard<'a> {
+    pub(super) fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count)
     }
 }
 
-impl Drop for Cold<'_> {
+impl Drop for BlockingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Reservations of one pick. Dropped, it gives back what was not ended otherwise: nothing of it was proposed then.
+/// Owns the reservations of one selection, even if the request is cancelled. Dropping it releases them as not applied.
 #[derive(Debug)]
-pub(crate) struct Hold {
-    picker: Arc<Picker>,
-    group: GroupRef,
-    term: Term,
-    pub picks: Vec<QueuePick>,
+pub(super) struct ReservationGuard {
+    pub selector: Arc<Selector>,
+    pub group: GroupRef,
+    pub term: Term,
+    pub queues: Vec<QueueSelection>,
 }
 
-impl Hold {
-    pub(crate) fn new(picker: Arc<Picker>, group: GroupRef, term: Term, picks: Vec<QueuePick>) -> Self {
-        Self { picker, group, term, picks }
-    }
-
-    pub(crate) fn group(&self) -> GroupRef {
-        self.group
-    }
-
-    pub(crate) fn term(&self) -> Term {
-        self.term
-    }
-
-    /// The entry is applied: `moved` says per pick whether apply accepted its new positions.
-    pub(crate) fn applied(mut self, moved: impl Fn(usize) -> bool) -> Vec<QueuePick> {
-        let picks = std::mem::take(&mut self.picks);
-        for (number, pick) in picks.iter().enumerate() {
-            self.picker.release(self.group, self.term, pick, moved(number));
+impl ReservationGuard {
+    /// Releases the reservations of an applied entry. `cursor_moved(i)` is true if the new offsets of queue `i` of
+    /// the selection were accepted.
+    pub(super) fn release_applied(mut self, cursor_moved: impl Fn(usize) -> bool) -> Vec<QueueSelection> {
+        let queues = std::mem::take(&mut self.queues);
+        for (i, selection) in queues.iter().enumerate() {
+            self.selector.release(self.group, self.term, selection, cursor_moved(i));
         }
-        picks
+        queues
     }
 
-    /// The entry may still be applied: only the end of the term gives the reservations back.
-    pub(crate) fn unknown(mut self) {
-        self.picks.clear();
+    /// Keeps the reservations until the term ends, because the entry may still be applied.
+    pub(super) fn keep_until_term_ends(mut self) {
+        self.queues.clear();
     }
 }
 
-impl Drop for Hold {
+impl Drop for ReservationGuard {
     fn drop(&mut self) {
-        for pick in &self.picks {
-            self.picker.release(self.group, self.term, pick, false);
+        for selection in &self.queues {
+            self.selector.release(self.group, self.term, selection, false);
         }
     }
 }
@@ -249,61 +221,64 @@ impl Drop for Hold {
 mod tests {
     use super::*;
 
-    fn chain(end: u64, taken: u64) -> Reserved {
-        Reserved { chain_end: Some(end), taken, again: Vec::new() }
+    fn chain(end: u64, taken: u64) -> Reservation {
+        Reservation { chain_end: Some(end), taken, retries: Vec::new() }
     }
 
     #[test]
-    fn receives_pipeline_behind_each_other() {
-        let mut queue = QueueReservation::default();
+    fn proposals_are_pipelined() {
+        let mut queue = QueueReservations::default();
         assert_eq!(queue.start(10), Some(10));
         queue.reserve(&chain(15, 5));
-        assert_eq!(queue.start(10), Some(15), "the next one begins where the first ends");
+        assert_eq!(queue.start(10), Some(15), "the next proposal starts where the first ends");
         queue.reserve(&chain(20, 5));
         queue.release(&chain(15, 5), true);
-        assert_eq!((queue.start(15), queue.taken()), (Some(20), 5));
+        assert_eq!((queue.start(15), queue.taken), (Some(20), 5));
         queue.release(&chain(20, 5), true);
-        assert_eq!((queue.start(20), queue.taken()), (Some(20), 0));
+        assert_eq!((queue.start(20), queue.taken), (Some(20), 0));
     }
 
     #[test]
-    fn broken_chain_starts_again_when_its_last_proposal_is_done() {
-        let mut queue = QueueReservation::default();
+    fn broken_chain_restarts_after_its_last_proposal_completes() {
+        let mut queue = QueueReservations::default();
         queue.reserve(&chain(15, 5));
         queue.reserve(&chain(20, 5));
         queue.release(&chain(15, 5), false);
-        assert_eq!(queue.start(10), None, "what was picked behind it will be rejected");
+        assert_eq!(queue.start(10), None, "the successor will be rejected");
         queue.release(&chain(20, 5), false);
         assert_eq!(queue.start(10), Some(10));
     }
 
     #[test]
-    fn new_term_ends_all_reservations() {
-        let mut topic = GroupTopic::default();
-        topic.enter(Term(1), 1);
-        topic.queues[0].reserve(&Reserved { again: vec![3], ..chain(5, 1) });
-        topic.enter(Term(2), 2);
+    fn new_term_releases_all_reservations() {
+        let mut topic = TopicReservations::default();
+        topic.enter_term(Term(1), 1);
+        topic.queues[0].reserve(&Reservation { retries: vec![3], ..chain(5, 1) });
+        topic.enter_term(Term(2), 2);
         assert!(topic.is_idle());
         topic.queues[0].reserve(&chain(9, 1));
         topic.release(Term(1), 0, &chain(5, 1), false);
-        assert_eq!(topic.queues[0].start(0), Some(9), "a late end of the old term changes nothing");
+        assert_eq!(topic.queues[0].start(0), Some(9), "a late release from the old term is ignored");
     }
 
     #[test]
-    fn only_a_chain_that_moved_and_handed_out_gives_nothing_back() {
-        assert!(!chain(5, 1).gives_back(true));
-        assert!(chain(5, 1).gives_back(false), "refused");
-        assert!(chain(5, 0).gives_back(true), "an ordered queue is free again");
-        assert!(Reserved { again: vec![1], ..chain(5, 1) }.gives_back(true), "retries may have been refused");
+    fn release_frees_messages_unless_only_new_messages_were_delivered() {
+        assert!(!chain(5, 1).frees_messages(true));
+        assert!(chain(5, 1).frees_messages(false), "rejected");
+        assert!(chain(5, 0).frees_messages(true), "an ordered queue is free again");
+        assert!(
+            Reservation { retries: vec![1], ..chain(5, 1) }.frees_messages(true),
+            "retries may have been rejected"
+        );
     }
 
     #[test]
     fn retry_is_held_until_released() {
-        let mut queue = QueueReservation::default();
-        let reserved = Reserved { again: vec![4, 7], ..Reserved::default() };
-        queue.reserve(&reserved);
+        let mut queue = QueueReservations::default();
+        let reservation = Reservation { retries: vec![4, 7], ..Reservation::default() };
+        queue.reserve(&reservation);
         assert!(queue.holds(4) && queue.holds(7) && !queue.holds(5) && !queue.is_idle());
-        queue.release(&reserved, false);
+        queue.release(&reservation, false);
         assert!(queue.is_idle());
     }
 }

@@ -1,614 +1,476 @@
-//! Picks what a receive is to get: due retries in the order of their positions, then new positions.
+//! Selects the messages for a receive: due retries in offset order, then new messages.
 //!
-//! A pick reserves and decides nothing: apply does, by the frame's lease time. What is picked here is right as long
-//! as this node leads in the term of the pick.
+//! A selection only reserves. The state machine decides what is delivered, using the lease time of the frame. A
+//! selection stays valid as long as this node leads in the term in which it was made.
 
 use std::sync::Arc;
 
 use mq_protocol::MessageType;
 use mq_protocol::cluster::Redelivery;
 use mq_protocol::message::properties::{self, name};
-use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
+use mq_store::{QueueId, QueueOffset, Term, Unit};
 use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::filter::Filter;
-use super::read;
-use super::reservation::{Cold, Ended, Entry, GroupTopic, QueueReservation, Reserved, Turn};
-use super::skipped::Unwanted;
-use crate::model::BrokerError;
+use super::read::{self, ReadError};
+use super::reservation::{BlockingGuard, PendingRelease, QueueReservations, Reservation, SharedReservations};
+use super::skipped::SkippedRetries;
+use super::{MAX_RESPONSE_BYTES, ResolvedSubscription};
 use crate::state::delivery::Progress;
 use crate::state::keys::{GroupRef, ProgressKey};
-use crate::state::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE, StateView, SubscriptionGroup, Topic};
+use crate::state::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_QUEUE, StateView};
 
-/// One life of a group with one life of a topic.
+/// Number of skipped offsets in a queue that justifies a `deliver` command without messages.
+const SKIP_BATCH: u64 = 1_024;
+/// Maximum consume queue units that one selection scans per queue.
+const MAX_SCAN_UNITS: u64 = 4_096;
+/// Maximum due retries that one filtered selection examines per queue.
+const MAX_SCAN_RETRIES: usize = 1_024;
+/// Size of the reservation map at which idle entries are evicted.
+const MAX_IDLE_ENTRIES: usize = 4_096;
+
+/// Identifies one incarnation of a consumer group and one incarnation of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct PickKey {
+pub(super) struct SelectorKey {
     pub group: GroupRef,
     pub topic_id: u32,
     pub incarnation: u32,
 }
 
-impl PickKey {
-    pub(crate) fn of(group: &SubscriptionGroup, topic: &Topic) -> Self {
-        let group = GroupRef { id: group.id, incarnation: group.incarnation };
-        Self { group, topic_id: topic.id, incarnation: topic.incarnation }
+impl SelectorKey {
+    pub(super) fn queue(self, queue: u32) -> ProgressKey {
+        ProgressKey { group: self.group, queue: QueueId::new(self.topic_id, self.incarnation, queue) }
     }
 }
 
-/// What a receive asks for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted<'a> {
-    pub topic: &'a Topic,
-    pub group: &'a SubscriptionGroup,
+pub(super) struct SelectRequest<'a> {
+    pub resolved: &'a ResolvedSubscription,
     pub filter: &'a Filter,
-    /// Messages at most.
     pub batch: usize,
-    /// Who asks, and the key by which an ordered group knows the same receive again.
     pub client_id: &'a str,
+    /// Identifies a retry of the same receive in an ordered group.
     pub attempt_id: &'a str,
     pub term: Term,
-    /// Lease time now.
     pub lease_time: u64,
-    /// Positions passed over may be a `deliver` without messages.
+    /// Allows a `deliver` command without messages, to move the cursor past skipped offsets.
     pub may_skip: bool,
-    /// Files may be read; else the pick ends with [`PickError::Cold`].
+    /// Allows disk reads. Otherwise a cache miss fails with [`ReadError::WouldBlock`].
     pub may_block: bool,
 }
 
-/// A message that was picked.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    pub position: u64,
+/// A selected message.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub offset: u64,
     pub unit: Unit,
-    /// Of a retry: what it comes from.
-    pub again: Option<Redelivery>,
+    /// `None` for a first delivery.
+    pub redelivery: Option<Redelivery>,
 }
 
-/// What was picked in one queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct QueuePick {
+#[derive(Debug)]
+pub(super) struct QueueSelection {
     pub queue: QueueId,
-    /// New positions lie in this range of the cursor; empty without.
+    /// The cursor moves from `from` to `to`. The range is empty if only redeliveries were selected.
     pub from: u64,
     pub to: u64,
     pub candidates: Vec<Candidate>,
-    pub reserved: Reserved,
+    pub reservation: Reservation,
 }
 
-/// What was picked in all queues.
+impl QueueSelection {
+    fn from_redeliveries(queue: QueueId, candidates: Vec<Candidate>) -> Option<Self> {
+        let retries = candidates.iter().map(|candidate| candidate.offset).collect();
+        let reservation = Reservation { chain_end: None, taken: 0, retries };
+        (!candidates.is_empty()).then_some(Self { queue, from: 0, to: 0, candidates, reservation })
+    }
+
+    /// Appends a selection of new messages to a selection of redeliveries.
+    fn append(&mut self, new: Self) {
+        (self.from, self.to) = (new.from, new.to);
+        self.candidates.extend(new.candidates);
+        self.reservation.chain_end = new.reservation.chain_end;
+        self.reservation.taken = new.reservation.taken;
+    }
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct Picked {
-    pub queues: Vec<QueuePick>,
-    /// Positions were passed over that no `deliver` covers yet.
+pub(super) struct Selection {
+    pub queues: Vec<QueueSelection>,
+    /// Offsets were skipped that no `deliver` command covers yet.
     pub skipped: bool,
-    /// Something was left because too much is in flight.
+    /// An in-flight limit held messages back.
     pub limited: bool,
-    /// Lease time at which the next retry becomes due, or one that is due is passed over for too long.
+    /// Lease time at which the next retry becomes due, or a due retry has been skipped for too long.
     pub next_due: Option<u64>,
 }
 
-impl Picked {
-    pub(crate) fn messages(&self) -> usize {
-        self.queues.iter().map(|queue| queue.candidates.len()).sum()
+impl Selection {
+    fn wake_at(&mut self, lease_time: Option<u64>) {
+        self.next_due = [self.next_due, lease_time].into_iter().flatten().min();
     }
 }
 
-/// Why nothing was picked.
-#[derive(Debug)]
-pub(crate) enum PickError {
-    /// A file would have to be read.
-    Cold,
-    /// It could not be read.
-    Store(StoreError),
-    /// What was read is no message.
-    Record(BrokerError),
-}
-
-impl From<StoreError> for PickError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
-
-impl From<PickError> for BrokerError {
-    fn from(error: PickError) -> Self {
-        match error {
-            PickError::Store(error) => error.into(),
-            PickError::Record(error) => error,
-            PickError::Cold => Self::Internal { detail: "a read that may wait did not".to_owned() },
-        }
-    }
-}
-
-/// Records that one pick reads, and bytes of them, where only the record says what is wanted.
-const LOOK_RECORDS: u64 = super::selector::SKIP_AT_ONCE;
-const LOOK_BYTES: u64 = 8 << 20;
-
-/// Message groups that a pick has a message of, in one queue.
-pub(super) type MessageGroups = rustc_hash::FxHashSet<String>;
-
-/// What one answer may still take.
-#[derive(Debug)]
-pub(super) struct Budget {
-    pub(super) batch: usize,
-    pub(super) bytes: u64,
-    /// Messages that the broker group may still have in flight.
-    pub(super) total: u64,
-    pub(super) look: Look,
-}
-
-/// Records that may still be read, and their bytes.
-#[derive(Debug)]
-pub(super) struct Look {
-    pub(super) records: u64,
-    pub(super) bytes: u64,
-}
-
-impl Look {
-    pub(super) const FULL: Self = Self { records: LOOK_RECORDS, bytes: LOOK_BYTES };
-}
-
-impl Budget {
-    pub(super) fn is_used_up(&self) -> bool {
-        self.batch == 0 || self.bytes == 0
-    }
-
-    /// No further record may be read.
-    pub(super) fn has_looked_enough(&self) -> bool {
-        self.look.records == 0 || self.look.bytes == 0
-    }
-
-    pub(super) fn look(&mut self, unit: &Unit) {
-        self.look.records = self.look.records.saturating_sub(1);
-        self.look.bytes = self.look.bytes.saturating_sub(u64::from(unit.size));
-    }
-
-    pub(super) fn take(&mut self, unit: &Unit) {
-        self.batch = self.batch.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(u64::from(unit.size));
-    }
-}
-
-/// Due retries that one pick with a tag filter looks at in one queue.
-const SCAN_RETRIES: usize = 1_024;
-
-/// What apply's state says of one queue, copied out.
+/// A consumer group's progress in one queue, copied from the state machine for one selection.
 #[derive(Debug, Default)]
-pub(super) struct Standing {
-    /// The group has been in the queue.
-    pub(super) known: bool,
-    pub(super) cursor: u64,
-    pub(super) in_flight: u64,
-    /// Everything in flight is due.
-    pub(super) all_due: bool,
-    /// Due retries, by position.
-    pub(super) due: Vec<DueRetry>,
-    /// (position, deliver index, attempt) of what the same receive of an ordered group has got already.
-    pub(super) repeats: Vec<(u64, u64, u32)>,
+struct QueueProgress {
+    /// The group has consumed from the queue before.
+    started: bool,
+    cursor: u64,
+    in_flight: u64,
+    /// Every in-flight delivery is due.
+    all_due: bool,
+    /// Due retries in offset order, each with the lease time at which its invisible duration ended.
+    due: Vec<(Redelivery, u64)>,
+    /// Deliveries that an earlier attempt of the same ordered receive already obtained.
+    duplicates: Vec<Redelivery>,
 }
 
-/// A delivery that ended without success.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DueRetry {
-    pub(super) position: u64,
-    pub(super) deliver_index: u64,
-    pub(super) next_attempt: u32,
-    /// Lease time at which it ended.
-    pub(super) ended: u64,
-}
-
-/// Copies out what a receive needs to know of a queue; `next_due` becomes the earliest time at which more is due.
-pub(super) fn standing(
-    progress: &Progress,
-    reservation: &QueueReservation,
-    wanted: &Wanted<'_>,
-    next_due: &mut Option<u64>,
-) -> Standing {
-    let now = wanted.lease_time;
-    let enough = if wanted.filter.is_all() { wanted.batch } else { SCAN_RETRIES };
-    let enough = if wanted.group.ordered { usize::MAX } else { enough + reservation.retries() };
-    let due = progress.due.range(..=(now, u64::MAX));
-    let due = due.filter_map(|(_, position)| Some((*position, progress.in_flight.get(position)?)));
-    // What was handed out for the last time becomes a dead letter.
-    let due = due.filter(|(_, entry)| !entry.last_attempt).take(enough);
-    let mut due: Vec<DueRetry> = due
-        .filter(|(position, _)| !reservation.holds(*position))
-        .map(|(position, entry)| DueRetry {
-            position,
-            deliver_index: entry.deliver_index,
-            next_attempt: entry.attempt.saturating_add(1),
-            ended: entry.invisible_end,
-        })
-        .collect();
-    due.sort_unstable();
-    let repeats = match wanted.group.ordered && !wanted.attempt_id.is_empty() {
-        true => {
-            let held = progress.in_flight.iter().filter(|(position, _)| !reservation.holds(**position));
-            let repeats =
-                held.filter(|(_, entry)| entry.matches_retry(wanted.client_id, wanted.attempt_id, now));
-            repeats.map(|(position, entry)| (*position, entry.deliver_index, entry.attempt)).collect()
+impl QueueProgress {
+    fn new(progress: &Progress, reserved: &QueueReservations, request: &SelectRequest<'_>) -> Self {
+        let (now, ordered) = (request.lease_time, request.resolved.group.ordered);
+        let limit = if request.filter.is_all() { request.batch } else { MAX_SCAN_RETRIES };
+        let limit = if ordered { usize::MAX } else { limit + reserved.retries.len() };
+        let due = progress.due.range(..=(now, u64::MAX));
+        let due = due.filter_map(|(_, offset)| Some((*offset, progress.in_flight.get(offset)?)));
+        // An expired last attempt is dead-lettered, not retried.
+        let due = due.filter(|(_, entry)| !entry.last_attempt).take(limit);
+        let due = due.filter(|(offset, _)| !reserved.holds(*offset)).map(|(position, entry)| {
+            let (attempt, previous_deliver_index) = (entry.attempt.saturating_add(1), entry.deliver_index);
+            (Redelivery { position, attempt, previous_deliver_index, repeat: false }, entry.invisible_end)
+        });
+        let mut due: Vec<_> = due.collect();
+        due.sort_unstable_by_key(|(retry, _)| retry.position);
+        let mut duplicates = Vec::new();
+        if ordered && !request.attempt_id.is_empty() {
+            for (&position, entry) in
+                progress.in_flight.iter().filter(|(offset, _)| !reserved.holds(**offset))
+            {
+                if entry.matches_retry(request.client_id, request.attempt_id, now) {
+                    let (attempt, previous_deliver_index) = (entry.attempt, entry.deliver_index);
+                    duplicates.push(Redelivery { position, attempt, previous_deliver_index, repeat: true });
+                }
+            }
         }
-        false => Vec::new(),
-    };
-    let later = progress.due.range((now.saturating_add(1), 0)..).next().map(|(end, _)| *end);
-    *next_due = [*next_due, later].into_iter().flatten().min();
-    Standing {
-        known: true,
-        cursor: progress.cursor,
-        in_flight: progress.in_flight.len() as u64,
-        all_due: reservation.is_idle() && due.len() == progress.in_flight.len(),
-        due,
-        repeats,
+        let all_due = reserved.is_idle() && due.len() == progress.in_flight.len();
+        let in_flight = progress.in_flight.len() as u64;
+        Self { started: true, cursor: progress.cursor, in_flight, all_due, due, duplicates }
     }
 }
 
-/// Skipped positions of a queue that are worth a `deliver` of their own.
-pub(super) const SKIP_AT_ONCE: u64 = 1_024;
-/// Units that one pick looks at in one queue.
-const SCAN_UNITS: u64 = 4_096;
-/// Bytes of records in one answer, after which no further message is picked.
-pub(super) const ANSWER_BYTES: u64 = 16 << 20;
-/// Entries without reservations that are kept, at most.
-const IDLE_ENTRIES: usize = 4_096;
-
-/// What becomes of a message that its tag hash lets pass.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Take,
-    PassOver,
-    /// Not now, and nothing behind it.
-    Stop,
-}
-
-/// Picks and keeps the reservations of one broker group.
+/// Selects messages and owns the reservations of one broker group.
 #[derive(Debug)]
-pub(crate) struct Picker {
+pub(super) struct Selector {
     view: StateView,
-    topics: Mutex<FxHashMap<PickKey, Arc<Entry>>>,
-    pub(super) unwanted: Unwanted,
+    topics: Mutex<FxHashMap<SelectorKey, Arc<SharedReservations>>>,
+    pub skipped: SkippedRetries,
 }
 
-impl Picker {
-    pub(super) fn new(view: StateView, unwanted: Unwanted) -> Self {
-        Self { view, topics: Mutex::default(), unwanted }
+impl Selector {
+    pub(super) fn new(view: StateView, skipped: SkippedRetries) -> Self {
+        Self { view, topics: Mutex::default(), skipped }
     }
 
-    /// The turn of picks of this group and topic that may wait for files.
-    pub(crate) fn turn(&self, key: PickKey) -> Arc<Turn> {
-        Arc::clone(&self.entry(key).turn)
-    }
-
-    fn entry(&self, key: PickKey) -> Arc<Entry> {
+    pub(super) fn reservations(&self, key: SelectorKey) -> Arc<SharedReservations> {
         let mut topics = self.topics.lock();
-        if topics.len() >= IDLE_ENTRIES && !topics.contains_key(&key) {
-            topics.retain(|_, entry| Arc::strong_count(entry) > 1 || !entry.is_idle());
+        if topics.len() >= MAX_IDLE_ENTRIES && !topics.contains_key(&key) {
+            topics.retain(|_, shared| Arc::strong_count(shared) > 1 || !shared.is_idle());
         }
         Arc::clone(topics.entry(key).or_default())
     }
 
-    /// As a pick does that waits for its disk: keeps the reservations until `meanwhile` returns.
-    #[cfg(test)]
-    pub(super) fn occupied(&self, key: PickKey, meanwhile: impl FnOnce()) {
-        let entry = self.entry(key);
-        let _held = entry.reservations.lock();
-        meanwhile();
-    }
-
-    /// Picks and reserves.
-    pub(crate) fn pick(&self, wanted: Wanted<'_>) -> Result<Picked, PickError> {
-        let key = PickKey::of(wanted.group, wanted.topic);
-        let entry = self.entry(key);
-        let _cold = wanted.may_block.then(|| Cold::begin(&entry.cold));
-        let mut reservations = entry.reservations(wanted.may_block).ok_or(PickError::Cold)?;
-        reservations.enter(wanted.term, wanted.topic.queues);
-        let mut picked = Picked::default();
-        let (standings, total) = self.standings(key, &wanted, &reservations, &mut picked);
-        let queues = wanted.topic.queues;
-        let mut budget = Budget {
-            batch: wanted.batch,
-            bytes: ANSWER_BYTES,
-            total: MAX_IN_FLIGHT.saturating_sub(total),
-            look: Look::FULL,
-        };
-        let mut by_queue: FxHashMap<u32, QueuePick> = FxHashMap::default();
-        let turn = reservations.turn;
-        // The queue of a PRIORITY topic is its messages' priority: higher ones first. Else the queues take turns.
-        let by_priority = wanted.topic.message_type == MessageType::Priority as u32;
-        let order = || {
-            (0..queues).map(|step| match by_priority {
-                true => queues - 1 - step,
-                false => turn.wrapping_add(step) % queues,
-            })
-        };
-        if standings.iter().any(|standing| !standing.repeats.is_empty()) {
-            // The client did not see its answer: the same again, and nothing else.
-            for (queue, standing) in (0..queues).zip(&standings) {
-                let again = self.repeats(&wanted, key, queue, standing, &mut budget)?;
-                if !again.is_empty() {
-                    let pick = again_pick(key, queue, again);
-                    reservations.queues[queue as usize].reserve(&pick.reserved);
-                    picked.queues.push(pick);
+    /// Selects and reserves messages.
+    pub(super) fn select(&self, request: SelectRequest<'_>) -> Result<Selection, ReadError> {
+        let (key, topic) = (request.resolved.key(), &request.resolved.topic);
+        let shared = self.reservations(key);
+        let _blocking = request.may_block.then(|| BlockingGuard::new(&shared.blocking));
+        let mut reservations = shared.lock(request.may_block).ok_or(ReadError::WouldBlock)?;
+        let queues = topic.queues;
+        reservations.enter_term(request.term, queues);
+        let (mut scan, progress) = Scan::new(self, request, &reservations.queues);
+        let mut selected = Vec::new();
+        if progress.iter().any(|progress| !progress.duplicates.is_empty()) {
+            // The client missed the response: deliver the same messages again, and no others.
+            for (queue, progress) in (0..queues).zip(&progress) {
+                if let Some(selection) = scan.duplicates(key.queue(queue).queue, progress)? {
+                    reservations.queues[queue as usize].reserve(&selection.reservation);
+                    selected.push(selection);
                 }
             }
-            return Ok(picked);
+            return Ok(Selection { queues: selected, ..scan.selection });
         }
-        for queue in order() {
-            let standing = &standings[queue as usize];
-            let again = self.retries(&wanted, key, queue, standing, (&mut budget, &mut picked))?;
-            if !again.is_empty() {
-                by_queue.insert(queue, again_pick(key, queue, again));
+        // In a PRIORITY topic the queue number is the priority, highest first. Other topics use round robin.
+        let (first, by_priority) =
+            (reservations.next_queue, topic.message_type == MessageType::Priority as u32);
+        let order = (0..queues).map(|step| match by_priority {
+            true => queues - 1 - step,
+            false => first.wrapping_add(step) % queues,
+        });
+        let mut by_queue = FxHashMap::default();
+        for queue in order.clone() {
+            if let Some(retries) = scan.retries(key.queue(queue), &progress[queue as usize])? {
+                by_queue.insert(queue, retries);
             }
         }
-        // Those that nobody wants any more leave room to look at what is new.
-        budget.look = Look::FULL;
-        for queue in order() {
-            let (standing, reservation) = (&standings[queue as usize], &reservations.queues[queue as usize]);
-            let new =
-                self.new_positions(&wanted, key, queue, (standing, reservation), &mut budget, &mut picked)?;
-            if let Some(new) = new {
-                merge(&mut by_queue, queue, new);
+        // Retries that no filter matches any more must not starve new messages.
+        scan.budget = ScanBudget::FULL;
+        for queue in order.clone() {
+            let (progress, reserved) = (&progress[queue as usize], &reservations.queues[queue as usize]);
+            let Some(new) = scan.new_messages(key.queue(queue).queue, progress, reserved)? else { continue };
+            match by_queue.get_mut(&queue) {
+                Some(retries) => retries.append(new),
+                None => drop(by_queue.insert(queue, new)),
             }
         }
-        reservations.turn = turn.wrapping_add(1) % queues.max(1);
-        for queue in order() {
-            if let Some(pick) = by_queue.remove(&queue) {
-                reservations.queues[queue as usize].reserve(&pick.reserved);
-                picked.queues.push(pick);
-            }
+        reservations.next_queue = first.wrapping_add(1) % queues.max(1);
+        for selection in order.filter_map(|queue| by_queue.remove(&queue)) {
+            reservations.queues[selection.queue.queue as usize].reserve(&selection.reservation);
+            selected.push(selection);
         }
-        Ok(picked)
+        Ok(Selection { queues: selected, ..scan.selection })
     }
 
-    /// Ends the reservation of one queue. `chain_moved`: apply accepted its new positions.
-    pub(crate) fn release(&self, group: GroupRef, term: Term, pick: &QueuePick, chain_moved: bool) {
-        let QueueId { topic_id, incarnation, queue } = pick.queue;
-        let entry = self.topics.lock().get(&PickKey { group, topic_id, incarnation }).cloned();
-        if let Some(entry) = entry {
-            entry.ended.lock().push(Ended { term, queue, reserved: pick.reserved.clone(), chain_moved });
+    /// Releases the reservation of one queue. `cursor_moved` is true if the state machine accepted its new offsets.
+    pub(super) fn release(
+        &self,
+        group: GroupRef,
+        term: Term,
+        selection: &QueueSelection,
+        cursor_moved: bool,
+    ) {
+        let QueueId { topic_id, incarnation, queue } = selection.queue;
+        let shared = self.topics.lock().get(&SelectorKey { group, topic_id, incarnation }).cloned();
+        if let Some(shared) = shared {
+            let reservation = selection.reservation.clone();
+            shared.pending.lock().push(PendingRelease { term, queue, reservation, cursor_moved });
         }
-        // Others may have found these positions reserved and gone to sleep; for what was handed out apply rings.
-        if pick.reserved.gives_back(chain_moved) {
+        // Wake receives that found these offsets reserved. For delivered messages, the state machine does that.
+        if selection.reservation.frees_messages(cursor_moved) {
             self.view.shared().arrivals.notify(topic_id);
         }
     }
+}
 
-    /// Copies out what apply's state says of the topic's queues.
-    fn standings(
-        &self,
-        key: PickKey,
-        wanted: &Wanted<'_>,
-        reservations: &GroupTopic,
-        picked: &mut Picked,
-    ) -> (Vec<Standing>, u64) {
-        let shared = self.view.shared();
+/// Limits the records that a scan reads to evaluate an SQL filter or to find a message group.
+struct ScanBudget {
+    records: u64,
+    bytes: u64,
+}
+
+impl ScanBudget {
+    const FULL: Self = Self { records: SKIP_BATCH, bytes: 8 << 20 };
+
+    fn is_exhausted(&self) -> bool {
+        self.records == 0 || self.bytes == 0
+    }
+}
+
+enum Verdict {
+    Take,
+    Skip,
+    /// Leave this message and all later ones in its queue to another selection.
+    Stop,
+}
+
+/// The state of one selection in progress.
+struct Scan<'a> {
+    selector: &'a Selector,
+    request: SelectRequest<'a>,
+    messages_left: usize,
+    bytes_left: u64,
+    /// Remaining in-flight capacity of the broker group.
+    in_flight_left: u64,
+    budget: ScanBudget,
+    selection: Selection,
+}
+
+impl<'a> Scan<'a> {
+    /// Starts a scan and copies the progress of every queue of the topic under one lock.
+    fn new(
+        selector: &'a Selector,
+        request: SelectRequest<'a>,
+        reserved: &[QueueReservations],
+    ) -> (Self, Vec<QueueProgress>) {
+        let shared = selector.view.shared();
         let deliveries = shared.deliveries.lock();
-        let standings = (0..wanted.topic.queues).map(|queue| {
-            let progress_key = progress_key(key, queue);
-            let reservation = &reservations.queues[queue as usize];
-            deliveries.progress(&progress_key).map_or_else(Standing::default, |progress| {
-                standing(progress, reservation, wanted, &mut picked.next_due)
-            })
+        let (key, mut selection) = (request.resolved.key(), Selection::default());
+        let progress = (0..request.resolved.topic.queues).map(|queue| {
+            let Some(progress) = deliveries.progress(&key.queue(queue)) else {
+                return QueueProgress::default();
+            };
+            let next_due = progress.due.range((request.lease_time.saturating_add(1), 0)..).next();
+            selection.wake_at(next_due.map(|(end, _)| *end));
+            QueueProgress::new(progress, &reserved[queue as usize], &request)
         });
-        (standings.collect(), deliveries.total())
+        let progress = progress.collect();
+        let (messages_left, bytes_left, budget) = (request.batch, MAX_RESPONSE_BYTES, ScanBudget::FULL);
+        let in_flight_left = MAX_IN_FLIGHT.saturating_sub(deliveries.total());
+        (Self { selector, request, messages_left, bytes_left, in_flight_left, budget, selection }, progress)
     }
 
-    fn repeats(
-        &self,
-        wanted: &Wanted<'_>,
-        key: PickKey,
-        queue: u32,
-        standing: &Standing,
-        budget: &mut Budget,
-    ) -> Result<Vec<Candidate>, PickError> {
+    fn is_full(&self) -> bool {
+        self.messages_left == 0 || self.bytes_left == 0
+    }
+
+    /// Charges a message to the response limits.
+    fn take(&mut self, offset: u64, unit: Unit, redelivery: Option<Redelivery>) -> Candidate {
+        self.messages_left = self.messages_left.saturating_sub(1);
+        self.bytes_left = self.bytes_left.saturating_sub(u64::from(unit.size));
+        Candidate { offset, unit, redelivery }
+    }
+
+    fn duplicates(
+        &mut self,
+        id: QueueId,
+        progress: &QueueProgress,
+    ) -> Result<Option<QueueSelection>, ReadError> {
         let mut candidates = Vec::new();
-        for &(position, previous_deliver_index, attempt) in &standing.repeats {
-            if budget.is_used_up() {
+        for &duplicate in &progress.duplicates {
+            if self.is_full() {
                 break;
             }
-            let Some(unit) = self.units(wanted, queue_id(key, queue), position, 1)?.pop() else { continue };
-            let again = Some(Redelivery { position, attempt, previous_deliver_index, repeat: true });
-            budget.take(&unit);
-            candidates.push(Candidate { position, unit, again });
+            let Some(unit) = self.units(id, duplicate.position, 1)?.pop() else { continue };
+            candidates.push(self.take(duplicate.position, unit, Some(duplicate)));
         }
-        Ok(candidates)
+        Ok(QueueSelection::from_redeliveries(id, candidates))
     }
 
     fn retries(
-        &self,
-        wanted: &Wanted<'_>,
-        key: PickKey,
-        queue: u32,
-        standing: &Standing,
-        (budget, picked): (&mut Budget, &mut Picked),
-    ) -> Result<Vec<Candidate>, PickError> {
-        let (mut candidates, mut message_groups) = (Vec::new(), MessageGroups::default());
-        if wanted.group.ordered && !standing.all_due {
-            return Ok(candidates);
+        &mut self,
+        key: ProgressKey,
+        progress: &QueueProgress,
+    ) -> Result<Option<QueueSelection>, ReadError> {
+        let (now, ordered) = (self.request.lease_time, self.request.resolved.group.ordered);
+        if ordered && !progress.all_due {
+            return Ok(None);
         }
-        let id = queue_id(key, queue);
-        for &due in &standing.due {
-            let DueRetry { position, deliver_index, next_attempt, ended } = due;
-            if budget.is_used_up() {
+        let (mut candidates, mut message_groups) = (Vec::new(), FxHashSet::default());
+        for &(retry, due_since) in &progress.due {
+            if self.is_full() {
                 break;
             }
-            let Some(unit) = self.units(wanted, id, position, 1)?.pop() else { continue };
-            match self.verdict(wanted, &unit, budget, &mut message_groups)? {
-                Verdict::Take => {
-                    let previous_deliver_index = deliver_index;
-                    let attempt = next_attempt;
-                    let again = Some(Redelivery { position, attempt, previous_deliver_index, repeat: false });
-                    budget.take(&unit);
-                    candidates.push(Candidate { position, unit, again });
-                }
-                Verdict::PassOver => {
-                    let place = (progress_key(key, queue), position);
-                    let again = self.unwanted.passed_over(place, deliver_index, (ended, wanted.lease_time));
-                    picked.next_due = [picked.next_due, again].into_iter().flatten().min();
-                    if wanted.group.ordered {
+            let Some(unit) = self.units(key.queue, retry.position, 1)?.pop() else { continue };
+            match self.verdict(&unit, &mut message_groups)? {
+                Verdict::Take => candidates.push(self.take(retry.position, unit, Some(retry))),
+                Verdict::Skip => {
+                    self.selection.wake_at(self.selector.skipped.record(key, retry, due_since, now));
+                    if ordered {
                         break;
                     }
                 }
                 Verdict::Stop => break,
             }
         }
-        Ok(candidates)
+        Ok(QueueSelection::from_redeliveries(key.queue, candidates))
     }
 
-    fn new_positions(
-        &self,
-        wanted: &Wanted<'_>,
-        key: PickKey,
-        queue: u32,
-        (standing, reservation): (&Standing, &QueueReservation),
-        budget: &mut Budget,
-        picked: &mut Picked,
-    ) -> Result<Option<QueuePick>, PickError> {
-        let ordered_busy = wanted.group.ordered && (standing.in_flight > 0 || !reservation.is_idle());
-        let Some(from) = reservation.start(standing.cursor).filter(|_| !ordered_busy) else {
-            return Ok(None);
-        };
-        let id = queue_id(key, queue);
-        let (min, end) = self.view.queue_range(id);
-        let mut at = from.max(min);
-        let begins = !standing.known && reservation.is_idle() && wanted.group.from_latest && at < end;
-        if begins {
-            at = self.first_behind(wanted, id)?.max(at);
+    fn new_messages(
+        &mut self,
+        id: QueueId,
+        progress: &QueueProgress,
+        reserved: &QueueReservations,
+    ) -> Result<Option<QueueSelection>, ReadError> {
+        let SelectRequest { resolved: ResolvedSubscription { group, .. }, filter, may_skip, .. } =
+            self.request;
+        let blocked = group.ordered && (progress.in_flight > 0 || !reserved.is_idle());
+        let Some(from) = reserved.start(progress.cursor).filter(|_| !blocked) else { return Ok(None) };
+        let (min, end) = self.selector.view.queue_range(id);
+        let mut offset = from.max(min);
+        let starts_at_latest = !progress.started && reserved.is_idle() && group.from_latest && offset < end;
+        if starts_at_latest {
+            offset = self.first_offset_after_group_creation(id)?.max(offset);
         }
-        if budget.is_used_up() || at >= end && !begins {
+        if self.is_full() || offset >= end && !starts_at_latest {
             return Ok(None);
         }
-        let room = MAX_IN_FLIGHT_PER_QUEUE.saturating_sub(standing.in_flight + reservation.taken());
-        let room = (room.min(budget.total).min(budget.batch as u64)) as usize;
-        let scan_end = end.min(at.saturating_add(SCAN_UNITS));
-        let (mut candidates, mut message_groups) = (Vec::new(), MessageGroups::default());
-        'scan: while at < scan_end && candidates.len() < room && !budget.is_used_up() {
-            let want = if wanted.filter.is_all() { (room - candidates.len()) as u64 } else { SKIP_AT_ONCE };
-            let units = self.units(wanted, id, at, want.min(scan_end - at) as usize)?;
+        let capacity = MAX_IN_FLIGHT_PER_QUEUE.saturating_sub(progress.in_flight + reserved.taken);
+        let capacity = capacity.min(self.in_flight_left).min(self.messages_left as u64) as usize;
+        let scan_end = end.min(offset.saturating_add(MAX_SCAN_UNITS));
+        let (mut candidates, mut message_groups) = (Vec::new(), FxHashSet::default());
+        'scan: while offset < scan_end && candidates.len() < capacity && !self.is_full() {
+            let count = if filter.is_all() { (capacity - candidates.len()) as u64 } else { SKIP_BATCH };
+            let units = self.units(id, offset, count.min(scan_end - offset) as usize)?;
             if units.is_empty() {
                 break;
             }
             for unit in units {
-                if candidates.len() == room || budget.is_used_up() {
+                if candidates.len() == capacity || self.is_full() {
                     break;
                 }
-                match self.verdict(wanted, &unit, budget, &mut message_groups)? {
-                    Verdict::Take => {
-                        budget.take(&unit);
-                        candidates.push(Candidate { position: at, unit, again: None });
-                    }
-                    Verdict::PassOver => {}
+                match self.verdict(&unit, &mut message_groups)? {
+                    Verdict::Take => candidates.push(self.take(offset, unit, None)),
+                    Verdict::Skip => {}
                     Verdict::Stop => break 'scan,
                 }
-                at += 1;
+                offset += 1;
             }
         }
-        picked.limited |= room == 0;
-        if at == from || room == 0 {
+        self.selection.limited |= capacity == 0;
+        if offset == from || capacity == 0 {
             return Ok(None);
         }
-        let passed = at - from;
-        let worth_it = begins || passed >= SKIP_AT_ONCE || budget.has_looked_enough();
-        if candidates.is_empty() && !worth_it && !wanted.may_skip {
-            picked.skipped = true;
+        let must_advance = starts_at_latest || offset - from >= SKIP_BATCH || self.budget.is_exhausted();
+        if candidates.is_empty() && !must_advance && !may_skip {
+            self.selection.skipped = true;
             return Ok(None);
         }
-        budget.total -= candidates.len() as u64;
         let taken = candidates.len() as u64;
-        let reserved = Reserved { chain_end: Some(at), taken, again: Vec::new() };
-        Ok(Some(QueuePick { queue: id, from, to: at, candidates, reserved }))
+        self.in_flight_left -= taken;
+        let reservation = Reservation { chain_end: Some(offset), taken, retries: Vec::new() };
+        Ok(Some(QueueSelection { queue: id, from, to: offset, candidates, reservation }))
     }
 
-    /// Whether a message is wanted now. An ordered group gets one message of a message group at a time.
-    fn verdict(
-        &self,
-        wanted: &Wanted<'_>,
-        unit: &Unit,
-        budget: &mut Budget,
-        message_groups: &mut MessageGroups,
-    ) -> Result<Verdict, PickError> {
-        let Wanted { filter, group, may_block, .. } = *wanted;
+    /// Decides whether to deliver a message now. An ordered group gets one message per message group at a time;
+    /// `message_groups` holds those already selected in this queue.
+    fn verdict(&mut self, unit: &Unit, message_groups: &mut FxHashSet<String>) -> Result<Verdict, ReadError> {
+        let SelectRequest { resolved: ResolvedSubscription { group, .. }, filter, may_block, .. } =
+            self.request;
         if !filter.may_match(unit.tag_hash) {
-            return Ok(Verdict::PassOver);
+            return Ok(Verdict::Skip);
         }
         if !filter.needs_record() && !group.ordered {
             return Ok(Verdict::Take);
         }
-        if budget.has_looked_enough() {
+        if self.budget.is_exhausted() {
             return Ok(Verdict::Stop);
         }
-        budget.look(unit);
-        let Some(stored) = read::read_now(&self.view.shared().records, unit.offset, may_block)? else {
-            return Ok(Verdict::PassOver);
-        };
-        let properties = stored.properties().map_err(PickError::Record)?;
+        self.budget.records -= 1;
+        self.budget.bytes = self.budget.bytes.saturating_sub(u64::from(unit.size));
+        let stored = read::read_inline(&self.selector.view.shared().records, unit.offset, may_block)?;
+        let Some(stored) = stored else { return Ok(Verdict::Skip) };
+        let properties = stored.properties()?;
         if filter.needs_record() && !filter.matches(&properties) {
-            return Ok(Verdict::PassOver);
+            return Ok(Verdict::Skip);
         }
         if !group.ordered {
             return Ok(Verdict::Take);
         }
         let message_group = properties::find(&properties, name::SHARDING_KEY).map(str::to_owned);
-        // Messages without a message group have the order of their queue, which is handed out as a block.
+        // Messages without a message group keep queue order, because a queue is delivered one batch at a time.
         let first = message_group.is_none_or(|message_group| message_groups.insert(message_group));
         Ok(if first { Verdict::Take } else { Verdict::Stop })
     }
 
-    /// First position behind what was stored before the group was made.
-    fn first_behind(&self, wanted: &Wanted<'_>, id: QueueId) -> Result<u64, PickError> {
-        if !wanted.may_block {
-            return Err(PickError::Cold);
+    fn first_offset_after_group_creation(&self, id: QueueId) -> Result<u64, ReadError> {
+        if !self.request.may_block {
+            return Err(ReadError::WouldBlock);
         }
-        let (mut low, mut high) = self.view.queue_range(id);
-        // Units lie in the order of the log.
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match self.units(wanted, id, middle, 1)?.pop() {
-                Some(unit) if unit.offset >= wanted.group.created_at => high = middle,
-                _ => low = middle + 1,
-            }
-        }
-        Ok(low)
+        // Physical offsets increase along a queue.
+        let created_at = self.request.resolved.group.created_at;
+        read::binary_search(&self.selector.view, id, |offset| {
+            Ok(self.units(id, offset, 1)?.pop().is_some_and(|unit| unit.offset >= created_at))
+        })
     }
 
-    fn units(&self, wanted: &Wanted<'_>, id: QueueId, from: u64, max: usize) -> Result<Vec<Unit>, PickError> {
-        let queues = &self.view.shared().queues;
+    fn units(&self, id: QueueId, from: u64, max: usize) -> Result<Vec<Unit>, ReadError> {
+        let queues = &self.selector.view.shared().queues;
         match queues.read_hot(id, QueueOffset(from), max) {
             Some(units) => Ok(units),
-            None if wanted.may_block => match queues.read(id, QueueOffset(from), max) {
-                // Given up since the look at its range: what is left is picked next time.
-                Err(StoreError::BelowMinimum { .. }) => Ok(Vec::new()),
-                read => Ok(read?),
-            },
-            None => Err(PickError::Cold),
-        }
-    }
-}
-
-fn queue_id(key: PickKey, queue: u32) -> QueueId {
-    QueueId::new(key.topic_id, key.incarnation, queue)
-}
-
-fn progress_key(key: PickKey, queue: u32) -> ProgressKey {
-    ProgressKey { group: key.group, queue: queue_id(key, queue) }
-}
-
-fn again_pick(key: PickKey, queue: u32, candidates: Vec<Candidate>) -> QueuePick {
-    let again = candidates.iter().map(|candidate| candidate.position).collect();
-    let reserved = Reserved { chain_end: None, taken: 0, again };
-    QueuePick { queue: queue_id(key, queue), from: 0, to: 0, candidates, reserved }
-}
-
-fn merge(by_queue: &mut FxHashMap<u32, QueuePick>, queue: u32, new: QueuePick) {
-    match by_queue.get_mut(&queue) {
-        None => {
-            by_queue.insert(queue, new);
-        }
-        Some(pick) => {
-            (pick.from, pick.to) = (new.from, new.to);
-            pick.candidates.extend(new.candidates);
-            pick.reserved.chain_end = new.reserved.chain_end;
-            pick.reserved.taken = new.reserved.taken;
+            None if self.request.may_block => {
+                Ok(read::empty_if_purged(queues.read(id, QueueOffset(from), max))?)
+            }
+            None => Err(ReadError::WouldBlock),
         }
     }
 }

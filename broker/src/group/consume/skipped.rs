@@ -1,67 +1,66 @@
-//! Deliveries that ended without success and that receives pass over, because their filters want something else: a group
-//! whose consumers ask for another tag than before. An ordered queue would wait for them for ever. What is passed over for
-//! long enough becomes a dead letter: nothing is lost, and nothing is held.
+//! Tracks due retries that receives skip because the consumer group has changed its filter. They would block an
+//! ordered queue forever, so a retry that is skipped for long enough is dead-lettered rather than dropped.
 
 use std::collections::BTreeMap;
 
+use mq_protocol::cluster::Redelivery;
 use parking_lot::Mutex;
 
-use super::dead_letter::Burial;
+use super::dead_letter::DeadLetterRequest;
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason};
 use crate::state::delivery::Deliveries;
 use crate::state::keys::ProgressKey;
 
-/// Deliveries that are noted at the same time; the rest is noted by later receives.
-const MAX: usize = 1_024;
+/// Maximum retries tracked at once. Later receives record the rest.
+const MAX_TRACKED: usize = 1_024;
 
-/// What receives passed over since it was looked at last.
 #[derive(Debug)]
-pub(super) struct Unwanted {
-    /// Lease time, in milliseconds, for which a delivery must have been there for everybody.
-    after_ms: u64,
-    /// Deliver index by queue and position.
-    noted: Mutex<BTreeMap<(ProgressKey, u64), u64>>,
+pub(super) struct SkippedRetries {
+    /// How long a retry must have been visible before it is dead-lettered, in lease time.
+    timeout_ms: u64,
+    /// Deliver index by queue and offset.
+    expired: Mutex<BTreeMap<(ProgressKey, u64), u64>>,
 }
 
-impl Unwanted {
-    pub(super) fn new(after_ms: u64) -> Self {
-        Self { after_ms, noted: Mutex::default() }
+impl SkippedRetries {
+    pub(super) fn new(timeout_ms: u64) -> Self {
+        Self { timeout_ms, expired: Mutex::default() }
     }
 
-    /// A receive passed over a delivery that could have been handed out since the lease time `ended`; 0 = some time ago.
-    /// Gives the lease time at which to look again, if that is too short a time.
-    pub(super) fn passed_over(
+    /// Records that a receive skipped a retry that has been visible since lease time `due_since` (0 if unknown). If
+    /// the timeout has not elapsed yet, returns the lease time at which to check again instead.
+    pub(super) fn record(
         &self,
-        (key, position): (ProgressKey, u64),
-        deliver_index: u64,
-        (ended, now): (u64, u64),
+        key: ProgressKey,
+        retry: Redelivery,
+        due_since: u64,
+        now: u64,
     ) -> Option<u64> {
-        let long_enough = ended.saturating_add(self.after_ms);
-        if now < long_enough {
-            return Some(long_enough);
+        let expires_at = due_since.saturating_add(self.timeout_ms);
+        if now < expires_at {
+            return Some(expires_at);
         }
-        let mut noted = self.noted.lock();
-        if noted.len() < MAX {
-            noted.insert((key, position), deliver_index);
+        let mut expired = self.expired.lock();
+        if expired.len() < MAX_TRACKED {
+            expired.insert((key, retry.position), retry.previous_deliver_index);
         }
         None
     }
 
-    /// What was noted and is still there for everybody, for long enough at the lease time `now`.
-    pub(super) fn take(&self, deliveries: &Mutex<Deliveries>, now: u64) -> Vec<Burial> {
-        let noted = std::mem::take(&mut *self.noted.lock());
-        if noted.is_empty() {
+    /// Drains the recorded retries and returns those still visible and past the timeout at lease time `now`.
+    pub(super) fn take(&self, deliveries: &Mutex<Deliveries>, now: u64) -> Vec<DeadLetterRequest> {
+        let expired = std::mem::take(&mut *self.expired.lock());
+        if expired.is_empty() {
             return Vec::new();
         }
         let deliveries = deliveries.lock();
-        let burials = noted.into_iter().filter_map(|((key, position), deliver_index)| {
-            let entry = deliveries.progress(&key)?.in_flight.get(&position)?;
-            let letter =
-                DeadLetter { key, queue_offset: position, deliver_index, reason: DeadLetterReason::Filtered };
-            let same = entry.deliver_index == deliver_index;
-            let over = now.saturating_sub(entry.invisible_end) >= self.after_ms;
-            (same && over).then_some(Burial { letter, attempts: entry.attempt })
+        let requests = expired.into_iter().filter_map(|((key, queue_offset), deliver_index)| {
+            let entry = deliveries.progress(&key)?.in_flight.get(&queue_offset)?;
+            let letter = DeadLetter { key, queue_offset, deliver_index, reason: DeadLetterReason::Filtered };
+            (entry.deliver_index == deliver_index
+                && now.saturating_sub(entry.invisible_end) >= self.timeout_ms)
+                .then_some(DeadLetterRequest { letter, attempts: entry.attempt })
         });
-        burials.collect()
+        requests.collect()
     }
 }

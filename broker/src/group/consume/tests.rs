@@ -1,4 +1,4 @@
-//! Receives, acks and restarts on a broker group of one member.
+//! Tests receives, acks and restarts on a single-member broker group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ use crate::state::{self, StateView};
 const SUBSCRIPTION: Subscription<'static> =
     Subscription { namespace: "", group_namespace: "", group: "g", topic: "t" };
 
-/// A broker group of one member in a folder.
+/// A single-member broker group.
 struct Node {
     transport: Arc<Transport>,
     raft: RaftGroup,
@@ -80,7 +80,7 @@ impl Node {
             let (apply, view) = state::open(deps, (Backend::Memory, mq_store::QueueConfig::default()))?;
             opened.1 = Some(view.clone());
             let view_out = opened.0.take().expect("opened for the first time");
-            view_out.send(view).expect("the test waits");
+            view_out.send(view).expect("the test is waiting");
             Ok(Box::new(apply))
         });
         let deps = Deps {
@@ -105,14 +105,14 @@ impl Node {
         self.transport.stop().await;
     }
 
-    /// Dies without a word: no checkpoint, no handover.
+    /// Simulates a crash: no checkpoint, no leadership transfer.
     async fn kill(self) {
         self.raft.kill().await;
         self.transport.stop().await;
     }
 
-    /// Proposes until it is in the log: a disk that hangs for seconds, as on a loaded test machine, is answered by
-    /// refusals.
+    /// Retries until the proposal is committed. On a loaded machine the disk can stall for seconds, and
+    /// proposals are rejected meanwhile.
     async fn propose(&self, items: Vec<EncodedItem>) -> Vec<ItemResult> {
         let until = soon(30_000);
         loop {
@@ -120,12 +120,12 @@ impl Node {
             match self.raft.propose(term, items.clone(), until).await {
                 Ok(proposed) => {
                     let results = proposed.results.iter().map(|bytes| ItemResult::decode(bytes.clone()));
-                    return results.map(|result| result.expect("own result")).collect();
+                    return results.map(|result| result.expect("valid result")).collect();
                 }
                 Err(error) if error.certainly_not_stored() && Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                Err(error) => panic!("one member is a majority: {error}"),
+                Err(error) => panic!("single-member proposal failed: {error}"),
             }
         }
     }
@@ -160,7 +160,7 @@ impl Node {
         let until = soon(30_000);
         loop {
             match self.consumer.receive(receive.clone()).await {
-                // Nothing was handed out; see `propose`.
+                // Nothing was delivered; see `propose`.
                 Err(BrokerError::NotLeader { .. }) if Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -217,7 +217,7 @@ fn message(queue: u32, tag: &str, body: String) -> EncodedItem {
     EncodedItem::new(command::MESSAGE, encoded.flags, 1, &encoded.parts())
 }
 
-/// A receive of up to 32 messages for 30 s that waits for `poll_ms`.
+/// Returns a receive for up to 32 messages, invisible for 30 s, that polls for `poll_ms`.
 fn poll(poll_ms: u64) -> Receive {
     Receive {
         namespace: String::new(),
@@ -252,7 +252,7 @@ fn bodies(delivered: &[Delivered]) -> Vec<String> {
 }
 
 fn system(delivered: &Delivered) -> &v2::SystemProperties {
-    delivered.message.system_properties.as_ref().expect("always there")
+    delivered.message.system_properties.as_ref().expect("system properties")
 }
 
 fn handle(delivered: &Delivered) -> &str {
@@ -261,7 +261,7 @@ fn handle(delivered: &Delivered) -> &str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_receives_never_overlap() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 4).await;
     node.send((0..400).map(|number| (number % 4, "", number.to_string()))).await;
     let shared = &node;
@@ -280,18 +280,18 @@ async fn concurrent_receives_never_overlap() {
     assert_eq!(all.len(), 400, "each message once");
     assert_eq!(bodies(&all).into_iter().collect::<BTreeSet<_>>().len(), 400);
     assert!(all.iter().all(|one| system(one).delivery_attempt() == 1));
-    let mut places = BTreeMap::<i32, BTreeSet<i64>>::new();
+    let mut offsets = BTreeMap::<i32, BTreeSet<i64>>::new();
     for one in &all {
-        places.entry(system(one).queue_id).or_default().insert(system(one).queue_offset());
+        offsets.entry(system(one).queue_id).or_default().insert(system(one).queue_offset());
     }
-    assert!(places.values().all(|queue| queue.iter().copied().eq(0..100)), "{places:?}");
+    assert!(offsets.values().all(|queue| queue.iter().copied().eq(0..100)), "{offsets:?}");
     assert_eq!(node.view.in_flight(), 400);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unacked_message_comes_again_with_attempt_2_and_the_old_handle_is_stale() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn unacked_message_is_redelivered_and_the_old_handle_is_stale() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     node.send([(0, "", "m".to_owned())]).await;
     let short = || Receive { invisible: Some(Duration::from_millis(600)), ..poll(5_000) };
@@ -302,21 +302,21 @@ async fn unacked_message_comes_again_with_attempt_2_and_the_old_handle_is_stale(
     let after = at.elapsed();
     assert_eq!(bodies(&second), ["m"]);
     assert_eq!(system(&second[0]).delivery_attempt(), 2);
-    assert!(after >= Duration::from_millis(500), "not before its time: {after:?}");
-    assert!(after < Duration::from_millis(1_600), "within a second of its time: {after:?}");
-    assert_eq!(system(&second[0]).queue_offset(), 0, "at its place");
+    assert!(after >= Duration::from_millis(500), "redelivered too early: {after:?}");
+    assert!(after < Duration::from_millis(1_600), "redelivered too late: {after:?}");
+    assert_eq!(system(&second[0]).queue_offset(), 0, "same queue offset");
     assert_ne!(handle(&first[0]), handle(&second[0]));
     let stale = node.ack(&[handle(&first[0])]).await;
     assert!(matches!(stale[0], Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
     assert!(node.ack(&[handle(&second[0])]).await[0].is_ok());
-    assert!(node.ack(&[handle(&second[0])]).await[0].is_ok(), "again: still OK");
-    assert!(node.receive(poll(800)).await.is_empty(), "settled");
+    assert!(node.ack(&[handle(&second[0])]).await[0].is_ok(), "a duplicate ack succeeds");
+    assert!(node.receive(poll(800)).await.is_empty(), "acknowledged");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_receive_gets_what_another_did_not_settle_within_its_poll() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn long_poll_gets_a_message_that_another_consumer_did_not_ack() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     let short = || Receive { invisible: Some(Duration::from_secs(2)), ..poll(12_000) };
     let receive = || async { (node.receive(short()).await, Instant::now()) };
@@ -330,13 +330,13 @@ async fn waiting_receive_gets_what_another_did_not_settle_within_its_poll() {
     assert_eq!(system(&first.0[0]).delivery_attempt(), 1);
     assert_eq!(system(&second.0[0]).delivery_attempt(), 2);
     let after = second.1 - first.1;
-    assert!((1_500..3_000).contains(&after.as_millis()), "at its invisible end: {after:?}");
+    assert!((1_500..3_000).contains(&after.as_millis()), "expected redelivery on expiry: {after:?}");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acks_and_deliveries_survive_stop_and_kill() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 2).await;
     node.send((0..6).map(|number| (number % 2, "", number.to_string()))).await;
     let mut acked = BTreeSet::new();
@@ -357,7 +357,7 @@ async fn acks_and_deliveries_survive_stop_and_kill() {
     node.kill().await;
     let node = Node::start(dir.path()).await;
     let rest = node.receive(poll(2_000)).await;
-    assert_eq!(rest.len(), 1, "what another has is not handed out");
+    assert_eq!(rest.len(), 1, "an in-flight message is not redelivered");
     let all: BTreeSet<_> = bodies(&rest).into_iter().chain(bodies(&held)).chain(acked).collect();
     assert_eq!(all.len(), 6);
     assert!(node.ack(&[handle(&held[0])]).await[0].is_ok(), "the handle outlives the process");
@@ -365,8 +365,8 @@ async fn acks_and_deliveries_survive_stop_and_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handles_that_are_not_ours_are_refused_one_by_one() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn invalid_handles_are_rejected_individually() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..2).map(|number| (0, "", number.to_string()))).await;
     let delivered = node.receive(poll(2_000)).await;
@@ -391,8 +391,8 @@ async fn handles_that_are_not_ours_are_refused_one_by_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn change_to_zero_makes_visible_at_once() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn zero_invisible_duration_redelivers_immediately() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
     let first = node.receive(poll(2_000)).await;
@@ -416,8 +416,8 @@ async fn change_to_zero_makes_visible_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_receive_is_woken_by_a_matching_message_behind_many_others() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn long_poll_wakes_for_a_match_after_many_skipped_messages() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     let waiting =
         node.receive(Receive { filter: Filter::tags("yes || never").expect("two tags"), ..poll(10_000) });
@@ -432,34 +432,34 @@ async fn waiting_receive_is_woken_by_a_matching_message_behind_many_others() {
     let (delivered, sent) = tokio::join!(waiting, sending);
     assert_eq!(bodies(&delivered), ["wanted"]);
     assert!(sent.elapsed() < Duration::from_secs(1), "{:?}", sent.elapsed());
-    assert!(node.receive(poll(300)).await.is_empty(), "what was passed over never comes to this group");
+    assert!(node.receive(poll(300)).await.is_empty(), "skipped messages are never delivered to this group");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn few_messages_of_other_tags_are_passed_over_within_the_poll() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn cursor_advances_past_a_few_skipped_messages_during_the_poll() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     // "Aa" and "BB" have the same hash: the record decides.
     node.send([(0, "BB", "0".to_owned()), (0, "", "1".to_owned())]).await;
     let filter = Filter::tags("Aa").expect("a tag");
     assert!(node.receive(Receive { filter: filter.clone(), ..poll(700) }).await.is_empty());
-    assert!(node.receive(poll(300)).await.is_empty(), "the cursor went on");
+    assert!(node.receive(poll(300)).await.is_empty(), "the cursor advanced");
     node.send([(0, "Aa", "2".to_owned())]).await;
     assert_eq!(bodies(&node.receive(Receive { filter, ..poll(2_000) }).await), ["2"]);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_that_goes_away_frees_its_renewed_deliveries() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn client_termination_releases_auto_renewed_deliveries() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
     let gone = Receive { auto_renew: true, invisible: None, client_id: "gone".to_owned(), ..poll(2_000) };
     let first = node.receive(gone).await;
     let granted = system(&first[0]).invisible_duration.expect("granted");
     assert_eq!(granted.seconds, 30);
-    node.consumer.client_gone("somebody else", soon(5_000)).await.expect("nothing to do");
+    node.consumer.client_gone("other", soon(5_000)).await.expect("nothing to do");
     let at = Instant::now();
     node.consumer.client_gone("gone", soon(5_000)).await.expect("applied");
     let again = node.receive(poll(5_000)).await;
@@ -470,8 +470,8 @@ async fn client_that_goes_away_frees_its_renewed_deliveries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_poll_ends_in_time_and_unknown_names_at_once() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn empty_poll_times_out_and_unknown_names_fail_immediately() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     let at = Instant::now();
     assert!(node.receive(poll(400)).await.is_empty());
@@ -487,8 +487,8 @@ async fn empty_poll_ends_in_time_and_unknown_names_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn digests_of_a_mark_survive_a_restart_of_the_state() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn digest_is_unchanged_after_log_replay() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 2).await;
     node.send((0..50).map(|number| (number % 2, "", number.to_string()))).await;
     let delivered = node.receive(Receive { batch: 10, ..poll(2_000) }).await;
@@ -500,7 +500,7 @@ async fn digests_of_a_mark_survive_a_restart_of_the_state() {
         "{first:?}"
     );
     assert!(first.parts.iter().any(|part| part.name == "queue/1-1/0" && part.count == 25), "{first:?}");
-    // Without a checkpoint everything is applied again, the mark as well.
+    // Without a checkpoint the whole log is replayed, including the digest mark.
     node.kill().await;
     node = Node::start(dir.path()).await;
     assert_eq!(digest(&node, 77).await, first);
@@ -519,14 +519,14 @@ fn mark(mark: u64) -> EncodedItem {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_is_the_same_from_a_checkpoint_and_from_the_log() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     node.send((0..20).map(|number| (number % 2, "", number.to_string()))).await;
     node.propose(vec![topic("u", topic_command::Action::Create)]).await;
     node.receive(Receive { batch: 5, ..poll(2_000) }).await;
     node.stop().await;
     let node = Node::start(dir.path()).await;
-    // Behind the checkpoint: a topic that it knows goes and comes back, queues go on.
+    // After the checkpoint: delete and recreate a topic that it contains, and append to the queues.
     node.propose(vec![topic("u", topic_command::Action::Delete)]).await;
     node.propose(vec![topic("u", topic_command::Action::Create)]).await;
     node.send((0..7).map(|number| (number % 2, "", format!("later {number}")))).await;
@@ -541,15 +541,15 @@ async fn state_is_the_same_from_a_checkpoint_and_from_the_log() {
         node = Node::start(dir.path()).await;
         assert_eq!(digest(&node, 5).await, before, "kill {kills}");
     }
-    assert_eq!(node.view.topic("", "u").expect("there").incarnation, 2);
+    assert_eq!(node.view.topic("", "u").expect("exists").incarnation, 2);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoints_come_by_time_and_not_when_idle() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn checkpoints_are_periodic_and_skipped_when_idle() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let checkpoints = || -> Vec<String> {
-        let found = std::fs::read_dir(dir.path().join("state")).expect("the state's folder");
+        let found = std::fs::read_dir(dir.path().join("state")).expect("state directory");
         let names = found.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
         names.filter(|name| name.starts_with("cp-") && !name.ends_with(".tmp")).collect()
     };
@@ -580,17 +580,17 @@ async fn digest(node: &Node, mark: u64) -> mq_store::DigestReport {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_of_the_state_go_on_when_it_is_opened_again_under_them() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+async fn state_views_remain_valid_after_the_state_is_reopened() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "before".to_owned())]).await;
     let (view, mut changed) = (node.view.clone(), node.view.topics_changed());
     changed.mark_unchanged();
-    node.raft.restart_in_place(|_| Ok(())).await.expect("starts again");
-    assert!(changed.has_changed().expect("the channel lives on"), "told to look again");
+    node.raft.restart_in_place(|_| Ok(())).await.expect("restarts");
+    assert!(changed.has_changed().expect("the channel is still open"), "watchers are notified");
     node.send([(0, "", "after".to_owned())]).await;
     let queue = mq_store::QueueId::new(1, 1, 0);
-    assert_eq!(view.queue_range(queue), (0, 2), "an old handle shows the new state");
+    assert_eq!(view.queue_range(queue), (0, 2), "an old view sees the new state");
     let bodies = bodies(&node.receive(poll(5_000)).await);
     assert_eq!(bodies, ["before", "after"], "each once, in order");
     node.stop().await;

@@ -1,6 +1,6 @@
-//! Deliveries without success: how many there are, where they end, and what they cost.
+//! Tests failed deliveries: attempt limits, the dead-letter queue, and log overhead.
 
-use super::push::{keep, set_group};
+use super::push::{set_group, start_maintenance};
 use super::*;
 use crate::state::READ;
 
@@ -13,8 +13,8 @@ fn short(group: &str, topic: &str) -> Receive {
     }
 }
 
-/// A reader's receive from the dead letter topic of `g`, once there is one.
-pub(super) async fn dead_letters(node: &Node, wanted: usize) -> Vec<Delivered> {
+/// Waits for the dead-letter topic of `g` and receives `count` messages from it.
+pub(super) async fn dead_letters(node: &Node, count: usize) -> Vec<Delivered> {
     let reader = SubscriptionGroupCommand {
         action: subscription_group_command::Action::Upsert as i32,
         name: "reader".to_owned(),
@@ -27,20 +27,20 @@ pub(super) async fn dead_letters(node: &Node, wanted: usize) -> Vec<Delivered> {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut found = Vec::new();
-    while found.len() < wanted {
-        assert!(Instant::now() < until, "{} of {wanted} dead letters within 15 s", found.len());
+    while found.len() < count {
+        assert!(Instant::now() < until, "{} of {count} dead letters within 15 s", found.len());
         let receive = Receive { invisible: Some(Duration::from_secs(60)), ..short("reader", "%DLQ%g") };
         found.extend(node.receive(receive).await);
     }
     found
 }
 
-/// RB-67, RB-79: as often as allowed, then at once in the dead letter queue, though nobody receives.
+/// The message is dead-lettered promptly after its last attempt, even without a further receive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_its_last_attempt_a_message_is_in_the_dead_letter_queue() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn message_is_dead_lettered_after_its_last_attempt() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let kept = keep(&mut node, ConsumeSection::default());
+    let maintenance = start_maintenance(&mut node, ConsumeSection::default());
     set_group(&node, |group| group.max_attempts = Some(3)).await;
     node.send([(0, "tag", "m".to_owned())]).await;
     for attempt in 1..=3 {
@@ -56,21 +56,20 @@ async fn after_its_last_attempt_a_message_is_in_the_dead_letter_queue() {
     assert_eq!(
         (system(&dead[0]).tag(), system(&dead[0]).delivery_attempt()),
         ("tag", 4),
-        "three there, one here"
+        "three original attempts plus this one"
     );
     assert!(node.receive(poll(500)).await.is_empty(), "no fourth delivery");
-    let topic = node.view.topic("", "%DLQ%g").expect("there");
+    let topic = node.view.topic("", "%DLQ%g").expect("exists");
     assert_eq!((topic.queues, topic.permission & READ), (1, READ));
-    kept.stopping.cancel();
+    maintenance.stopping.cancel();
     node.stop().await;
 }
 
-/// RB-77, check 53: in an ordered group the next message follows when the one before it is a dead letter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_message_of_an_ordered_group_follows_a_dead_letter() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn ordered_group_continues_after_a_dead_letter() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let kept = keep(&mut node, ConsumeSection::default());
+    let maintenance = start_maintenance(&mut node, ConsumeSection::default());
     set_group(&node, |group| (group.ordered, group.max_attempts) = (Some(true), Some(2))).await;
     let items = (1..=3).map(|number| super::order::grouped(0, "only", &format!("m{number}"))).collect();
     node.propose(items).await;
@@ -88,18 +87,18 @@ async fn the_next_message_of_an_ordered_group_follows_a_dead_letter() {
         assert!(node.ack(&[handle(&delivered[0])]).await[0].is_ok());
     }
     assert_eq!(bodies(&dead_letters(&node, 1).await), ["m1"]);
-    kept.stopping.cancel();
+    maintenance.stopping.cancel();
     node.stop().await;
 }
 
-/// RB-80: a delivery is given up once, whoever asks how often; handles of before are refused.
+/// A delivery is dead-lettered once, however often that is requested. Stale handles are rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn giving_up_a_delivery_again_changes_nothing() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn forwarding_to_the_dead_letter_queue_is_idempotent() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
     let first = node.receive(poll(2_000)).await;
-    let give_up = |handle: String| {
+    let forward = |handle: String| {
         let consumer = Arc::clone(&node.consumer);
         async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, soon(5_000)).await }
     };
@@ -111,25 +110,26 @@ async fn giving_up_a_delivery_again_changes_nothing() {
         soon(5_000),
     );
     let changed = changed.await.expect("changed");
-    let stale = give_up(handle(&first[0]).to_owned()).await;
+    let stale = forward(handle(&first[0]).to_owned()).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
-    let (one, other) = tokio::join!(give_up(changed.clone()), give_up(changed.clone()));
-    one.expect("given up");
-    other.expect("given up");
-    give_up(changed.clone()).await.expect("still OK");
-    assert!(node.ack(&[&changed]).await[0].is_ok(), "it is settled");
+    let (one, other) = tokio::join!(forward(changed.clone()), forward(changed.clone()));
+    one.expect("forwarded");
+    other.expect("forwarded");
+    forward(changed.clone()).await.expect("a duplicate succeeds");
+    assert!(node.ack(&[&changed]).await[0].is_ok(), "already completed");
     assert_eq!(bodies(&dead_letters(&node, 1).await), ["m"]);
     assert!(node.receive(Receive { poll_until: soon(500), ..short("reader", "%DLQ%g") }).await.is_empty());
     node.stop().await;
 }
 
-/// The budget: a consumer that always fails, 1 KiB messages, 100 in flight, 17 deliveries each.
+/// Measures log overhead with a consumer that always fails: 1 KiB messages, 100 in flight, 17 deliveries
+/// each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_always_fails_costs_little_beside_its_record() {
+async fn log_overhead_of_a_failing_message_is_bounded() {
     const MESSAGES: u64 = 100;
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 4).await;
-    let kept = keep(&mut node, ConsumeSection::default());
+    let maintenance = start_maintenance(&mut node, ConsumeSection::default());
     let end = || node.view.shared().log.end().0;
     let begin = end();
     let body = |number: u64| format!("{number:04}{}", "x".repeat(1_020));
@@ -144,15 +144,15 @@ async fn a_message_that_always_fails_costs_little_beside_its_record() {
             assert!(delivered.iter().all(|one| system(one).delivery_attempt() == attempt));
             got.extend(delivered);
         }
-        let give_back = got.iter().map(|one| {
+        let nacks = got.iter().map(|one| {
             node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, soon(20_000))
         });
-        for changed in futures::future::join_all(give_back).await {
-            changed.expect("given back");
+        for changed in futures::future::join_all(nacks).await {
+            changed.expect("nacked");
         }
     }
     dead_letters(&node, MESSAGES as usize).await;
-    kept.stopping.cancel();
+    maintenance.stopping.cancel();
     let (record, extra) = (stored / MESSAGES, (end() - begin - stored) / MESSAGES);
     println!(
         "bytes per message in the CommitLog: {record} for the message, {extra} for 17 deliveries and the dead letter"

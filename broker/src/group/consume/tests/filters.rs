@@ -1,16 +1,16 @@
-//! Filters by a condition on the properties.
+//! Tests SQL filters and filter changes.
 
 use mq_protocol::message::trailer::{Release, Trailer};
 
 use super::dead_letters::dead_letters;
-use super::push::{keep, set_group};
+use super::push::{set_group, start_maintenance};
 use super::*;
 
-fn unwanted_after(ms: u64) -> ConsumeSection {
+fn skipped_retry_timeout(ms: u64) -> ConsumeSection {
     ConsumeSection { unwanted_retry_ms: ms, ..ConsumeSection::default() }
 }
 
-/// A message of queue 0 with these user properties.
+/// Returns a message for queue 0 with the given user properties.
 fn with_properties(body: &str, properties: &[(&str, &str)]) -> EncodedItem {
     with_body(body, body, properties)
 }
@@ -31,33 +31,31 @@ fn with_body(id: &str, body: &str, properties: &[(&str, &str)]) -> EncodedItem {
     EncodedItem::new(command::MESSAGE, encoded.flags, 1, &encoded.parts())
 }
 
-/// Check 46.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_messages_of_which_the_condition_is_true_are_handed_out() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn sql_filter_delivers_only_matching_messages() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.propose(vec![
         with_properties("in", &[("price", "15"), ("region", "eu")]),
         with_properties("elsewhere", &[("price", "15"), ("region", "us")]),
-        with_properties("dear", &[("price", "25"), ("region", "eu")]),
+        with_properties("expensive", &[("price", "25"), ("region", "eu")]),
         with_properties("no price", &[("region", "eu")]),
         with_properties("edge", &[("price", "20"), ("region", "eu")]),
     ])
     .await;
-    let filter = Filter::sql("price BETWEEN 10 AND 20 AND region = 'eu'").expect("a condition");
+    let filter = Filter::sql("price BETWEEN 10 AND 20 AND region = 'eu'").expect("valid SQL");
     let delivered = node.receive(Receive { filter: filter.clone(), ..poll(2_000) }).await;
     assert_eq!(bodies(&delivered), ["in", "edge"]);
     assert!(node.receive(Receive { filter, ..poll(400) }).await.is_empty());
-    assert!(node.receive(poll(300)).await.is_empty(), "what was passed over never comes to this group");
+    assert!(node.receive(poll(300)).await.is_empty(), "skipped messages are never delivered to this group");
     node.stop().await;
 }
 
-/// RB-65
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_condition_finds_its_message_behind_thousands_of_others() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn sql_filter_finds_a_match_after_thousands_of_messages() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
-    let filter = Filter::sql("kind = 'wanted'").expect("a condition");
+    let filter = Filter::sql("kind = 'wanted'").expect("valid SQL");
     let waiting = node.receive(Receive { filter, batch: 1, ..poll(10_000) });
     let sending = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -73,43 +71,45 @@ async fn a_condition_finds_its_message_behind_thousands_of_others() {
     node.stop().await;
 }
 
-/// Deliveries without success that the group's consumers of today do not want leave room to look at what they want.
+/// Retries that the current filter skips must not use up the scan budget for new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_condition_wanted_does_not_hide_new_messages() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn skipped_retries_do_not_starve_new_messages() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     let large = "x".repeat(3 << 20);
     for number in 0..3 {
         node.propose(vec![with_body(&format!("old {number}"), &large, &[("kind", "a")])]).await;
     }
-    let of = |kind: &str| Filter::sql(&format!("kind = '{kind}'")).expect("a condition");
-    let short = Receive { filter: of("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
+    let filter_for = |kind: &str| Filter::sql(&format!("kind = '{kind}'")).expect("valid SQL");
+    let short =
+        Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
     let mut taken = 0;
     while taken < 3 {
         taken += node.receive(short.clone()).await.len();
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     node.propose(vec![with_properties("new", &[("kind", "b")])]).await;
-    let delivered = node.receive(Receive { filter: of("b"), ..poll(5_000) }).await;
+    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(5_000) }).await;
     assert_eq!(bodies(&delivered), ["new"]);
     node.stop().await;
 }
 
-/// An ordered queue is not held for ever by a message that its consumers once took and no longer ask for.
+/// A retry that no longer matches the group's filter must not block an ordered queue forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_that_no_receive_wants_becomes_a_dead_letter_and_frees_its_queue() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn skipped_retry_is_dead_lettered_and_unblocks_its_queue() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let kept = keep(&mut node, unwanted_after(1_000));
+    let maintenance = start_maintenance(&mut node, skipped_retry_timeout(1_000));
     set_group(&node, |group| group.ordered = Some(true)).await;
     node.send([(0, "a", "old".to_owned())]).await;
-    let of = |tag| Filter::tags(tag).expect("a tag");
-    let short = Receive { filter: of("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
+    let filter_for = |tag| Filter::tags(tag).expect("a tag");
+    let short =
+        Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
     assert_eq!(bodies(&node.receive(short).await), ["old"]);
     node.send([(0, "b", "new".to_owned())]).await;
-    let delivered = node.receive(Receive { filter: of("b"), ..poll(8_000) }).await;
+    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(8_000) }).await;
     assert_eq!(bodies(&delivered), ["new"]);
     assert_eq!(bodies(&dead_letters(&node, 1).await), ["old"], "nothing is lost");
-    kept.stopping.cancel();
+    maintenance.stopping.cancel();
     node.stop().await;
 }

@@ -1,8 +1,9 @@
-//! Ordered groups: one message of a message group at a time, one block of a queue at a time, the same receive again.
+//! Tests ordered groups: one message per message group and one batch per queue at a time, and retried
+//! receives.
 
 use super::*;
 
-/// A message of a message group.
+/// Returns a message that belongs to `message_group`.
 pub(super) fn grouped(queue: u32, message_group: &str, body: &str) -> EncodedItem {
     let host = SocketAddr::from(([127, 0, 0, 1], 8081));
     let system = v2::SystemProperties {
@@ -36,25 +37,24 @@ async fn ordered(dir: &Path, queues: u32) -> Node {
     node
 }
 
-fn named(client: &str, attempt_id: &str, poll_ms: u64) -> Receive {
+fn poll_as(client: &str, attempt_id: &str, poll_ms: u64) -> Receive {
     Receive { client_id: client.to_owned(), attempt_id: attempt_id.to_owned(), ..poll(poll_ms) }
 }
 
-/// RB-73, RB-77
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_consumers_get_a_message_group_in_its_order_one_by_one() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn three_consumers_receive_a_message_group_in_order() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = ordered(dir.path(), 2).await;
     node.propose((0..200).map(|number| grouped(1, "only", &format!("{number:03}"))).collect()).await;
     let seen = parking_lot::Mutex::new(Vec::new());
     let (shared, seen_by_all) = (&node, &seen);
     let one = |client: &'static str| async move {
         loop {
-            let delivered = shared.receive(named(client, "", 1_500)).await;
+            let delivered = shared.receive(poll_as(client, "", 1_500)).await;
             if delivered.is_empty() {
                 return;
             }
-            assert_eq!(delivered.len(), 1, "one of a message group at a time");
+            assert_eq!(delivered.len(), 1, "one message per message group at a time");
             seen_by_all.lock().push(bodies(&delivered).remove(0));
             assert!(shared.ack(&[handle(&delivered[0])]).await[0].is_ok());
         }
@@ -65,31 +65,29 @@ async fn three_consumers_get_a_message_group_in_its_order_one_by_one() {
     node.stop().await;
 }
 
-/// Check 51
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unacked_block_holds_its_queue_and_comes_again_in_order() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn unacked_batch_blocks_its_queue_and_is_redelivered_in_order() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = ordered(dir.path(), 1).await;
     let items =
         ["a", "b", "c", "a", "d"].iter().zip(0..).map(|(group, n)| grouped(0, group, &format!("{n}{group}")));
     node.propose(items.collect()).await;
-    let short = || Receive { invisible: Some(Duration::from_millis(1_500)), ..named("x", "", 3_000) };
+    let short = || Receive { invisible: Some(Duration::from_millis(1_500)), ..poll_as("x", "", 3_000) };
     let first = node.receive(short()).await;
     assert_eq!(bodies(&first), ["0a", "1b", "2c"], "up to the second message of a message group");
     assert!(node.ack(&[handle(&first[1])]).await[0].is_ok());
-    assert!(node.receive(named("y", "", 500)).await.is_empty(), "two of the block are held");
+    assert!(node.receive(poll_as("y", "", 500)).await.is_empty(), "two messages of the batch are in flight");
     let second = node.receive(short()).await;
-    assert_eq!(bodies(&second), ["0a", "2c"], "what is left of the block, in order");
+    assert_eq!(bodies(&second), ["0a", "2c"], "the rest of the batch, in order");
     assert!(second.iter().all(|one| system(one).delivery_attempt() == 2));
     assert!(node.ack(&[handle(&second[0]), handle(&second[1])]).await.iter().all(Result::is_ok));
     assert_eq!(bodies(&node.receive(short()).await), ["3a", "4d"]);
     node.stop().await;
 }
 
-/// RB-76, check 52
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receive_whose_answer_was_lost_gets_it_again_at_once() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn retried_receive_gets_the_lost_response_immediately() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut node = ordered(dir.path(), 2).await;
     node.propose(vec![
         grouped(0, "a", "0"),
@@ -98,19 +96,23 @@ async fn a_receive_whose_answer_was_lost_gets_it_again_at_once() {
         grouped(0, "a", "3"),
     ])
     .await;
-    let lost = node.receive(named("x", "X", 2_000)).await;
+    let lost = node.receive(poll_as("x", "X", 2_000)).await;
     assert_eq!(lost.len(), 3);
-    assert!(node.receive(named("x", "Y", 400)).await.is_empty(), "another receive gets nothing");
+    assert!(node.receive(poll_as("x", "Y", 400)).await.is_empty(), "another receive gets nothing");
     node.kill().await;
     node = Node::start(dir.path()).await;
     let at = Instant::now();
-    let again = node.receive(named("x", "X", 5_000)).await;
+    let again = node.receive(poll_as("x", "X", 5_000)).await;
     assert!(at.elapsed() < Duration::from_secs(2), "{:?}", at.elapsed());
     let sorted = |delivered: &[Delivered]| bodies(delivered).into_iter().collect::<BTreeSet<_>>();
     assert_eq!(sorted(&again), sorted(&lost));
     assert!(again.iter().all(|one| system(one).delivery_attempt() == 1), "no new attempt");
     let handles: Vec<_> = again.iter().map(handle).collect();
     assert!(node.ack(&handles).await.iter().all(Result::is_ok));
-    assert_eq!(bodies(&node.receive(named("x", "X", 2_000)).await), ["3"], "settled: the next ones");
+    assert_eq!(
+        bodies(&node.receive(poll_as("x", "X", 2_000)).await),
+        ["3"],
+        "the next batch follows the ack"
+    );
     node.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Reading by position, and positions.
+//! Tests pulls, committed offsets and offset searches.
 
 use super::*;
 use crate::group::consume::{Pull, QueueName, SearchBy};
@@ -26,20 +26,20 @@ fn texts(messages: &[crate::model::Delivery]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pull_reads_from_a_position_and_leaves_nothing_in_flight() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn pull_reads_from_an_offset_and_leaves_nothing_in_flight() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..5).map(|number| (0, if number == 4 { "x" } else { "" }, number.to_string()))).await;
     let found = node.consumer.pull(pull(1, 2_000)).await.expect("read");
     assert_eq!((texts(&found.messages), found.next_offset), (vec!["1".into(), "2".into(), "3".into()], 4));
-    let system = encode("t", found.messages[0].clone()).system_properties.expect("always there");
+    let system = encode("t", found.messages[0].clone()).system_properties.expect("system properties");
     assert_eq!((system.queue_offset(), system.receipt_handle.as_ref()), (1, None));
     let tagged = Pull { filter: Filter::tags("x").expect("a tag"), ..pull(0, 2_000) };
     let found = node.consumer.pull(tagged).await.expect("read");
     assert_eq!((texts(&found.messages), found.next_offset), (vec!["4".to_owned()], 5));
     let none = node.consumer.pull(pull(5, 300)).await.expect("read");
     assert_eq!((none.messages.len(), none.next_offset, none.out_of_range), (0, 5, false));
-    let above = node.consumer.pull(pull(9, 5_000)).await.expect("answered at once");
+    let above = node.consumer.pull(pull(9, 5_000)).await.expect("immediate response");
     assert!(above.out_of_range && above.next_offset == 5);
     let waiting = node.consumer.pull(pull(5, 5_000));
     let sending = async {
@@ -52,10 +52,10 @@ async fn a_pull_reads_from_a_position_and_leaves_nothing_in_flight() {
     node.stop().await;
 }
 
-/// An offset that was answered OK is there after a kill; what POP hands out goes on from it.
+/// An acknowledged offset commit survives a crash, and POP continues from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_committed_offset_outlives_the_process() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn committed_offset_survives_a_crash() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..5).map(|number| (0, "", number.to_string()))).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), None);
@@ -68,13 +68,13 @@ async fn a_committed_offset_outlives_the_process() {
     let node = Node::start(dir.path()).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3));
     assert_eq!(bodies(&node.receive(poll(2_000)).await), ["3", "4"]);
-    assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3), "not settled yet");
+    assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3), "not acknowledged yet");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn positions_are_found_by_time() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn offsets_are_found_by_store_time() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     let mut times = Vec::new();
     for number in 0..6 {
@@ -91,8 +91,8 @@ async fn positions_are_found_by_time() {
     assert_eq!(search(SearchBy::First).await.expect("found"), 0);
     assert_eq!(search(SearchBy::End).await.expect("found"), 6);
     assert_eq!(search(SearchBy::Time(0)).await.expect("found"), 0);
-    for (position, time) in times.iter().enumerate() {
-        assert_eq!(search(SearchBy::Time(*time)).await.expect("found"), position as u64);
+    for (offset, time) in times.iter().enumerate() {
+        assert_eq!(search(SearchBy::Time(*time)).await.expect("found"), offset as u64);
     }
     assert_eq!(search(SearchBy::Time(times[5] + 1)).await.expect("found"), 6);
     node.stop().await;
