@@ -269,7 +269,7 @@ impl Parts {
         tasks.spawn("retention", OnError::StopProcess, run);
         tasks.spawn("delayed messages", OnError::StopProcess, delay::run(Arc::clone(group), tasks.token()));
         let clients = Arc::clone(clients);
-        let run = consume::upkeep::run(
+        let run = consume::maintenance::run(
             Arc::clone(group),
             move |id, within| clients.seen_within(id, within),
             tasks.token(),

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
-use crate::group::consume::Consumer;
+use crate::group::consume::ConsumeService;
 use crate::group::disk::{DiskRoom, MajorityRoom};
 use crate::group::outage::Outage;
 use crate::model::BrokerError;
@@ -42,7 +42,7 @@ pub struct Open {
     /// Read side of the state.
     pub view: StateView,
     /// Picks, reservations, acks.
-    pub consumer: Arc<Consumer>,
+    pub consumer: Arc<ConsumeService>,
 }
 
 /// One broker group of this process.

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{Deps, Parts, StartError};
 use crate::config::{Config, GroupSection};
-use crate::group::consume::Consumer;
+use crate::group::consume::ConsumeService;
 use crate::group::disk::GroupRoom;
 use crate::group::{BrokerGroup, Open};
 use crate::state::{self, StateView};
@@ -164,7 +164,7 @@ async fn start_group(shared: &Shared, section: &GroupSection) -> Result<Arc<Brok
     let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {
         if let Some(Ok(view)) = stopping.run_until_cancelled(view).await {
-            let consumer = Consumer::new(&opened.name, opened.raft.clone(), view.clone(), settings);
+            let consumer = ConsumeService::new(&opened.name, opened.raft.clone(), view.clone(), settings);
             opened.opened(Open { view, consumer });
         }
     });

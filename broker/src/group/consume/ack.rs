@@ -14,7 +14,7 @@ use mq_store::item::EncodedItem;
 use mq_store::{QueueId, Term};
 use prost::Message;
 
-use super::{Consumer, ResolvedSubscription, Subscription};
+use super::{ConsumeService, ResolvedSubscription, Subscription};
 use crate::model::{BrokerError, HANDLE_OVER};
 use crate::state::SubscriptionGroup;
 use crate::state::keys::{GroupRef, ProgressKey};
@@ -22,7 +22,7 @@ use crate::state::keys::{GroupRef, ProgressKey};
 /// Invisible duration that remains for the deliveries of a terminated client.
 const TERMINATED_INVISIBLE_MS: u64 = 1_000;
 
-impl Consumer {
+impl ConsumeService {
     /// Durably acknowledges deliveries and returns one outcome per handle, in order. If the whole request
     /// fails, nothing was acknowledged, unless the error is `Unknown`.
     pub async fn ack(

@@ -15,8 +15,8 @@ use mq_store::Term;
 use mq_store::item::EncodedItem;
 
 use super::ack::{encode_item, progress_key};
-use super::read::{self, Stored};
-use super::{Consumer, READ_TIMEOUT, Subscription};
+use super::read::{self, StoredMessage};
+use super::{ConsumeService, READ_TIMEOUT, Subscription};
 use crate::model::{BrokerError, HANDLE_OVER};
 use crate::state::dead_letters::{DeadLetter, DeadLetterReason, dead_letter_topic};
 use crate::state::keys::{GroupRef, ProgressKey};
@@ -29,7 +29,7 @@ pub(super) struct DeadLetterRequest {
     pub attempts: u32,
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Moves a delivery to `%DLQ%group` at the client's request. Idempotent.
     pub async fn forward_to_dead_letter_queue(
         &self,
@@ -223,7 +223,7 @@ fn encode_pointer(
 
 /// Returns the existing overlay plus the origin topic and message id. A message that is dead-lettered again
 /// keeps its first origin.
-fn overlay(stored: &Stored, topic: &str) -> Result<Vec<u8>, BrokerError> {
+fn overlay(stored: &StoredMessage, topic: &str) -> Result<Vec<u8>, BrokerError> {
     let mut overlay = stored.overlay.to_vec();
     if properties::find(&overlay, name::DLQ_ORIGIN_TOPIC).is_some() {
         return Ok(overlay);

@@ -13,10 +13,10 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::ack::{encode_item, queue_ref};
-use super::read::{self, Stored};
+use super::read::{self, StoredMessage};
 use super::reservation::ReservationGuard;
 use super::selector::QueueSelection;
-use super::{Consumer, READ_TIMEOUT, Receive, ResolvedSubscription};
+use super::{ConsumeService, READ_TIMEOUT, Receive, ResolvedSubscription};
 use crate::model::{BrokerError, Delivery};
 use crate::state::keys::{GroupRef, ProgressKey};
 
@@ -29,7 +29,7 @@ struct Loaded {
     queue: QueueId,
     offset: u64,
     /// `None` if the record was purged after the selection or cannot be read.
-    stored: Option<Stored>,
+    stored: Option<StoredMessage>,
 }
 
 struct Location {
@@ -46,7 +46,7 @@ struct Accepted {
     deliver_index: u64,
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Proposes the selection and returns the accepted messages in selection order.
     pub(super) async fn deliver(
         &self,

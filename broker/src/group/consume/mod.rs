@@ -9,6 +9,7 @@ mod ack;
 mod dead_letter;
 mod deliver;
 mod filter;
+pub(crate) mod maintenance;
 mod monitor;
 mod offset;
 mod pull;
@@ -17,7 +18,6 @@ mod receive;
 mod reservation;
 mod selector;
 mod skipped;
-pub(crate) mod upkeep;
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 pub use crate::config::ConsumeSection;
 pub use filter::Filter;
-pub(crate) use monitor::{Contradiction, loses_order};
+pub(crate) use monitor::{FilterConflict, breaks_fifo_order};
 pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 pub use receive::Receive;
@@ -80,8 +80,12 @@ impl ResolvedSubscription {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `ConsumeService`")]
+pub type Consumer = ConsumeService;
+
 /// Serves the consumers of one broker group.
-pub struct Consumer {
+pub struct ConsumeService {
     raft: RaftGroup,
     /// Name of the broker group; part of each receipt handle.
     name: String,
@@ -93,13 +97,13 @@ pub struct Consumer {
     monitor: SubscriptionMonitor,
 }
 
-impl std::fmt::Debug for Consumer {
+impl std::fmt::Debug for ConsumeService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Consumer").field("group", &self.name).finish_non_exhaustive()
+        f.debug_struct("ConsumeService").field("group", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Creates the service for the broker group `name`.
     #[must_use]
     pub fn new(name: &str, raft: RaftGroup, view: StateView, settings: ConsumeSection) -> Arc<Self> {

@@ -1,7 +1,7 @@
 //! Detects misconfigured subscriptions, using bounded soft state on the leader.
 //!
 //! * Members of a group use different filters. The first receive to reach an offset skips it for the whole
-//! group if its filter does not match, so delivery is arbitrary.
+//!   group if its filter does not match, so delivery is arbitrary.
 //! * An unordered group consumes a FIFO topic, so message groups lose their order.
 //!
 //! Each is logged when it begins and shown in the consumer group list while it lasts. The first also has a
@@ -25,7 +25,7 @@ const MAX_CLIENTS: usize = 64;
 const FILTER_TTL: Duration = Duration::from_secs(90);
 
 /// Returns whether `topic` is a FIFO topic and `group` is unordered.
-pub(crate) fn loses_order(topic: &Topic, group: &SubscriptionGroup) -> bool {
+pub(crate) fn breaks_fifo_order(topic: &Topic, group: &SubscriptionGroup) -> bool {
     topic.message_type == MessageType::Fifo as u32 && !group.ordered
 }
 
@@ -57,7 +57,7 @@ impl Observed {
 
     /// Takes current metadata, because the topic type and the group's ordering can change.
     fn check_order(&mut self, topic: &Topic, group: &SubscriptionGroup) {
-        let loses = loses_order(topic, group);
+        let loses = breaks_fifo_order(topic, group);
         if loses && !self.warned_order {
             tracing::warn!(
                 topic = topic.name,
@@ -86,14 +86,14 @@ impl Observed {
 
 /// Different filters that members of one group use on one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Contradiction {
+pub(crate) struct FilterConflict {
     pub topic: Arc<Topic>,
     pub group: Arc<SubscriptionGroup>,
     /// Client id and filter, sorted by client id.
     pub filters: Vec<(String, String)>,
 }
 
-impl Contradiction {
+impl FilterConflict {
     /// Returns the number of distinct filters.
     pub(crate) fn count(&self) -> usize {
         self.filters.iter().map(|(_, filter)| filter).collect::<BTreeSet<_>>().len()
@@ -139,16 +139,16 @@ impl SubscriptionMonitor {
     }
 }
 
-impl super::Consumer {
+impl super::ConsumeService {
     /// Returns the current filter conflicts that this node has observed as leader.
-    pub(crate) fn contradictions(&self) -> Vec<Contradiction> {
+    pub(crate) fn filter_conflicts(&self) -> Vec<FilterConflict> {
         let now = Instant::now();
         let mut subscriptions = self.monitor.subscriptions.lock();
         subscriptions.retain(|_, observed| observed.expire(now));
         let conflicts = subscriptions.values().filter(|observed| observed.has_conflict()).map(|observed| {
             let Observed { topic, group, by_client, .. } = observed;
             let filters = by_client.iter().map(|(client, (filter, _))| (client.clone(), filter.to_string()));
-            Contradiction { topic: Arc::clone(topic), group: Arc::clone(group), filters: filters.collect() }
+            FilterConflict { topic: Arc::clone(topic), group: Arc::clone(group), filters: filters.collect() }
         });
         conflicts.collect()
     }

@@ -9,7 +9,7 @@ use mq_store::item::EncodedItem;
 
 use super::ack::{encode_item, queue_ref};
 use super::read;
-use super::{Consumer, Subscription};
+use super::{ConsumeService, Subscription};
 use crate::model::BrokerError;
 use crate::state::keys::ProgressKey;
 use crate::state::{StateView, Topic};
@@ -45,7 +45,7 @@ pub enum ResetTo {
     Offset(u64),
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Durably moves the group's cursor to `offset` and cancels its in-flight deliveries in the queue.
     /// Returns `OffsetOutOfRange` if `offset` is beyond the end.
     pub async fn commit_offset(

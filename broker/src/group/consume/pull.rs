@@ -7,7 +7,7 @@ use mq_store::{QueueId, QueueOffset, Unit};
 
 use super::offset::queue_id;
 use super::read;
-use super::{Consumer, Filter, MAX_BATCH, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
+use super::{ConsumeService, Filter, MAX_BATCH, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
 use crate::model::{BrokerError, Delivery, PullResponse};
 
 /// Maximum consume queue units per scan.
@@ -38,7 +38,7 @@ pub struct Pull {
     pub deadline: Instant,
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Reads messages, waiting until `poll_until` if there are none.
     pub async fn pull(&self, request: Pull) -> Result<PullResponse, BrokerError> {
         let _permit = self.acquire_permit()?;

@@ -12,7 +12,7 @@ use crate::state::{RecordReader, StateView};
 
 /// A stored message as seen from one queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredMessage {
     pub record: Bytes,
     pub store_time: u64,
     /// Physical offset of the original item's body, which a new pointer to this record must refer to.
@@ -23,7 +23,7 @@ pub(crate) struct Stored {
     pub attempts_before: u32,
 }
 
-impl Stored {
+impl StoredMessage {
     /// Returns the message as a delivery without a receipt handle. `attempt` counts deliveries from this queue.
     pub(crate) fn delivery(&self, queue_id: u32, queue_offset: u64, attempt: u32) -> Delivery {
         Delivery {
@@ -75,14 +75,14 @@ fn corrupt(error: &dyn std::fmt::Display) -> BrokerError {
 }
 
 /// `None` means that the record has been purged.
-type ReadResult = Result<Option<Stored>, BrokerError>;
+type ReadResult = Result<Option<StoredMessage>, BrokerError>;
 
 /// Returns the messages at `offsets` in order, or the first error. Cache misses are read on a blocking
 /// thread.
 pub(crate) async fn read(
     records: &RecordReader,
     offsets: Vec<LogOffset>,
-) -> Result<Vec<Option<Stored>>, BrokerError> {
+) -> Result<Vec<Option<StoredMessage>>, BrokerError> {
     read_each(records, offsets).await?.into_iter().collect()
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn read(
 pub(super) async fn read_best_effort(
     records: &RecordReader,
     offsets: Vec<LogOffset>,
-) -> Result<Vec<Option<Stored>>, BrokerError> {
+) -> Result<Vec<Option<StoredMessage>>, BrokerError> {
     let mut found = read_each(records, offsets.clone()).await?;
     if found.iter().all(Result::is_err)
         && let Some(Err(error)) = found.pop()
@@ -128,7 +128,7 @@ pub(super) fn read_inline(
     records: &RecordReader,
     offset: LogOffset,
     may_block: bool,
-) -> Result<Option<Stored>, ReadError> {
+) -> Result<Option<StoredMessage>, ReadError> {
     match resolve(offset, |at| Ok(records.read_cached(at)))? {
         Some(stored) => Ok(Some(stored)),
         None if may_block => Ok(read_one(records, offset)?),
@@ -137,7 +137,10 @@ pub(super) fn read_inline(
 }
 
 /// Reads a message, or returns `None` if it was purged. Blocks on disk.
-pub(crate) fn read_one(records: &RecordReader, offset: LogOffset) -> Result<Option<Stored>, BrokerError> {
+pub(crate) fn read_one(
+    records: &RecordReader,
+    offset: LogOffset,
+) -> Result<Option<StoredMessage>, BrokerError> {
     resolve(offset, |at| records.read(at))
 }
 
@@ -146,7 +149,7 @@ pub(super) fn read_at(
     view: &StateView,
     id: QueueId,
     offset: u64,
-) -> Result<Option<(Unit, Stored)>, BrokerError> {
+) -> Result<Option<(Unit, StoredMessage)>, BrokerError> {
     let shared = view.shared();
     let unit = empty_if_purged(shared.queues.read(id, QueueOffset(offset), 1))?.pop();
     let Some(unit) = unit else { return Ok(None) };
@@ -199,5 +202,5 @@ fn resolve(
         return Err(unexpected("consume queue unit", item.kind));
     }
     let record = MessageItem::parse(&item.body, item.flags).map_err(|error| corrupt(&error))?.record;
-    Ok(Some(Stored { record, store_time, target, overlay, attempts_before }))
+    Ok(Some(StoredMessage { record, store_time, target, overlay, attempts_before }))
 }

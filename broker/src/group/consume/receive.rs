@@ -9,7 +9,7 @@ use mq_store::Term;
 use super::read::ReadError;
 use super::reservation::ReservationGuard;
 use super::selector::{SelectRequest, Selection};
-use super::{Consumer, Filter, MAX_BATCH, READ_TIMEOUT, ResolvedSubscription, Subscription};
+use super::{ConsumeService, Filter, MAX_BATCH, READ_TIMEOUT, ResolvedSubscription, Subscription};
 use crate::model::{BrokerError, Delivery};
 
 /// How long skipped offsets wait for a matching message before they get a `deliver` command of their own.
@@ -71,7 +71,7 @@ impl Receive {
     }
 }
 
-impl Consumer {
+impl ConsumeService {
     /// Delivers messages, waiting until `poll_until` if there are none.
     ///
     /// Returns `NotLeader` only if nothing was proposed. Returns `Unknown` if the deadline passes during a

@@ -27,7 +27,7 @@ mod pull;
 mod push;
 mod slow_disk;
 
-use super::{ConsumeSection, Consumer, Filter, Receive, Subscription};
+use super::{ConsumeSection, ConsumeService, Filter, Receive, Subscription};
 use crate::model::BrokerError;
 use crate::state::{self, StateView};
 
@@ -39,7 +39,7 @@ struct Node {
     transport: Arc<Transport>,
     raft: RaftGroup,
     view: StateView,
-    consumer: Arc<Consumer>,
+    consumer: Arc<ConsumeService>,
 }
 
 impl Node {
@@ -91,7 +91,7 @@ impl Node {
         };
         let raft = RaftGroup::start(config, Arc::clone(&transport), deps, make_apply).await.expect("starts");
         let view: StateView = view.await.expect("opened");
-        let consumer = Consumer::new("broker-a", raft.clone(), view.clone(), ConsumeSection::default());
+        let consumer = ConsumeService::new("broker-a", raft.clone(), view.clone(), ConsumeSection::default());
         let node = Self { transport, raft, view, consumer };
         let mut leadership = node.raft.leadership();
         let ready = leadership.wait_for(|leadership| leadership.me && leadership.ready);

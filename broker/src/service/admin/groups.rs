@@ -12,7 +12,7 @@ use mq_protocol::names;
 
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
-use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
+use crate::group::consume::{FilterConflict, ResetTo, Subscription, breaks_fifo_order};
 use crate::model::{Error, InvalidRequest, RequestContext, Result, resource};
 use crate::service::validate;
 use crate::state::{StateView, SubscriptionGroup};
@@ -51,7 +51,7 @@ fn list(
         return Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: Vec::from_iter(named) });
     }
     let mut received = received(view);
-    let contradictions = group.open()?.consumer.contradictions();
+    let contradictions = group.open()?.consumer.filter_conflicts();
     let groups = view.groups().into_iter().map(|group| {
         let topics = received.remove(&(group.id, group.incarnation)).unwrap_or_default();
         let mut info = info(&group, unordered(view, &group, topics));
@@ -78,11 +78,11 @@ fn unordered(view: &StateView, group: &SubscriptionGroup, topics: BTreeSet<u32>)
     let shared = view.shared();
     let catalog = shared.catalog.read();
     let topics = topics.into_iter().filter_map(|id| catalog.topic_by_id(id));
-    let losing = topics.filter(|topic| loses_order(topic, group));
+    let losing = topics.filter(|topic| breaks_fifo_order(topic, group));
     losing.map(|topic| names::resource_key(&topic.namespace, &topic.name)).collect()
 }
 
-fn contradicting(found: &Contradiction) -> ContradictingFilters {
+fn contradicting(found: &FilterConflict) -> ContradictingFilters {
     let client = |(client_id, filter): &(String, String)| ClientFilter {
         client_id: client_id.clone(),
         filter: filter.clone(),

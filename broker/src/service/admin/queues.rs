@@ -15,7 +15,7 @@ use mq_store::{LogOffset, QueueId, QueueOffset, QueueTable, StoreError, Unit};
 use super::{AdminService, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
-use crate::group::consume::read::{self, Stored};
+use crate::group::consume::read::{self, StoredMessage};
 use crate::model::BrokerError;
 use crate::model::{Error, InvalidRequest, RequestContext, Result};
 use crate::state::{StateView, Topic};
@@ -122,7 +122,7 @@ async fn records(
     id: QueueId,
     from: u64,
     wanted: usize,
-) -> Result<(Run, Vec<Stored>), BrokerError> {
+) -> Result<(Run, Vec<StoredMessage>), BrokerError> {
     loop {
         let run = units(view, id, from, wanted).await?;
         let places = run.units.iter().map(|unit| unit.offset).collect();
@@ -175,7 +175,7 @@ fn fitting(mut units: Vec<Unit>) -> Vec<Unit> {
 
 /// A stored message at `place` in the log, which is position `offset` of its queue.
 pub(super) fn record(
-    stored: &Stored,
+    stored: &StoredMessage,
     place: LogOffset,
     offset: u64,
     raw: bool,

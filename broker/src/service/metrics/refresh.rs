@@ -76,7 +76,7 @@ impl Metrics {
     fn refresh_filters(&self, group: &crate::group::BrokerGroup, label: &BrokerGroupLabel) {
         let Ok(open) = group.open() else { return };
         let key = mq_protocol::names::resource_key;
-        for found in open.consumer.contradictions() {
+        for found in open.consumer.filter_conflicts() {
             let labels = SubscriptionLabel {
                 group: label.group.clone(),
                 topic: key(&found.topic.namespace, &found.topic.name),

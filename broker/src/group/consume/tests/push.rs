@@ -1,7 +1,7 @@
 //! Tests push consumers: renewal, retry backoff, and the initial offset of a group.
 
 use super::*;
-use crate::group::consume::upkeep;
+use crate::group::consume::maintenance;
 use crate::group::disk::DiskRoom;
 use crate::group::disk::headroom::Headroom;
 use crate::group::{BrokerGroup, Open};
@@ -28,7 +28,7 @@ pub(super) struct Maintenance {
 /// Replaces the node's service with one that uses `settings` and starts its maintenance task, as the server
 /// does.
 pub(super) fn start_maintenance(node: &mut Node, settings: ConsumeSection) -> Maintenance {
-    node.consumer = Consumer::new("broker-a", node.raft.clone(), node.view.clone(), settings);
+    node.consumer = ConsumeService::new("broker-a", node.raft.clone(), node.view.clone(), settings);
     let headroom = Headroom::new(Path::new("/nowhere"), 64 << 20);
     let disk = Arc::new(DiskRoom::new(99, Arc::new(headroom)));
     let group =
@@ -38,7 +38,7 @@ pub(super) fn start_maintenance(node: &mut Node, settings: ConsumeSection) -> Ma
     let known = Arc::clone(&clients);
     mq_runtime::tasks::spawn(
         "maintenance",
-        upkeep::run(group, move |id, within| known.seen_within(id, within), stopping.clone()),
+        maintenance::run(group, move |id, within| known.seen_within(id, within), stopping.clone()),
     );
     Maintenance { clients, stopping }
 }

@@ -1,7 +1,7 @@
 //! Background work on the leader: renews the deliveries of live clients and dead-letters expired ones.
 //!
 //! Invariant: a delivery is renewed only if its response is known to have reached the client. The first
-//! renewal, half a second after the response (`Consumer::confirm`), records this in the log for later
+//! renewal, half a second after the response (`ConsumeService::confirm`), records this in the log for later
 //! leaders. If the response was lost with a leader, a forwarding node or a connection, the delivery expires
 //! after its initial invisible duration even though the client is alive.
 
@@ -16,7 +16,7 @@ use mq_store::Term;
 use mq_store::item::EncodedItem;
 use tokio_util::sync::CancellationToken;
 
-use super::Consumer;
+use super::ConsumeService;
 use super::ack::{encode_item, progress_key, queue_ref};
 use crate::group::BrokerGroup;
 use crate::model::BrokerError;
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     }
 }
 
-impl Consumer {
+impl ConsumeService {
     async fn dead_letter_expired(&self, term: Term) -> Result<(), BrokerError> {
         self.dead_letter_skipped(term, Instant::now() + COMMIT_TIMEOUT).await?;
         for _ in 0..MAX_BATCHES {
