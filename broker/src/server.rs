@@ -252,7 +252,7 @@ impl Services {
         tasks.spawn("delayed messages", OnError::StopProcess, delay::run(Arc::clone(group), tasks.token()));
         let clients = Arc::clone(clients);
         let seen_within = move |id: &str, within| clients.seen_within(id, within);
-        let run = consume::upkeep::run(Arc::clone(group), seen_within, tasks.token());
+        let run = consume::maintenance::run(Arc::clone(group), seen_within, tasks.token());
         tasks.spawn("delivery maintenance", OnError::StopProcess, run);
         let checks = transaction::TransactionChecker {
             group: Arc::clone(group),

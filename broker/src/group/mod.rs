@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
-use crate::group::consume::Consumer;
+use crate::group::consume::ConsumeService;
 use crate::group::disk::{DiskMonitor, QuorumCapacity};
 use crate::group::outage::Outage;
 use crate::model::BrokerError;
@@ -45,7 +45,7 @@ pub struct OpenState {
     /// Read-only view of the state machine.
     pub view: StateView,
     /// Serves receives, pulls and acks.
-    pub consumer: Arc<Consumer>,
+    pub consumer: Arc<ConsumeService>,
 }
 
 #[doc(hidden)]

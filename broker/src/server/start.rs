@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{Deps, Services, StartError};
 use crate::config::{Config, GroupSection};
-use crate::group::consume::Consumer;
+use crate::group::consume::ConsumeService;
 use crate::group::disk::GroupCapacity;
 use crate::group::{BrokerGroup, OpenState};
 use crate::state::{self, StateView};
@@ -149,7 +149,7 @@ async fn start_group(context: &StartContext, section: &GroupSection) -> StartRes
     let stopping = tasks.token();
     tasks.spawn("open a broker group", OnError::StopProcess, async move {
         if let Some(Ok(view)) = stopping.run_until_cancelled(view_rx).await {
-            let consumer = Consumer::new(&member.name, member.raft.clone(), view.clone(), settings);
+            let consumer = ConsumeService::new(&member.name, member.raft.clone(), view.clone(), settings);
             member.set_open(OpenState { view, consumer });
         }
     });

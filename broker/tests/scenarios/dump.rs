@@ -9,7 +9,7 @@ use mq_broker::dump::Messages;
 use mq_broker::{Broker, Deps};
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
-use mq_store::dump::folder::{DumpError, Folder};
+use mq_store::dump::data_dir::{DumpError, Folder};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{Backend, FileSystem, LogOffset, OsFileSystem};
 

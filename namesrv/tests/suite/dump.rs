@@ -7,7 +7,7 @@ use mq_namesrv::Limits;
 use mq_namesrv::dump::Names;
 use mq_protocol::cluster::PutKvRequest;
 use mq_protocol::cluster::kv_client::KvClient;
-use mq_store::dump::folder::{DataDirDump, DumpError};
+use mq_store::dump::data_dir::{DataDirDump, DumpError};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{FileSystem, LogOffset, OsFileSystem};
 

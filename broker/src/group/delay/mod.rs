@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::cluster::{ItemRef, RecallCommand, RecallResult, TimeCommand};
 use mq_protocol::command;
-use mq_protocol::message::place::Source;
+use mq_protocol::message::pointer::Source;
 use mq_protocol::message::properties::{self, name};
 use mq_store::item::EncodedItem;
 use mq_store::{LogOffset, Term};

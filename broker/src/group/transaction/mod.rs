@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, join_all};
 use mq_protocol::cluster::end_transaction_command::Resolution;
 use mq_protocol::cluster::{CheckTransactionCommand, EndTransactionCommand, ItemRef, item_result::Code};
 use mq_protocol::command;
-use mq_protocol::message::place::Source;
+use mq_protocol::message::pointer::Source;
 use mq_protocol::token::TransactionId;
 use mq_store::Term;
 use mq_store::item::EncodedItem;

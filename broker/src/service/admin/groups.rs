@@ -12,7 +12,7 @@ use mq_protocol::names;
 
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
-use crate::group::consume::{Contradiction, ResetTo, Subscription, loses_order};
+use crate::group::consume::{FilterConflict, ResetTo, Subscription, breaks_fifo_order};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{RequestContext, Result, resource};
 use crate::service::validate;
@@ -53,11 +53,11 @@ fn list(
         return Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: Vec::from_iter(named) });
     }
     let mut consumed_topics = consumed_topics(view);
-    let contradictions = group.open()?.consumer.contradictions();
+    let filter_conflicts = group.open()?.consumer.filter_conflicts();
     let groups = view.groups().into_iter().map(|group| {
         let topics = consumed_topics.remove(&(group.id, group.incarnation)).unwrap_or_default();
         let mut info = info(&group, topics_losing_order(view, &group, topics));
-        let own = contradictions
+        let own = filter_conflicts
             .iter()
             .filter(|found| (found.group.id, found.group.incarnation) == (group.id, group.incarnation));
         info.contradicting_filters = own.map(filter_conflict).collect();
@@ -81,11 +81,11 @@ fn topics_losing_order(view: &StateView, group: &SubscriptionGroup, topics: BTre
     let shared = view.shared();
     let catalog = shared.catalog.read();
     let topics = topics.into_iter().filter_map(|id| catalog.topic_by_id(id));
-    let unordered = topics.filter(|topic| loses_order(topic, group));
+    let unordered = topics.filter(|topic| breaks_fifo_order(topic, group));
     unordered.map(|topic| names::resource_key(&topic.namespace, &topic.name)).collect()
 }
 
-fn filter_conflict(found: &Contradiction) -> ContradictingFilters {
+fn filter_conflict(found: &FilterConflict) -> ContradictingFilters {
     let client = |(client_id, filter): &(String, String)| ClientFilter {
         client_id: client_id.clone(),
         filter: filter.clone(),

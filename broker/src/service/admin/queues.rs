@@ -15,7 +15,7 @@ use mq_store::{LogOffset, QueueId, QueueOffset, QueueTable, StoreError, Unit};
 use super::{AdminService, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
-use crate::group::consume::read::{self, Stored};
+use crate::group::consume::read::{self, StoredMessage};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::state::{StateView, Topic};
 
@@ -117,7 +117,7 @@ async fn read_records(
     id: QueueId,
     from: u64,
     limit: usize,
-) -> Result<(Page, Vec<Stored>), BrokerError> {
+) -> Result<(Page, Vec<StoredMessage>), BrokerError> {
     loop {
         let queues = view.shared().queues.clone();
         let page = tokio::task::spawn_blocking(move || read_units(&queues, id, from, limit)).await??;
@@ -165,7 +165,7 @@ fn limit_bytes(mut units: Vec<Unit>) -> Vec<Unit> {
 
 /// Converts the message stored at physical offset `log_offset` and queue offset `offset`.
 pub(super) fn queue_record(
-    stored: &Stored,
+    stored: &StoredMessage,
     log_offset: LogOffset,
     offset: u64,
     raw: bool,

@@ -33,7 +33,7 @@ impl Metrics {
                 for (consumer, topic, count) in open.view.skipped() {
                     self.skipped.get_or_create(&subscription(group, &topic, &consumer)).set(signed(count));
                 }
-                for conflict in open.consumer.contradictions() {
+                for conflict in open.consumer.filter_conflicts() {
                     let labels = subscription(group, &conflict.topic, &conflict.group);
                     self.filters.get_or_create(&labels).set(signed(conflict.count() as u64));
                 }
