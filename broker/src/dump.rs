@@ -7,7 +7,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
-use mq_protocol::message::{MessageItem, Place, Record};
+use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::dump::{Describe, Line, Value, hex};
 use mq_store::item::ItemView;
 use prost::Message;
@@ -33,7 +33,7 @@ impl Describe for Messages {
         let line = line.with("kind", command::kind_name(item.kind)).with("version", u32::from(item.version));
         let fields = match item.kind {
             command::MESSAGE => self.message(item),
-            command::PLACE => pointer(item),
+            command::POINTER => pointer(item),
             kind => {
                 return match command_text(kind, item) {
                     Some(text) => line.with("command", text),
@@ -76,7 +76,7 @@ impl Messages {
 }
 
 fn pointer(item: &ItemView) -> Result<Vec<(&'static str, Value)>, String> {
-    let pointer = Place::parse(&item.body).map_err(|error| error.to_string())?;
+    let pointer = MessagePointer::parse(&item.body).map_err(|error| error.to_string())?;
     let overlay = Properties::parse(pointer.overlay).map_err(|error| error.to_string())?;
     let pairs: Vec<String> = overlay.iter().map(|(key, value)| format!("{key}={value}")).collect();
     Ok(vec![

@@ -118,7 +118,7 @@ fn open_parts(
         log: log.clone(),
         segment_size: meta.segment_size,
     };
-    let missing = queues.cut_proven(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
+    let missing = queues.truncate_and_verify(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
     let records = RecordReader::new(log.clone(), &store.state());

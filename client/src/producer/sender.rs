@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::headers::ProducerSequence;
 use mq_protocol::{headers, v2};
 use tokio::time::Instant;
 
@@ -124,8 +124,8 @@ impl BatchSender<'_> {
         }
     }
 
-    fn header(&self, first_sequence: u64) -> ProducerNumbers {
-        ProducerNumbers {
+    fn header(&self, first_sequence: u64) -> ProducerSequence {
+        ProducerSequence {
             producer_id: self.producer.id,
             epoch: self.producer.epoch,
             floor: self.queue.window.floor(),

@@ -8,7 +8,7 @@ pub mod pending;
 
 use std::time::{Duration, Instant};
 
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::{self, AckMessageEntry, AckMessageRequest, ReceiveMessageRequest, SendMessageRequest};
 use tonic::metadata::AsciiMetadataValue;
@@ -144,7 +144,7 @@ impl Session {
     pub async fn send_to(
         &mut self,
         queue: u32,
-        numbers: ProducerNumbers,
+        numbers: ProducerSequence,
         mid: &str,
         body: Vec<u8>,
     ) -> Result<u64, RequestError> {

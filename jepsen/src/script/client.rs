@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::headers::ProducerSequence;
 use rand::Rng;
 
 use crate::body;
@@ -172,7 +172,7 @@ impl Client {
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
         // Each process is one producer with one request in flight.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
-        let numbers = ProducerNumbers { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
+        let numbers = ProducerSequence { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
         let op = |position| Operation::Send(Send { mid: mid.clone(), position });
         let process = self.begin(op(None), node);
         let padding = self.padding;

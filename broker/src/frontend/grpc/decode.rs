@@ -1,7 +1,7 @@
 //! Decodes RocketMQ 5 requests into the model.
 
 use mq_protocol::convert::{self, MessageLimits, check_message, timestamp_ms};
-use mq_protocol::headers::{self, HeaderError, ProducerNumbers};
+use mq_protocol::headers::{self, HeaderError, ProducerSequence};
 use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
 use mq_protocol::v2;
 use tonic::metadata::MetadataMap;
@@ -26,7 +26,7 @@ pub(super) fn send(
         return Err(InvalidRequest::Batch("the messages of one request must have one topic").into());
     }
     let sequence = header(metadata, headers::PRODUCER)
-        .map(str::parse::<ProducerNumbers>)
+        .map(str::parse::<ProducerSequence>)
         .transpose()
         .map_err(bad_request)?;
     let limits = MessageLimits {
@@ -39,7 +39,7 @@ pub(super) fn send(
         topic: decode_resource(topic),
         messages: messages.collect::<Result<_>>()?,
         broker_group: header(metadata, headers::BROKER_GROUP).map(str::to_owned),
-        sequence: sequence.map(|ProducerNumbers { producer_id, epoch, floor, first_sequence }| {
+        sequence: sequence.map(|ProducerSequence { producer_id, epoch, floor, first_sequence }| {
             model::ProducerSequence { producer_id, epoch, floor, first_sequence }
         }),
     })

@@ -218,7 +218,7 @@ fn encode_pointer(
         overlay: &overlay,
     };
     let body = pointer.encode().map_err(|error| internal(&error))?;
-    Ok(Some(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body])))
+    Ok(Some(EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body])))
 }
 
 /// Returns the existing overlay plus the origin topic and message id. A message that is dead-lettered again

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use mq_protocol::command;
-use mq_protocol::message::{MessageItem, Place as MessagePointer, Record, properties};
+use mq_protocol::message::{MessageItem, MessagePointer as MessagePointer, Record, properties};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};
@@ -189,7 +189,7 @@ fn resolve(
     let Some(mut item) = read_item(offset)? else { return Ok(None) };
     let store_time = item.store_time;
     let (mut target, mut overlay, mut attempts_before) = (offset, Bytes::new(), 0);
-    if item.kind == command::PLACE {
+    if item.kind == command::POINTER {
         let pointer = MessagePointer::parse(&item.body).map_err(|error| corrupt(&error))?;
         (target, attempts_before) = (LogOffset(pointer.target_offset), pointer.attempt);
         overlay = item.body.slice_ref(pointer.overlay);

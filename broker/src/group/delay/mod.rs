@@ -105,7 +105,7 @@ fn pointer(entry: &Entry) -> Result<EncodedItem, BrokerError> {
     let target = PointerTarget::decode(&entry.value).ok_or_else(|| internal("corrupt timer: no target"))?;
     let body = target.pointer(Source::Delay, &time_key(entry.time, entry.id)).encode();
     let body = body.map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
-    Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
+    Ok(EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body]))
 }
 
 impl BrokerGroup {

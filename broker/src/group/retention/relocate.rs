@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use mq_protocol::command;
-use mq_protocol::message::Rescue;
+use mq_protocol::message::Relocation;
 use mq_raft::ProposeError;
 use mq_store::item::EncodedItem;
 use mq_store::{ItemRead, LogOffset, StoreError, Term};
@@ -106,7 +106,7 @@ fn read(
 
 fn relocation_item(pin: &RecordPin, item: &ItemRead) -> Result<EncodedItem, BrokerError> {
     let relocation = match item.kind {
-        command::MESSAGE => Rescue {
+        command::MESSAGE => Relocation {
             name: pin.original_offset.0,
             from: pin.offset.0,
             store_time: item.store_time,
@@ -115,10 +115,10 @@ fn relocation_item(pin: &RecordPin, item: &ItemRead) -> Result<EncodedItem, Brok
         },
         _ => {
             let corrupt = |error| internal(format!("corrupt record at {}: {error}", pin.offset));
-            Rescue { from: pin.offset.0, ..Rescue::parse(&item.body).map_err(corrupt)? }
+            Relocation { from: pin.offset.0, ..Relocation::parse(&item.body).map_err(corrupt)? }
         }
     };
-    Ok(EncodedItem::new(command::RESCUE, 0, command::VERSION, &[&relocation.head(), &relocation.body]))
+    Ok(EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&relocation.head(), &relocation.body]))
 }
 
 async fn write(

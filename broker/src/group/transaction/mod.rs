@@ -117,7 +117,7 @@ fn decode_half(entry: &Entry) -> Result<HalfMessage, BrokerError> {
 fn pointer(half: &HalfMessage, id: ItemId) -> Result<EncodedItem, BrokerError> {
     let body = half.target.pointer(Source::Transaction, &id.encode()).encode();
     let body = body.map_err(|error| internal(format!("failed to encode commit pointer: {error}")))?;
-    Ok(EncodedItem::new(command::PLACE, 0, command::VERSION, &[&body]))
+    Ok(EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body]))
 }
 
 enum CheckOutcome {

@@ -10,7 +10,7 @@ use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{FindMessagesRequest, FindMessagesResponse, FoundMessage};
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
-use mq_protocol::message::{MessageItem, Place, Record};
+use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
 use super::queues::queue_record;
@@ -153,8 +153,8 @@ impl Query {
                 let record = Record::parse(&message.record).map_err(BrokerError::malformed_record)?;
                 QueueId::new(message.trailer.topic_id, message.trailer.incarnation, record.queue_id)
             }
-            command::PLACE => {
-                let pointer = Place::parse(&item.body).map_err(BrokerError::malformed_record)?;
+            command::POINTER => {
+                let pointer = MessagePointer::parse(&item.body).map_err(BrokerError::malformed_record)?;
                 QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue)
             }
             _ => return Ok(true),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mq_client::{Client, ClientBuilder};
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -46,7 +46,7 @@ pub enum Step {
 #[derive(Debug, Clone)]
 pub struct SendRecord {
     pub node: usize,
-    pub producer_header: ProducerNumbers,
+    pub producer_header: ProducerSequence,
     pub no_forward: bool,
     pub client_id: String,
     pub bodies: Vec<String>,
@@ -92,7 +92,7 @@ pub struct State {
 }
 
 impl State {
-    fn store(&mut self, producer_header: ProducerNumbers, sequence: u64, body: String) -> i64 {
+    fn store(&mut self, producer_header: ProducerSequence, sequence: u64, body: String) -> i64 {
         let next = i64::try_from(self.log.len()).expect("a short log");
         let key = (producer_header.producer_id, producer_header.epoch, sequence);
         let offset = *self.results.entry(key).or_insert(next);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mq_protocol::headers::ProducerNumbers;
+use mq_protocol::headers::ProducerSequence;
 use rand::Rng;
 
 use super::Shared;
@@ -74,7 +74,7 @@ impl Sender {
     }
 
     /// Allocates the next sequence number. With one request in flight, it is also the floor.
-    fn numbers(&mut self) -> ProducerNumbers {
+    fn numbers(&mut self) -> ProducerSequence {
         let process = self.client.process();
         let producer_id = match self.producer {
             Some((owner, id)) if owner == process => id,
@@ -85,6 +85,6 @@ impl Sender {
             }
         };
         self.sequence += 1;
-        ProducerNumbers { producer_id, epoch: 1, floor: self.sequence, first_sequence: self.sequence }
+        ProducerSequence { producer_id, epoch: 1, floor: self.sequence, first_sequence: self.sequence }
     }
 }
