@@ -58,7 +58,10 @@ impl RouteChanges {
     pub fn since(&self, index: u64) -> Option<BTreeSet<&str>> {
         let known = index >= self.floor;
         known.then(|| {
-            self.changed.range(index.saturating_add(1)..).flat_map(|(_, keys)| keys.iter().map(String::as_str)).collect()
+            self.changed
+                .range(index.saturating_add(1)..)
+                .flat_map(|(_, keys)| keys.iter().map(String::as_str))
+                .collect()
         })
     }
 }

@@ -184,7 +184,8 @@ impl Forwarder {
     }
 
     fn peer(&self, cx: Option<&RequestContext>, address: &str) -> Result<Peer, BrokerError> {
-        let (channel, metadata) = (self.channel(address)?, cx.map(|cx| self.metadata(cx)).unwrap_or_default());
+        let (channel, metadata) =
+            (self.channel(address)?, cx.map(|cx| self.metadata(cx)).unwrap_or_default());
         Ok(Peer { channel, metadata, address: address.to_owned(), legacy: Arc::clone(&self.legacy) })
     }
 

@@ -81,7 +81,8 @@ async fn forward(peer: Peer, payload: impl Fn() -> Payload) -> tonic::Result<For
         stream => stream?.into_inner(),
     };
     peer.legacy.remove(&peer.address);
-    let mut response = stream.message().await?.ok_or_else(|| tonic::Status::internal("the leader's response is empty"))?;
+    let mut response =
+        stream.message().await?.ok_or_else(|| tonic::Status::internal("the leader's response is empty"))?;
     while let Some(more) = stream.message().await? {
         response.deliveries.extend(more.deliveries);
     }

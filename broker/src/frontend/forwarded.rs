@@ -40,11 +40,13 @@ impl Forwarding for ForwardedFrontend {
             Err(error) => error.code,
         };
         self.service.metrics.rpc(name, code as i32, polls, started.elapsed());
-        let mut response = result.unwrap_or_else(|error| ForwardResponse { failure: Some(error.into()), ..Default::default() });
+        let mut response = result
+            .unwrap_or_else(|error| ForwardResponse { failure: Some(error.into()), ..Default::default() });
         if !polls {
             return Ok(Response::new(Box::pin(stream::iter([Ok(response)]))));
         }
-        let deliveries = std::mem::take(&mut response.deliveries).into_iter().map(|delivery| vec![delivery].encode());
+        let deliveries =
+            std::mem::take(&mut response.deliveries).into_iter().map(|delivery| vec![delivery].encode());
         Ok(Response::new(self.pending.stream(std::iter::once(response).chain(deliveries).collect(), &cx)))
     }
 }

@@ -14,7 +14,6 @@ pub mod transaction;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;

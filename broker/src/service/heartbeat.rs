@@ -82,8 +82,9 @@ impl ClusterView {
         if all_groups {
             addresses.extend(self.routes.leaders().into_iter().map(|(_, address)| address));
         }
-        let requests =
-            addresses.iter().map(|address| self.forwarder.try_send(Some(cx), address, request, RELAY_TIMEOUT));
+        let requests = addresses
+            .iter()
+            .map(|address| self.forwarder.try_send(Some(cx), address, request, RELAY_TIMEOUT));
         futures::future::join_all(requests).await;
     }
 }

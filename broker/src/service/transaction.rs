@@ -11,8 +11,7 @@ use super::{BrokerService, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::transaction::{CheckSender, End};
 use crate::model::{
-    CheckTransactionRequest, ClientCommand, EndTransactionRequest, InvalidRequest,
-    RequestContext, Result,
+    CheckTransactionRequest, ClientCommand, EndTransactionRequest, InvalidRequest, RequestContext, Result,
 };
 
 /// How long another node may take to pass a check to a producer.

@@ -32,7 +32,8 @@ pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
     }
     writable_topic(&request.topic)?;
     let limit = limits.body_bytes_max as usize;
-    let too_long = |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
+    let too_long =
+        |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
     request.messages.iter().try_for_each(|message| match (message.body.len(), message.properties.len()) {
         (0, _) => Err(Invalid::new(Field::Body, "", Problem::Blank).into()),
         (bytes, _) if bytes > limit => too_long(Field::Body, bytes, limit),

@@ -10,7 +10,7 @@ use mq_protocol::cluster::DigestPart;
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
-use mq_store::fs::replaced::{Bad, UsedFolder, copy_folder, names};
+use mq_store::fs::replaced::{Bad, UsedDir, copy_dir, names};
 
 /// Returns the node's digests, except for the log, which gains a blank entry in each new term.
 async fn served(config: &Config) -> BTreeMap<String, DigestPart> {
@@ -94,10 +94,10 @@ async fn replace_each_file(backend: Backend, segment_size: u64) {
         config.limits.body_bytes_max = 16 << 10;
     }
     let [used, older] = ["used", "older"].map(|name| dir.path().join(name));
-    let copies = UsedFolder { used, older, foreign: foreign.data.clone() };
+    let copies = UsedDir { used, older, foreign: foreign.data.clone() };
     for round in 0..2 {
         populate(&config, backend, round).await;
-        copy_folder(&config.data, if round == 0 { &copies.older } else { &copies.used }).expect("copied");
+        copy_dir(&config.data, if round == 0 { &copies.older } else { &copies.used }).expect("copied");
     }
     populate(&foreign, backend, 9).await;
 

@@ -9,11 +9,11 @@ use mq_broker::dump::Messages;
 use mq_broker::{Broker, Deps};
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
-use mq_store::dump::data_dir::{DumpError, Folder};
+use mq_store::dump::data_dir::{DataDirDump, DumpError};
 use mq_store::dump::{Line, Value, Wanted};
 use mq_store::{Backend, FileSystem, LogOffset, OsFileSystem};
 
-fn dump_lines(dump: &Folder) -> Result<Vec<Line>, DumpError> {
+fn dump_lines(dump: &DataDirDump) -> Result<Vec<Line>, DumpError> {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     let mut lines = Vec::new();
     dump.run(&fs, &Messages { bodies: true }, &mut |line| {
@@ -66,7 +66,7 @@ async fn check_dump(backend: Backend) {
     }
     let (_, got) = client.receive(receive("g", "t", 300)).await;
     client.ack("g", &got[0]).await;
-    let mut dump = Folder {
+    let mut dump = DataDirDump {
         data: config.data.clone(),
         groups: Vec::new(),
         wanted: Wanted { frames: true, state: true, from: LogOffset(0), max: u64::MAX },
@@ -117,7 +117,7 @@ async fn check_dump(backend: Backend) {
     check_corruption(&mut dump, &offsets);
 }
 
-fn check_range(dump: &mut Folder, offsets: &[u64]) {
+fn check_range(dump: &mut DataDirDump, offsets: &[u64]) {
     dump.wanted = Wanted { frames: true, state: false, from: LogOffset(offsets[2] + 1), max: 2 };
     let lines = dump_lines(dump).expect("readable");
     let frames: Vec<_> =
@@ -127,7 +127,7 @@ fn check_range(dump: &mut Folder, offsets: &[u64]) {
 }
 
 /// Checks that corruption is reported with its offset and does not hide the other frames.
-fn check_corruption(dump: &mut Folder, offsets: &[u64]) {
+fn check_corruption(dump: &mut DataDirDump, offsets: &[u64]) {
     let segment = dump.data.join("broker-a/commitlog/00000000000000000000");
     let mut bytes = std::fs::read(&segment).expect("read");
     let at = usize::try_from(offsets[5]).expect("in range") + 80;

@@ -74,10 +74,7 @@ fn admin(config: &Config) -> Admin {
 }
 
 async fn complaints(admin: &Admin) -> String {
-    admin
-        .cluster_status()
-        .await
-        .map_or_else(|error| error.to_string(), |status| status.complaints().join("; "))
+    admin.cluster_status().await.map_or_else(|error| error.to_string(), |status| status.problems().join("; "))
 }
 
 fn metrics(broker: &Broker) -> String {

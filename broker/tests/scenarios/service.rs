@@ -58,7 +58,8 @@ async fn follower_sends_pops_and_acks() {
     let ack =
         AckRequest { group, topic, receipt_handles: vec![delivery.receipt_handle.clone(), "forged".into()] };
     // A former leader must fail a forwarded ack as a whole, or the forwarding node would not retry it.
-    let forwarded = RequestContext { forwarding: Forwarding::AlreadyForwarded("b9".into()), ..context(address) };
+    let forwarded =
+        RequestContext { forwarding: Forwarding::AlreadyForwarded("b9".into()), ..context(address) };
     let rejected = service.ack(&forwarded, ack.clone()).await.expect_err("the node is a follower");
     assert_eq!(rejected.outcome, Outcome::NoLeader);
     let acked = service.ack(&context(address), ack).await.expect("acked");

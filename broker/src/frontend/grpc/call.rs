@@ -33,17 +33,7 @@ impl Call {
         };
         let (language, body) = (Language::detect(&cx.client), request.into_inner());
         let response_headers = MetadataMap::new();
-        (
-            Self {
-                cx,
-                language,
-                invalid_headers,
-                response_headers,
-                code: 0,
-                started: Instant::now(),
-            },
-            body,
-        )
+        (Self { cx, language, invalid_headers, response_headers, code: 0, started: Instant::now() }, body)
     }
 
     /// Runs the handler, unless the headers are invalid, which takes precedence over errors in the payload.

@@ -284,8 +284,6 @@ impl MessagingService for GrpcFrontend {
     ) -> Reply<v2::SyncLiteSubscriptionResponse> {
         let ((call, _), rpc) = (Call::new(request), "SyncLiteSubscription");
         let result = call.run(async { Err(InvalidRequest::NotOffered(rpc.to_owned()).into()) }).await;
-        self.reply(call, rpc, result, |status, ()| v2::SyncLiteSubscriptionResponse {
-            status,
-        })
+        self.reply(call, rpc, result, |status, ()| v2::SyncLiteSubscriptionResponse { status })
     }
 }

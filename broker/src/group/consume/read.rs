@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use mq_protocol::command;
-use mq_protocol::message::{MessageItem, MessagePointer as MessagePointer, Record, properties};
+use mq_protocol::message::{MessageItem, MessagePointer, Record, properties};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};

@@ -43,7 +43,7 @@ async fn lead(group: &BrokerGroup) {
         if last_term.replace(term) != Some(term) {
             abandoned = AbandonedScan::default();
         }
-        let Ok(open) = group.open() else {
+        let Ok(notifier) = group.open().map(|open| Arc::clone(&open.view.shared().timers.notifier)) else {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
@@ -57,7 +57,7 @@ async fn lead(group: &BrokerGroup) {
         });
         tokio::select! {
             () = sleep(wait) => {}
-            () = open.view.shared().timers.notifier.notified() => {}
+            () = notifier.notified() => {}
             () = abandoned.changed() => {}
             _ = leadership.changed() => {}
         }

@@ -165,7 +165,8 @@ impl TransactionChecker {
             if last_term.replace(term) != Some(term) {
                 backoff = CheckBackoff::default();
             }
-            let Ok(open) = self.group.open() else {
+            let Ok(notifier) = self.group.open().map(|open| Arc::clone(&open.view.shared().halves.notifier))
+            else {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
@@ -178,7 +179,7 @@ impl TransactionChecker {
             tokio::select! {
                 () = sleep(wait) => {}
                 // A new half message must not cut the retry delay short.
-                () = open.view.shared().halves.notifier.notified(), if failures == 0 => {}
+                () = notifier.notified(), if failures == 0 => {}
                 _ = leadership.changed() => {}
             }
         }

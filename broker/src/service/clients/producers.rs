@@ -54,7 +54,8 @@ impl Producers {
     pub fn push(&self, topic: &Resource, command: &ClientCommand) -> bool {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         // The sinks encode the command, which must not happen under the lock.
-        let sinks: Vec<_> = self.by_topic.lock().get(topic).into_iter().flat_map(BTreeMap::values).cloned().collect();
+        let sinks: Vec<_> =
+            self.by_topic.lock().get(topic).into_iter().flat_map(BTreeMap::values).cloned().collect();
         sinks.iter().cycle().skip(turn % sinks.len().max(1)).take(sinks.len()).any(|sink| sink(command))
     }
 }
