@@ -122,7 +122,7 @@ fn freeze(disk: &Disk) -> anyhow::Result<String> {
 fn fill(disk: &Disk) -> anyhow::Result<String> {
     disk.fill(0)?;
     let used = disk.used_percent()?;
-    disk.empty()?;
+    disk.remove_ballast()?;
     ensure!(used >= 95, "disk is only {used}% full");
     Ok(format!("{used} % used"))
 }

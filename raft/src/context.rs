@@ -42,11 +42,11 @@ pub(crate) struct Context {
     pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub transfers: Transfers,
     /// The last round of term probes for ReadIndex. Concurrent reads share a round.
-    pub term_round: tokio::sync::Mutex<Option<TermRound>>,
+    pub last_term_probe: tokio::sync::Mutex<Option<TermProbe>>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct TermRound {
+pub(crate) struct TermProbe {
     pub started: Instant,
     pub confirmed_term: Option<u64>,
 }
@@ -102,8 +102,8 @@ impl Context {
     /// Returns the other members according to the newest membership, or to the settings if there is none yet.
     pub(crate) fn peers(&self) -> Vec<Peer> {
         let me = self.endpoint.local.me();
-        let known = self.endpoint.local.peers();
-        if known.is_empty() {
+        let members = self.endpoint.local.peers();
+        if members.is_empty() {
             let listed = self.config.members.iter().filter(|member| member.id != me);
             let peer = |member: &MemberConfig| Peer {
                 id: member.id,
@@ -112,12 +112,12 @@ impl Context {
             };
             return listed.map(peer).collect();
         }
-        let peer = |(id, known): (NodeId, KnownMember)| Peer {
+        let peer = |(id, member): (NodeId, KnownMember)| Peer {
             id,
-            node: known.node,
-            raft_address: known.raft_address,
+            node: member.node,
+            raft_address: member.raft_address,
         };
-        known.into_iter().map(peer).collect()
+        members.into_iter().map(peer).collect()
     }
 
     pub(crate) fn stopped(&self) -> bool {

@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
-use crate::context::{Context, TermRound};
+use crate::context::{Context, TermProbe};
 use crate::endpoint::probe_vote;
 use crate::error::ReadError;
 use crate::network::local::Uuid;
@@ -91,9 +91,9 @@ pub(crate) async fn read_index(cx: &Context, raft: &Raft) -> Result<LogId, ReadE
 /// pause.
 async fn confirm_term(cx: &Context, raft: &Raft) -> Option<u64> {
     let read_started = Instant::now();
-    let mut last = cx.term_round.lock().await;
+    let mut last = cx.last_term_probe.lock().await;
     if last.is_none_or(|round| round.started <= read_started) {
-        *last = Some(TermRound { started: Instant::now(), confirmed_term: probe_quorum(cx, raft).await });
+        *last = Some(TermProbe { started: Instant::now(), confirmed_term: probe_quorum(cx, raft).await });
     }
     last.and_then(|round| round.confirmed_term)
 }

@@ -33,7 +33,7 @@ struct Reported {
     /// The log index of their view; `None` before the first report of the term.
     index: Option<u64>,
     /// The index of a view that was ahead of this log. That view stays wrong when the log grows past it.
-    foreign_index: Option<u64>,
+    diverged_index: Option<u64>,
 }
 
 /// The outcome of one reporting round.
@@ -142,16 +142,16 @@ impl Reporter {
             return if transient { Round::Failed } else { Round::Rejected(result.message) };
         }
         if response.resync {
-            (reported.index, reported.foreign_index) = (None, None);
+            (reported.index, reported.diverged_index) = (None, None);
             return Round::Failed;
         }
         if !response.stale {
             reported.index = Some(index);
         }
         if response.stored_index > view.applied().index.0.max(index) {
-            reported.foreign_index = Some(response.stored_index);
+            reported.diverged_index = Some(response.stored_index);
         }
-        if response.stale || reported.foreign_index == Some(response.stored_index) {
+        if response.stale || reported.diverged_index == Some(response.stored_index) {
             return Round::Rejected(format!(
                 "the name servers hold a newer state of this group; if its brokers were restored from a backup, \
                  run `mqadmin forgetBrokerGroup -b {}`",

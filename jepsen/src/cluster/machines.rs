@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, ensure};
 use rand_chacha::ChaCha8Rng;
 
-use crate::sys::disk::{Disk, lost_below, lost_bytes};
+use crate::sys::disk::{Disk, lost_bytes, lost_bytes_under};
 use crate::sys::sandbox::RUN;
 use crate::sys::switch::Switch;
 
@@ -96,7 +96,7 @@ impl Machines {
     /// Heals all partitions, and thaws and frees all disks.
     pub fn heal_all(&self) -> anyhow::Result<()> {
         self.switch.heal_all()?;
-        self.disks().iter().try_for_each(|disk| disk.thaw().and_then(|()| disk.empty()))
+        self.disks().iter().try_for_each(|disk| disk.thaw().and_then(|()| disk.remove_ballast()))
     }
 
     /// Returns the site of a node, which is the number in its name.
@@ -130,7 +130,7 @@ impl Machines {
                 None => 0,
             };
             let after = disk.view()?;
-            let (lost, lost_log) = (lost_bytes(&before, &after), lost_below(LOG_DIR, &before, &after));
+            let (lost, lost_log) = (lost_bytes(&before, &after), lost_bytes_under(LOG_DIR, &before, &after));
             cuts.push(PowerCut { node: node.to_owned(), lost, lost_log, restored });
         }
         Ok(cuts)

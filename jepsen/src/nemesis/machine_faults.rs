@@ -115,7 +115,7 @@ impl Nemesis {
         self.record_fault(planned, node, "start", None, &format!("{used} % used"));
         tokio::time::sleep(duration * 2).await;
         let still = disk.used_percent()?;
-        disk.empty()?;
+        disk.remove_ballast()?;
         let full = used.min(still) >= 90;
         self.record_fault(planned, node, "probe", Some(full), &format!("{used} %, then {still} % used"));
         self.record_fault(planned, node, "stop", None, "");

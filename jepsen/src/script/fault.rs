@@ -46,7 +46,7 @@ impl Runner {
             }
             Step::Empty { nodes } => {
                 for node in self.brokers(nodes)? {
-                    machines.disk(&node)?.empty()?;
+                    machines.disk(&node)?.remove_ballast()?;
                 }
             }
             Step::Die { node } => disk(node)?.shut_down()?,

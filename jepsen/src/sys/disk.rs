@@ -26,12 +26,12 @@ pub const SECTOR: usize = 512;
 
 /// A probe write in progress.
 #[derive(Debug)]
-pub struct Write {
+pub struct ProbeWrite {
     thread: std::thread::JoinHandle<()>,
     done: Arc<AtomicBool>,
 }
 
-impl Write {
+impl ProbeWrite {
     /// Returns whether the write has finished.
     pub fn done(&self) -> bool {
         self.done.load(Ordering::Acquire)
@@ -45,7 +45,7 @@ impl Write {
 }
 
 /// A snapshot of a disk's files and their contents.
-pub type View = BTreeMap<PathBuf, Vec<u8>>;
+pub type DiskContents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// A mounted disk image.
 #[derive(Debug)]
@@ -87,9 +87,9 @@ impl Disk {
         let dir = File::open(&self.mount).with_context(|| self.mount.display().to_string())?;
         #[expect(unsafe_code, reason = "this ioctl has no safe wrapper")]
         // SAFETY: this opcode reads one u32 through the pointer, which is what Setter passes.
-        let done =
+        let result =
             unsafe { rustix::ioctl::ioctl(&dir, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH)) };
-        done.with_context(|| format!("shutdown of {}", self.mount.display()))
+        result.with_context(|| format!("shutdown of {}", self.mount.display()))
     }
 
     /// Remounts the disk after [`Self::shut_down`]. No process may have it open.
@@ -128,9 +128,9 @@ impl Disk {
         ensure!(take > 0, "only {free} bytes are free on {}", self.mount.display());
         let file = File::create_new(self.ballast()).context("ballast")?;
         // Allocate in steps, because metadata takes an unknown share of the space.
-        for at in (0..take).step_by(1 << 20) {
-            let step = (take - at).min(1 << 20);
-            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), at, step) {
+        for offset in (0..take).step_by(1 << 20) {
+            let step = (take - offset).min(1 << 20);
+            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), offset, step) {
                 Err(rustix::io::Errno::NOSPC) => break,
                 other => other.context("ballast")?,
             }
@@ -150,7 +150,7 @@ impl Disk {
     }
 
     /// Frees the space allocated by [`Self::fill`], if any.
-    pub fn empty(&self) -> anyhow::Result<()> {
+    pub fn remove_ballast(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.ballast()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("ballast"),
             _ => Ok(()),
@@ -164,7 +164,7 @@ impl Disk {
     }
 
     /// Probes for a frozen disk with a small write, on a separate thread because it may block.
-    pub fn begin_write(&self) -> Write {
+    pub fn begin_write(&self) -> ProbeWrite {
         let (path, done) = (self.mount.join(".probe"), Arc::new(AtomicBool::new(false)));
         let finished = Arc::clone(&done);
         let thread = std::thread::spawn(move || {
@@ -172,7 +172,7 @@ impl Disk {
             let _ = std::fs::remove_dir(&path);
             finished.store(true, Ordering::Release);
         });
-        Write { thread, done }
+        ProbeWrite { thread, done }
     }
 
     fn ballast(&self) -> PathBuf {
@@ -180,21 +180,21 @@ impl Disk {
     }
 
     /// Reads all files.
-    pub fn view(&self) -> anyhow::Result<View> {
-        let mut view = View::new();
+    pub fn view(&self) -> anyhow::Result<DiskContents> {
+        let mut view = DiskContents::new();
         collect(&self.mount, &self.mount, &mut view)?;
         Ok(view)
     }
 
     /// Simulates torn writes by restoring a random subset of the lost sectors of surviving files. A file that
     /// had grown ends at its last restored sector. Returns the number restored.
-    pub fn tear(&self, before: &View, random: &mut ChaCha8Rng) -> anyhow::Result<usize> {
+    pub fn tear(&self, before: &DiskContents, random: &mut ChaCha8Rng) -> anyhow::Result<usize> {
         let now = self.view()?;
         let mut restored = 0;
         for (path, old) in before {
             let Some(new) = now.get(path) else { continue };
-            let lost = (0..old.len()).step_by(SECTOR).filter(|at| {
-                let sector = *at..(at + SECTOR).min(old.len());
+            let lost = (0..old.len()).step_by(SECTOR).filter(|offset| {
+                let sector = *offset..(offset + SECTOR).min(old.len());
                 new.get(sector.clone()).is_none_or(|kept| *kept != old[sector])
             });
             let chosen: Vec<usize> = lost.filter(|_| random.random_bool(0.5)).collect();
@@ -202,8 +202,8 @@ impl Disk {
                 continue;
             }
             let file = File::options().write(true).open(self.mount.join(path))?;
-            for at in &chosen {
-                file.write_all_at(&old[*at..(at + SECTOR).min(old.len())], *at as u64)?;
+            for offset in &chosen {
+                file.write_all_at(&old[*offset..(offset + SECTOR).min(old.len())], *offset as u64)?;
             }
             file.sync_all()?;
             restored += chosen.len();
@@ -213,17 +213,17 @@ impl Disk {
 }
 
 /// Like [`lost_bytes`], but only for paths that have `dir` as a component.
-pub fn lost_below(dir: &str, before: &View, after: &View) -> u64 {
+pub fn lost_bytes_under(dir: &str, before: &DiskContents, after: &DiskContents) -> u64 {
     let inside = before.iter().filter(|(path, _)| path.iter().any(|name| name == dir));
-    inside.map(|(path, old)| lost_of_file(old, after.get(path))).sum()
+    inside.map(|(path, old)| lost_bytes_in_file(old, after.get(path))).sum()
 }
 
 /// Counts the bytes of `before` that are changed or missing in `after`.
-pub fn lost_bytes(before: &View, after: &View) -> u64 {
-    before.iter().map(|(path, old)| lost_of_file(old, after.get(path))).sum()
+pub fn lost_bytes(before: &DiskContents, after: &DiskContents) -> u64 {
+    before.iter().map(|(path, old)| lost_bytes_in_file(old, after.get(path))).sum()
 }
 
-fn lost_of_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
+fn lost_bytes_in_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
     const BLOCK: usize = 4096;
     let new = new.map_or(&[][..], Vec::as_slice);
     // Almost all blocks are equal, and comparing a whole segment byte by byte takes seconds in a debug build.
@@ -233,7 +233,7 @@ fn lost_of_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
     (differing + old.len().saturating_sub(new.len())) as u64
 }
 
-fn collect(root: &Path, dir: &Path, view: &mut View) -> anyhow::Result<()> {
+fn collect(root: &Path, dir: &Path, view: &mut DiskContents) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();
         if path.is_dir() {
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn lost_bytes_counts_changed_shortened_and_missing_files() {
-        let view = |files: &[(&str, &[u8])]| -> View {
+        let view = |files: &[(&str, &[u8])]| -> DiskContents {
             files.iter().map(|(path, bytes)| (PathBuf::from(path), bytes.to_vec())).collect()
         };
         let before = view(&[("a", b"abcd"), ("b", b"xy"), ("c", b"zzz")]);
@@ -261,6 +261,6 @@ mod tests {
         let after = view(&[("a", b"abXd"), ("b", b"x"), ("new", b"12345")]);
         assert_eq!(lost_bytes(&before, &after), 1 + 1 + 3);
         let before = view(&[("g/log/a", b"abcd"), ("g/log", b"xy"), ("g/state/log2/c", b"zzz")]);
-        assert_eq!(lost_below("log", &before, &View::new()), 4 + 2);
+        assert_eq!(lost_bytes_under("log", &before, &DiskContents::new()), 4 + 2);
     }
 }

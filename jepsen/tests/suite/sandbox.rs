@@ -148,6 +148,6 @@ fn inside_frozen_and_full() {
     disk.fill(0).expect("fill");
     let error = std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect_err("no space");
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
-    disk.empty().expect("space is back");
+    disk.remove_ballast().expect("space is back");
     std::fs::write(disk.dir().join("more"), vec![1; 4 << 20]).expect("fits again");
 }

@@ -81,7 +81,7 @@ fn voters(raft: &Raft) -> BTreeSet<NodeId> {
 async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTreeMap<NodeId, KnownMember>>) {
     let server = raft.server_metrics().borrow_watched().clone();
     let members = server.membership_config.membership().clone();
-    let known = peers_file::known(&members);
+    let known = peers_file::known_members(&members);
     if known.is_empty() || saved.as_ref() == Some(&known) {
         return;
     }

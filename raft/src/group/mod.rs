@@ -110,15 +110,16 @@ impl RaftGroup {
         leader_restore: bool,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let (opening, fs, random) = (config.clone(), deps.fs.clone(), deps.random.clone());
+        let (config_copy, fs, random) = (config.clone(), deps.fs.clone(), deps.random.clone());
         let opened = transport.handle().spawn_blocking(move || {
-            mq_store::fs::create_dir_durably(&*fs, &opening.dir)?;
-            let files = Arc::new(GroupFiles::open(fs, &opening.dir)?);
-            let bootstrap = Bootstrap::open(files.clone(), &opening, &random)?;
-            let known = peers_file::load(&files);
-            Ok::<_, StartError>((files, Arc::new(bootstrap), known))
+            mq_store::fs::create_dir_durably(&*fs, &config_copy.dir)?;
+            let files = Arc::new(GroupFiles::open(fs, &config_copy.dir)?);
+            let bootstrap = Bootstrap::open(files.clone(), &config_copy, &random)?;
+            let known_members = peers_file::load(&files);
+            Ok::<_, StartError>((files, Arc::new(bootstrap), known_members))
         });
-        let (files, bootstrap, known) = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
+        let (files, bootstrap, known_members) =
+            opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
         let meta = bootstrap.meta();
         let clock = GroupClock::new(deps.clock.clone());
         let local = Local::new(
@@ -134,7 +135,7 @@ impl RaftGroup {
         let (faults, peers) = (transport.faults.clone(), transport.peers.clone());
         let endpoint =
             Arc::new(Endpoint::new(&config, local, clock.clone(), faults, peers, bootstrap, offers));
-        endpoint.local.set_members(known);
+        endpoint.local.set_members(known_members);
         let cx = Context {
             fatal: FatalCell::new(&config.group, deps.on_fatal.clone()),
             config,
@@ -148,7 +149,7 @@ impl RaftGroup {
             running: RwLock::new(None),
             installing: tokio::sync::Mutex::default(),
             transfers: Transfers::default(),
-            term_round: tokio::sync::Mutex::default(),
+            last_term_probe: tokio::sync::Mutex::default(),
         };
         let inner = Arc::new(Inner {
             uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
@@ -222,8 +223,8 @@ impl RaftGroup {
             health::annotate(&inner.cx, &inner.health, &mut view);
         }
         // A follower serves without the corrupt range.
-        let follows = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
-        if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !follows) {
+        let is_follower = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
+        if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !is_follower) {
             view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();

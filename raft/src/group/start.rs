@@ -177,8 +177,8 @@ async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     check_supported(inner.cx.endpoint.local.feature_level(), inner.cx.config.limits.max_feature_level)?;
     repair::repair_recorded(&inner.cx).await?;
     for _ in 0..repair::REPAIRS_MAX {
-        let opening = inner.clone();
-        let opened = inner.transport.handle().spawn_blocking(move || open(&opening));
+        let task_inner = inner.clone();
+        let opened = inner.transport.handle().spawn_blocking(move || open(&task_inner));
         match opened.await.map_err(raft_error)? {
             Err(
                 StartError::Store(corruption @ StoreError::Damaged { .. })
@@ -192,8 +192,8 @@ async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
             opened => return opened,
         }
     }
-    let opening = inner.clone();
-    inner.transport.handle().spawn_blocking(move || open(&opening)).await.map_err(raft_error)?
+    let task_inner = inner.clone();
+    inner.transport.handle().spawn_blocking(move || open(&task_inner)).await.map_err(raft_error)?
 }
 
 struct Opened {

@@ -24,7 +24,7 @@ use crate::types::{Members, Node};
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the member records that message headers are checked against.
-pub(crate) fn known(members: &Members) -> BTreeMap<NodeId, KnownMember> {
+pub(crate) fn known_members(members: &Members) -> BTreeMap<NodeId, KnownMember> {
     let known = members.nodes().map(|(id, node)| {
         let Node { node, raft_address, store_id, feature_level, .. } = node.clone();
         (*id, KnownMember { node, raft_address, store_id, feature_level })
@@ -67,7 +67,7 @@ pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, KnownMember> {
         Ok(codec::decode(&Bytes::copy_from_slice(body)).ok())
     };
     match read() {
-        Ok(members) => members.as_ref().map(known).unwrap_or_default(),
+        Ok(members) => members.as_ref().map(known_members).unwrap_or_default(),
         Err(error) => {
             tracing::warn!(%error, "failed to read the peers file");
             BTreeMap::new()
@@ -95,7 +95,7 @@ mod tests {
             let nodes: BTreeMap<_, _> = names.iter().map(|(id, name)| (*id, node(name))).collect();
             let members = Members::new(vec![BTreeSet::from([1])], nodes).expect("valid");
             save(&files, &members).expect("written");
-            assert_eq!(load(&files), known(&members));
+            assert_eq!(load(&files), known_members(&members));
         }
         let file = files.fs().open(&path(&files), OpenMode::ReadWrite).expect("there");
         file.write_at(&[IoSlice::new(&[7])], 9).expect("written");

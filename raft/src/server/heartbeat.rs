@@ -36,7 +36,7 @@ pub(crate) async fn respond(
     let followed = async {
         tokio::time::sleep(FAST_PATH_DELAY).await;
         // This query is queued behind the heartbeat in the core.
-        is_heartbeat && !endpoint.disk_hung() && follows(raft, vote, previous).await
+        is_heartbeat && !endpoint.disk_hung() && follows_leader(raft, vote, previous).await
     };
     let response = tokio::select! {
         biased;
@@ -50,7 +50,7 @@ pub(crate) async fn respond(
 }
 
 /// Returns whether this node follows the leader of `vote` and has the entry `previous`.
-async fn follows(raft: &Raft, vote: Vote, previous: Option<LogId>) -> bool {
+async fn follows_leader(raft: &Raft, vote: Vote, previous: Option<LogId>) -> bool {
     let check = move |state: &openraft::RaftState<crate::types::TypeConfig>| {
         let log = &state.log_ids;
         // Purged entries were committed.

@@ -232,21 +232,21 @@ async fn fetch_part(
     part: Part,
     progress: &Progress,
 ) -> Result<(), FetchError> {
-    let (opening, staged) = (staging.clone(), staging.clone());
+    let (for_open, for_finish) = (staging.clone(), staging.clone());
     match part {
         Part::Segment(at) => {
             let end = staging.manifest().segments[at].end.0;
-            let writer = blocking(move || opening.segment(at)).await?;
+            let writer = blocking(move || for_open.segment(at)).await?;
             let writer =
                 fetch_rest(cx, sender, offer, WirePart::Segment(at as u32), progress, writer, end).await?;
-            blocking(move || staged.finish_segment(at, &writer)).await
+            blocking(move || for_finish.finish_segment(at, &writer)).await
         }
         Part::File(at) => {
             let end = staging.manifest().files[at].len;
-            let writer = blocking(move || opening.file(at)).await?;
+            let writer = blocking(move || for_open.file(at)).await?;
             let writer =
                 fetch_rest(cx, sender, offer, WirePart::File(at as u32), progress, writer, end).await?;
-            blocking(move || staged.finish_file(at, &writer)).await
+            blocking(move || for_finish.finish_file(at, &writer)).await
         }
     }
 }

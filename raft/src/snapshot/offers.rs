@@ -108,7 +108,7 @@ impl Offers {
     }
 
     /// Waits until the rate limit allows `bytes` more.
-    pub(crate) async fn pace(&self, bytes: usize) {
+    pub(crate) async fn throttle(&self, bytes: usize) {
         let micros = (bytes as u64).saturating_mul(1_000_000) / self.bytes_per_second;
         let at = {
             let mut next = self.next_chunk.lock();

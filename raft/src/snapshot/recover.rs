@@ -22,7 +22,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Handles a corrupt checkpoint found at run time: transfers leadership and restarts the group, which skips
 /// that checkpoint or fetches the state. Otherwise later checkpoints would link the same corrupt file.
-pub(crate) fn while_running(owner: &Arc<dyn Owner>, corruption: &StoreError) {
+pub(crate) fn restart_on_corrupt_checkpoint(owner: &Arc<dyn Owner>, corruption: &StoreError) {
     let cx = owner.context();
     if cx.running().is_none_or(|running| running.raft.voter_ids().count() < 2) {
         // No peer could supply the state, so a restart would fail, whereas messages are still readable now.
@@ -48,8 +48,8 @@ pub(crate) async fn recover(owner: Arc<dyn Owner>, corruption: &StoreError) -> R
         return Err(StartError::Store(corruption.clone()));
     }
     tracing::warn!(group = %cx.config.group, "fetching the state from another member: {corruption}");
-    let opening = owner.clone();
-    let opened = cx.runtime.spawn_blocking(move || open_log(opening.context())).await;
+    let task_owner = owner.clone();
+    let opened = cx.runtime.spawn_blocking(move || open_log(task_owner.context())).await;
     let log = opened.map_err(|error| StartError::Raft(error.to_string()))??;
     let recovered = fetch_from_peers(cx, &others, &log).await;
     let stopping = log.clone();

@@ -78,7 +78,7 @@ pub(crate) fn manifest(
     offer: Arc<Offer>,
     header: wire::RaftHeader,
 ) -> impl Stream<Item = Result<wire::SnapshotPart, Status>> + Send + 'static {
-    let (parts, receiver) = mpsc::channel(PARTS_QUEUED);
+    let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
     let first = wire::SnapshotPart {
         header: Some(header),
         head: Some(head(owner.context(), &offer)),
@@ -87,8 +87,8 @@ pub(crate) fn manifest(
     let owner = owner.clone();
     tokio::task::spawn_blocking(move || {
         // An error here means that the receiver is gone.
-        if parts.blocking_send(Ok(first)).is_ok() {
-            send_parts(&owner, &offer, &parts);
+        if sender.blocking_send(Ok(first)).is_ok() {
+            send_parts(&owner, &offer, &sender);
         }
     });
     tokio_stream::wrappers::ReceiverStream::new(receiver)
@@ -97,55 +97,55 @@ pub(crate) fn manifest(
 fn send_parts(
     owner: &Arc<dyn Owner>,
     offer: &Offer,
-    parts: &mpsc::Sender<Result<wire::SnapshotPart, Status>>,
+    sender: &mpsc::Sender<Result<wire::SnapshotPart, Status>>,
 ) {
     for batch in offer.manifest.segments.chunks(PART_LEN) {
         let segments = batch.iter().map(segment_to_wire).collect();
         let part = wire::SnapshotPart { segments, ..wire::SnapshotPart::default() };
-        if parts.blocking_send(Ok(part)).is_err() {
+        if sender.blocking_send(Ok(part)).is_err() {
             return;
         }
     }
-    let (mut part, mut sent) = (wire::SnapshotPart::default(), Instant::now());
+    let (mut part, mut last_sent) = (wire::SnapshotPart::default(), Instant::now());
     for file in offer.files() {
         if let Err(corruption @ StoreError::StateDamaged { .. }) = &file {
-            super::recover::while_running(owner, corruption);
+            super::recover::restart_on_corrupt_checkpoint(owner, corruption);
         }
         let file = file.map_err(|error| store_status(&error)).and_then(|file| {
             file_to_wire(&file).ok_or_else(|| Status::internal(format!("path {}", file.path.display())))
         });
         match file {
             Ok(file) => part.files.push(file),
-            Err(status) => return drop(parts.blocking_send(Err(status))),
+            Err(status) => return drop(sender.blocking_send(Err(status))),
         }
-        if part.files.len() >= PART_LEN || sent.elapsed() >= PART_INTERVAL {
+        if part.files.len() >= PART_LEN || last_sent.elapsed() >= PART_INTERVAL {
             let offered = owner.context().endpoint.offers.get(offer.number).is_some();
-            if !offered || parts.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
+            if !offered || sender.blocking_send(Ok(std::mem::take(&mut part))).is_err() {
                 return;
             }
-            sent = Instant::now();
+            last_sent = Instant::now();
         }
     }
     part.complete = true;
-    drop(parts.blocking_send(Ok(part)));
+    drop(sender.blocking_send(Ok(part)));
 }
 
 /// Returns one chunk of an offer. Without a `part`, only renews the offer.
 pub(crate) async fn chunk(
     cx: &Context,
-    number: u64,
-    part: Option<wire::fetch_snapshot_request::Part>,
+    offer_number: u64,
+    target: Option<wire::fetch_snapshot_request::Part>,
     offset: u64,
 ) -> Result<bytes::Bytes, Status> {
     use wire::fetch_snapshot_request::Part;
-    let expired = || Status::failed_precondition(format!("snapshot offer {number} has expired"));
-    let offer = cx.endpoint.offers.get(number).ok_or_else(expired)?;
-    let Some(part) = part else { return Ok(bytes::Bytes::new()) };
-    let read = tokio::task::spawn_blocking(move || match part {
-        Part::Segment(at) => offer.segment(at as usize, offset),
-        Part::File(at) => offer.file(at as usize, offset),
+    let expired = || Status::failed_precondition(format!("snapshot offer {offer_number} has expired"));
+    let offer = cx.endpoint.offers.get(offer_number).ok_or_else(expired)?;
+    let Some(target) = target else { return Ok(bytes::Bytes::new()) };
+    let read = tokio::task::spawn_blocking(move || match target {
+        Part::Segment(position) => offer.segment(position as usize, offset),
+        Part::File(position) => offer.file(position as usize, offset),
     });
     let bytes = read.await.map_err(stopping_status)?.map_err(|error| store_status(&error))?;
-    cx.endpoint.offers.pace(bytes.len()).await;
+    cx.endpoint.offers.throttle(bytes.len()).await;
     Ok(bytes)
 }

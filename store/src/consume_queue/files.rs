@@ -31,7 +31,7 @@ impl FileId {
 }
 
 /// Returns the byte offset of a unit within its file.
-pub(super) fn byte_of(offset: u64) -> u64 {
+pub(super) fn byte_in_file(offset: u64) -> u64 {
     offset % UNITS_PER_FILE * UNIT_LEN as u64
 }
 

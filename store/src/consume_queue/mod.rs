@@ -32,7 +32,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::checkpoint::QueueRange;
-use files::{FileId, byte_of, file_path};
+use files::{FileId, byte_in_file, file_path};
 
 /// Returns the path, relative to the group directory, and valid length of each file covering `ranges`.
 pub(crate) fn pinned_files(ranges: &[QueueRange]) -> impl Iterator<Item = (PathBuf, u64)> + '_ {
@@ -45,7 +45,7 @@ pub(crate) fn pinned_files(ranges: &[QueueRange]) -> impl Iterator<Item = (PathB
             let len = if number < last.number || next.is_multiple_of(UNITS_PER_FILE) {
                 FILE_LEN
             } else {
-                byte_of(next)
+                byte_in_file(next)
             };
             (file_path(Path::new("consumequeue"), file), len)
         })

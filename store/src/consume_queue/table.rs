@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::files::{FileId, OpenFiles, byte_of, file_path, queue_dir, topic_dir};
+use super::files::{FileId, OpenFiles, byte_in_file, file_path, queue_dir, topic_dir};
 use super::queue::{CachedRead, Queue};
 use super::unit::Unit;
 use super::verify::{Missing, QueueRun, QueueSource};
@@ -209,11 +209,11 @@ impl QueueTable {
     /// Fails unless `at` is the next offset, since a gap would shift every later message.
     pub fn append(&self, id: QueueId, at: QueueOffset, unit: Unit) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
-        writer.usable()?;
+        writer.ensure_healthy()?;
         if !writer.pending.contains_key(&id) {
             let queue = self.0.queue_for_append(&mut writer, id)?;
             let (_, max) = queue.range();
-            writer.pending.insert(id, Pending { queue, at: max, bytes: Vec::new() });
+            writer.pending.insert(id, Pending { queue, first_offset: max, bytes: Vec::new() });
         }
         let pending = writer.pending.get_mut(&id).expect("inserted above");
         if pending.next() != at.0 {
@@ -226,7 +226,7 @@ impl QueueTable {
     /// Writes the buffered units without syncing, and makes them visible.
     pub fn publish(&self) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
-        writer.usable()?;
+        writer.ensure_healthy()?;
         let pending = std::mem::take(&mut writer.pending);
         for batch in pending.values() {
             let written = writer.write(self.0.fs.as_ref(), &self.0.root, &self.0.files, batch);
@@ -303,7 +303,7 @@ impl QueueTable {
     pub fn sync(&self) -> Result<(), StoreError> {
         let dirty = {
             let mut writer = self.0.writer.lock();
-            writer.usable()?;
+            writer.ensure_healthy()?;
             std::mem::take(&mut writer.dirty)
         };
         // Sync outside the lock, so that the apply thread can keep appending.
@@ -314,7 +314,7 @@ impl QueueTable {
     /// deleted once all retained checkpoints include the removal.
     pub fn remove(&self, topic_id: u32, incarnation: u32) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
-        writer.usable()?;
+        writer.ensure_healthy()?;
         let mut queues = self.0.queues.write();
         let removed: BTreeSet<QueueId> = queues
             .keys()
@@ -346,9 +346,9 @@ impl QueueTable {
             self.0.delete_files(&mut writer, id)?;
         }
         writer.removed = removed;
-        for id in writer.raised.clone() {
+        for id in writer.trimmed.clone() {
             let Some(queue) = self.0.queue(id) else {
-                writer.raised.remove(&id); // The whole queue is being deleted.
+                writer.trimmed.remove(&id); // The whole queue is being deleted.
                 continue;
             };
             let (now, _) = queue.range();
@@ -356,7 +356,7 @@ impl QueueTable {
             let needed = kept.iter().map(|ranges| min_needed(ranges, &id).unwrap_or(0)).min().unwrap_or(now);
             truncate::remove_below(&self.0, id, needed.min(now))?;
             if needed >= now {
-                writer.raised.remove(&id);
+                writer.trimmed.remove(&id);
             }
         }
         Ok(())
@@ -413,6 +413,6 @@ impl Table {
     /// Builds the corruption error for a queue that disagrees with the log about its next offset.
     fn gap_error(&self, id: QueueId, next: u64, at: u64) -> StoreError {
         let path = file_path(&self.root, FileId::containing(id, next));
-        StoreError::corrupt(&path, byte_of(next), format!("unit {next}"), format!("unit {at}"))
+        StoreError::corrupt(&path, byte_in_file(next), format!("unit {next}"), format!("unit {at}"))
     }
 }

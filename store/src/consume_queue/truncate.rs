@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::files::{FileId, byte_of, file_path, parse_file, parse_topic_dir, queue_dir};
+use super::files::{FileId, byte_in_file, file_path, parse_file, parse_topic_dir, queue_dir};
 use super::queue::Queue;
 use super::table::Table;
 use super::unit::UNIT_LEN;
@@ -188,10 +188,10 @@ fn find_missing_ranges(
 /// Creates the file in which the queue continues at `next`. Earlier bytes are never read unverified.
 fn create_tail_file(table: &Table, dirty: &mut Dirty, id: QueueId, next: u64) -> Result<(), StoreError> {
     let file = FileId::containing(id, next);
-    if byte_of(next) > 0 {
+    if byte_in_file(next) > 0 {
         dirty.new_file(table.fs.as_ref(), &table.root, file)?;
         let path = file_path(&table.root, file);
-        open_replacing_dir(table.fs.as_ref(), &path)?.set_len(byte_of(next))?;
+        open_replacing_dir(table.fs.as_ref(), &path)?.set_len(byte_in_file(next))?;
         dirty.files.insert(file);
     }
     Ok(())
@@ -235,7 +235,7 @@ fn truncate_found(
         } else if next >= file.first() + UNITS_PER_FILE {
             FILE_LEN
         } else {
-            byte_of(next)
+            byte_in_file(next)
         };
         if len != Some(keep) {
             open_replacing_dir(fs, &path)?.set_len(keep)?;

@@ -12,7 +12,7 @@ use std::fmt::Debug;
 use std::io::IoSlice;
 use std::time::Instant;
 
-use super::files::{FileId, byte_of, file_path};
+use super::files::{FileId, byte_in_file, file_path};
 use super::queue::Queue;
 use super::table::Table;
 use super::unit::{UNIT_LEN, Unit, decode_run};
@@ -158,7 +158,7 @@ impl Table {
         found.filter(|run| (run.first.0..run.next.0).contains(&at)).ok_or_else(|| {
             let path = file_path(&self.root, FileId::containing(id, at));
             let expected = format!("a run that holds unit {at}");
-            StoreError::corrupt(&path, byte_of(at), expected, "none in the state")
+            StoreError::corrupt(&path, byte_in_file(at), expected, "none in the state")
         })
     }
 
@@ -201,7 +201,7 @@ impl Table {
                 let path = file_path(&self.root, FileId::containing(run.id, run.first.0));
                 let expected = format!("units {} to {} with digest {:08x}", run.first, run.next, run.digest);
                 let found = format!("the log gives units up to {next} with digest {digest:08x}");
-                return Err(StoreError::corrupt(&path, byte_of(run.first.0), expected, found));
+                return Err(StoreError::corrupt(&path, byte_in_file(run.first.0), expected, found));
             }
             if let Some(queue) = self.queue(run.id) {
                 queue.mark_verified(run.first.0, run.next.0);
@@ -219,14 +219,14 @@ impl Table {
             let capacity = (file.first() + UNITS_PER_FILE - at) as usize * UNIT_LEN;
             let (chunk, rest) = bytes.split_at(capacity.min(bytes.len()));
             let mut writer = self.writer.lock();
-            writer.usable()?;
+            writer.ensure_healthy()?;
             let written = (|| {
                 writer.dirty.new_file(self.fs.as_ref(), &self.root, file)?;
                 let open = match self.files.get(file, true) {
                     Ok(open) => open,
                     Err(_) => open_replacing_dir(self.fs.as_ref(), &file_path(&self.root, file))?,
                 };
-                open.write_at(&[IoSlice::new(chunk)], byte_of(at))
+                open.write_at(&[IoSlice::new(chunk)], byte_in_file(at))
             })();
             written.map_err(|error| writer.fail(error))?;
             writer.dirty.files.insert(file);
@@ -244,7 +244,7 @@ impl Table {
             let file = FileId::containing(id, at);
             let end = to.min(file.first() + UNITS_PER_FILE);
             let mut bytes = vec![0; (end - at) as usize * UNIT_LEN];
-            self.read_exact(file, byte_of(at), &mut bytes)?;
+            self.read_exact(file, byte_in_file(at), &mut bytes)?;
             units.extend(decode_run(&bytes));
             at = end;
         }

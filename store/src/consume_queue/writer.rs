@@ -5,7 +5,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::{FileId, OpenFiles, byte_of, file_path, queue_dir, topic_dir};
+use super::files::{FileId, OpenFiles, byte_in_file, file_path, queue_dir, topic_dir};
 use super::queue::Queue;
 use super::unit::{UNIT_LEN, decode_run};
 use super::verify::open_replacing_dir;
@@ -16,13 +16,13 @@ use crate::fs::{FileSystem, OpenMode};
 /// Units of one queue that are appended and not yet published.
 pub(super) struct Pending {
     pub queue: Arc<Queue>,
-    pub at: u64,
+    pub first_offset: u64,
     pub bytes: Vec<u8>,
 }
 
 impl Pending {
     pub fn next(&self) -> u64 {
-        self.at + (self.bytes.len() / UNIT_LEN) as u64
+        self.first_offset + (self.bytes.len() / UNIT_LEN) as u64
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Writer {
     /// Removed queues whose files a retained checkpoint may still need.
     pub removed: BTreeSet<QueueId>,
     /// Queues that may still have files below their raised minimum.
-    pub raised: BTreeSet<QueueId>,
+    pub trimmed: BTreeSet<QueueId>,
     /// Published batches (queue and unit count) in eviction order, oldest first.
     pub hot: VecDeque<(Arc<Queue>, usize)>,
     pub hot_units: usize,
@@ -49,7 +49,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub fn usable(&self) -> Result<(), StoreError> {
+    pub fn ensure_healthy(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
@@ -66,13 +66,13 @@ impl Writer {
         files: &OpenFiles,
         pending: &Pending,
     ) -> Result<(), StoreError> {
-        let mut at = pending.at;
+        let mut offset = pending.first_offset;
         let mut bytes = pending.bytes.as_slice();
         while !bytes.is_empty() {
-            let id = FileId::containing(pending.queue.id, at);
-            let capacity = (id.first() + UNITS_PER_FILE - at) as usize * UNIT_LEN;
+            let id = FileId::containing(pending.queue.id, offset);
+            let capacity = (id.first() + UNITS_PER_FILE - offset) as usize * UNIT_LEN;
             let (chunk, rest) = bytes.split_at(capacity.min(bytes.len()));
-            let create = at == id.first();
+            let create = offset == id.first();
             if create {
                 self.dirty.new_file(fs, root, id)?;
             }
@@ -81,9 +81,9 @@ impl Writer {
                 Err(_) if create => open_replacing_dir(fs, &file_path(root, id))?,
                 opened => opened?,
             };
-            file.write_at(&[IoSlice::new(chunk)], byte_of(at))?;
+            file.write_at(&[IoSlice::new(chunk)], byte_in_file(offset))?;
             self.dirty.files.insert(id);
-            at += (chunk.len() / UNIT_LEN) as u64;
+            offset += (chunk.len() / UNIT_LEN) as u64;
             bytes = rest;
         }
         Ok(())
@@ -117,13 +117,13 @@ impl Dirty {
     /// Syncs the files, then their directories.
     pub fn sync(&self, fs: &dyn FileSystem, root: &Path) -> Result<(), StoreError> {
         let mut files: Vec<FileId> = self.files.iter().copied().collect();
-        for_each_chunk_parallel(&mut files, |part| {
+        for_each_chunk_parallel(&mut files, |chunk| {
             // Bypass the cache, so that hundreds of dirty files do not evict those being read.
-            part.iter().try_for_each(|id| fs.open(&file_path(root, *id), OpenMode::ReadWrite)?.sync_all())
+            chunk.iter().try_for_each(|id| fs.open(&file_path(root, *id), OpenMode::ReadWrite)?.sync_all())
         })?;
         let mut directories: Vec<&PathBuf> = self.directories.iter().collect();
-        for_each_chunk_parallel(&mut directories, |part| {
-            part.iter().try_for_each(|directory| fs.sync_dir(directory))
+        for_each_chunk_parallel(&mut directories, |chunk| {
+            chunk.iter().try_for_each(|directory| fs.sync_dir(directory))
         })
     }
 
@@ -145,15 +145,15 @@ pub(super) fn for_each_chunk_parallel<T: Send>(
     all: &mut [T],
     run: impl Fn(&mut [T]) -> Result<(), StoreError> + Sync,
 ) -> Result<(), StoreError> {
-    let part = all.len().div_ceil(MAX_THREADS).max(MIN_CHUNK);
-    let mut parts = all.chunks_mut(part);
-    let first = parts.next().unwrap_or_default();
+    let chunk_len = all.len().div_ceil(MAX_THREADS).max(MIN_CHUNK);
+    let mut chunks = all.chunks_mut(chunk_len);
+    let first = chunks.next().unwrap_or_default();
     std::thread::scope(|scope| {
-        let others: Vec<_> = parts.map(|part| scope.spawn(|| run(part))).collect();
-        let mut done = run(first);
+        let others: Vec<_> = chunks.map(|chunk| scope.spawn(|| run(chunk))).collect();
+        let mut result = run(first);
         for other in others {
-            done = done.and(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            result = result.and(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
-        done
+        result
     })
 }

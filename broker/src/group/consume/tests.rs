@@ -114,7 +114,7 @@ impl Node {
     /// Retries until the proposal is committed. On a loaded machine the disk can stall for seconds, and
     /// proposals are rejected meanwhile.
     async fn propose(&self, items: Vec<EncodedItem>) -> Vec<ItemResult> {
-        let until = soon(30_000);
+        let until = after_ms(30_000);
         loop {
             let term = self.raft.leadership().borrow().term;
             match self.raft.propose(term, items.clone(), until).await {
@@ -157,7 +157,7 @@ impl Node {
     }
 
     async fn receive(&self, receive: Receive) -> Vec<Delivered> {
-        let until = soon(30_000);
+        let until = after_ms(30_000);
         loop {
             match self.consumer.receive(receive.clone()).await {
                 // Nothing was delivered; see `propose`.
@@ -176,7 +176,7 @@ impl Node {
 
     async fn ack(&self, handles: &[&str]) -> Vec<Result<(), BrokerError>> {
         let handles: Vec<_> = handles.iter().map(|handle| (*handle).to_owned()).collect();
-        let until = soon(30_000);
+        let until = after_ms(30_000);
         loop {
             match self.consumer.ack(SUBSCRIPTION, handles.clone(), until).await {
                 Err(BrokerError::NotLeader { .. }) if Instant::now() < until => {
@@ -188,7 +188,7 @@ impl Node {
     }
 }
 
-fn soon(ms: u64) -> Instant {
+fn after_ms(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
 }
 
@@ -230,8 +230,8 @@ fn poll(poll_ms: u64) -> Receive {
         auto_renew: false,
         client_id: "client".to_owned(),
         attempt_id: String::new(),
-        poll_until: soon(poll_ms),
-        deadline: soon(poll_ms + 10_000),
+        poll_until: after_ms(poll_ms),
+        deadline: after_ms(poll_ms + 10_000),
     }
 }
 
@@ -294,11 +294,11 @@ async fn unacked_message_is_redelivered_and_the_old_handle_is_stale() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let short = || Receive { invisible: Some(Duration::from_millis(600)), ..poll(5_000) };
-    let first = node.receive(short()).await;
+    let short_invisible = || Receive { invisible: Some(Duration::from_millis(600)), ..poll(5_000) };
+    let first = node.receive(short_invisible()).await;
     assert_eq!(bodies(&first), ["m"]);
     let at = Instant::now();
-    let second = node.receive(short()).await;
+    let second = node.receive(short_invisible()).await;
     let after = at.elapsed();
     assert_eq!(bodies(&second), ["m"]);
     assert_eq!(system(&second[0]).delivery_attempt(), 2);
@@ -318,8 +318,8 @@ async fn unacked_message_is_redelivered_and_the_old_handle_is_stale() {
 async fn long_poll_gets_a_message_that_another_consumer_did_not_ack() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
-    let short = || Receive { invisible: Some(Duration::from_secs(2)), ..poll(12_000) };
-    let receive = || async { (node.receive(short()).await, Instant::now()) };
+    let short_invisible = || Receive { invisible: Some(Duration::from_secs(2)), ..poll(12_000) };
+    let receive = || async { (node.receive(short_invisible()).await, Instant::now()) };
     let sending = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         node.send([(0, "", "m".to_owned())]).await;
@@ -375,17 +375,17 @@ async fn invalid_handles_are_rejected_individually() {
         handle(&delivered[1]),
         Duration::from_secs(60),
         None,
-        soon(5_000),
+        after_ms(5_000),
     );
     let changed = changed.await.expect("changed");
     let outcomes = node.ack(&["foreign", handle(&delivered[0]), handle(&delivered[1]), &changed, ""]).await;
     let ok: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
     assert_eq!(ok, [false, true, false, true, false], "{outcomes:?}");
     let elsewhere = Subscription { topic: "other", ..SUBSCRIPTION };
-    let unknown = node.consumer.ack(elsewhere, vec![changed.clone()], soon(5_000)).await;
+    let unknown = node.consumer.ack(elsewhere, vec![changed.clone()], after_ms(5_000)).await;
     assert!(matches!(unknown, Err(BrokerError::UnknownTopic { .. })), "{unknown:?}");
     let stale =
-        node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, None, soon(5_000)).await;
+        node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, None, after_ms(5_000)).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
     node.stop().await;
 }
@@ -404,7 +404,7 @@ async fn zero_invisible_duration_redelivers_immediately() {
             handle(&first[0]),
             Duration::ZERO,
             None,
-            soon(5_000),
+            after_ms(5_000),
         );
         change.await.expect("changed");
         Instant::now()
@@ -459,9 +459,9 @@ async fn client_termination_releases_auto_renewed_deliveries() {
     let first = node.receive(gone).await;
     let granted = system(&first[0]).invisible_duration.expect("granted");
     assert_eq!(granted.seconds, 30);
-    node.consumer.client_gone("other", soon(5_000)).await.expect("nothing to do");
+    node.consumer.client_gone("other", after_ms(5_000)).await.expect("nothing to do");
     let at = Instant::now();
-    node.consumer.client_gone("gone", soon(5_000)).await.expect("applied");
+    node.consumer.client_gone("gone", after_ms(5_000)).await.expect("applied");
     let again = node.receive(poll(5_000)).await;
     assert_eq!(bodies(&again), ["m"]);
     let after = at.elapsed();
@@ -555,7 +555,7 @@ async fn checkpoints_are_periodic_and_skipped_when_idle() {
     };
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let until = soon(15_000);
+    let until = after_ms(15_000);
     while checkpoints().is_empty() {
         assert!(Instant::now() < until, "no checkpoint within 15 s");
         tokio::time::sleep(Duration::from_millis(100)).await;

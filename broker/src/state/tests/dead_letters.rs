@@ -17,7 +17,7 @@ fn fixture() -> Fixture {
         max_attempts: Some(1),
         ..group_command("g", subscription_group_command::Action::Upsert)
     };
-    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &one_attempt)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &one_attempt)).code(), Code::Ok);
     fixture.send(3, 0);
     fixture
 }
@@ -61,16 +61,20 @@ fn dlq_len(fixture: &Fixture) -> u64 {
 #[test]
 fn dead_lettering_is_atomic_and_idempotent() {
     let mut fixture = fixture();
-    let index = fixture.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).index;
-    assert_eq!(fixture.one(dead_letter(0, index, true)).code(), Code::UnknownTopic, "no such topic yet");
+    let index = fixture.apply_one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).index;
+    assert_eq!(
+        fixture.apply_one(dead_letter(0, index, true)).code(),
+        Code::UnknownTopic,
+        "no such topic yet"
+    );
     assert_eq!(in_flight(&fixture), 2, "both remain in flight");
-    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
     fixture.restart();
-    let result = fixture.one(dead_letter(0, index, true));
+    let result = fixture.apply_one(dead_letter(0, index, true));
     assert_eq!((result.code(), result.message.map(|message| message.queue_offset)), (Code::Ok, Some(0)));
     assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 1));
     let before = dump(&*fixture.state);
-    assert_eq!(fixture.one(dead_letter(0, index, true)).code(), Code::SourceGone, "duplicate");
+    assert_eq!(fixture.apply_one(dead_letter(0, index, true)).code(), Code::SourceGone, "duplicate");
     assert_eq!(
         (dlq_len(&fixture), dump(&*fixture.state).len()),
         (1, before.len() + 1),
@@ -84,30 +88,37 @@ fn dead_lettering_is_atomic_and_idempotent() {
 #[test]
 fn only_a_matching_eligible_delivery_is_dead_lettered() {
     let mut fixture = fixture();
-    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
-    assert_eq!(fixture.one(put_topic("elsewhere", Some(1))).code(), Code::Ok);
-    let index = fixture.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
-    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Rejected, "still invisible");
-    assert_eq!(fixture.one(dead_letter(0, index - 1, true)).code(), Code::HandleExpired, "another delivery");
-    assert_eq!(fixture.one(dead_letter(1, index, true)).code(), Code::HandleExpired, "never delivered");
+    assert_eq!(fixture.apply_one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put_topic("elsewhere", Some(1))).code(), Code::Ok);
+    let index = fixture.apply_one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
+    assert_eq!(fixture.apply_one(dead_letter(0, index, false)).code(), Code::Rejected, "still invisible");
+    assert_eq!(
+        fixture.apply_one(dead_letter(0, index - 1, true)).code(),
+        Code::HandleExpired,
+        "another delivery"
+    );
+    assert_eq!(fixture.apply_one(dead_letter(1, index, true)).code(), Code::HandleExpired, "never delivered");
     let letter = DeadLetter {
         key: key(),
         queue_offset: 0,
         deliver_index: index,
         reason: DeadLetterReason::ClientRequest,
     };
-    assert_eq!(fixture.one(dead_letter_to(QueueId { topic_id: 3, ..DLQ }, letter)).code(), Code::Invalid);
+    assert_eq!(
+        fixture.apply_one(dead_letter_to(QueueId { topic_id: 3, ..DLQ }, letter)).code(),
+        Code::Invalid
+    );
     let group = GroupRef { id: 1, incarnation: 2 };
     let other_incarnation = DeadLetter { key: ProgressKey { group, ..key() }, ..letter };
-    assert_eq!(fixture.one(dead_letter_to(DLQ, other_incarnation)).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(dead_letter_to(DLQ, other_incarnation)).code(), Code::SourceGone);
     fixture.lease += 5_000;
     assert_eq!(
-        fixture.one(dead_letter(0, index, true)).code(),
+        fixture.apply_one(dead_letter(0, index, true)).code(),
         Code::HandleExpired,
         "too late for the client"
     );
     assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 0));
-    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Ok, "no attempt left");
+    assert_eq!(fixture.apply_one(dead_letter(0, index, false)).code(), Code::Ok, "no attempt left");
     assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (0, 1));
 }
 
@@ -116,19 +127,23 @@ fn only_a_matching_eligible_delivery_is_dead_lettered() {
 fn filtered_delivery_is_dead_lettered_once_visible() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(1, 0);
-    assert_eq!(fixture.one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
-    let index = fixture.one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
+    assert_eq!(fixture.apply_one(put_topic("%DLQ%g", Some(1))).code(), Code::Ok);
+    let index = fixture.apply_one(item(command::DELIVER, &deliver(0, 1, &[0], &[]))).index;
     let filtered = |deliver_index| {
         dead_letter_to(
             DLQ,
             DeadLetter { key: key(), queue_offset: 0, deliver_index, reason: DeadLetterReason::Filtered },
         )
     };
-    assert_eq!(fixture.one(filtered(index)).code(), Code::Rejected, "still invisible");
+    assert_eq!(fixture.apply_one(filtered(index)).code(), Code::Rejected, "still invisible");
     fixture.lease += 5_000;
-    assert_eq!(fixture.one(dead_letter(0, index, false)).code(), Code::Rejected, "it has attempts left");
-    assert_eq!(fixture.one(filtered(index - 1)).code(), Code::HandleExpired, "another delivery");
-    assert_eq!(fixture.one(filtered(index)).code(), Code::Ok);
+    assert_eq!(
+        fixture.apply_one(dead_letter(0, index, false)).code(),
+        Code::Rejected,
+        "it has attempts left"
+    );
+    assert_eq!(fixture.apply_one(filtered(index - 1)).code(), Code::HandleExpired, "another delivery");
+    assert_eq!(fixture.apply_one(filtered(index)).code(), Code::Ok);
     assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (0, 1));
-    assert_eq!(fixture.one(filtered(index)).code(), Code::SourceGone, "once");
+    assert_eq!(fixture.apply_one(filtered(index)).code(), Code::SourceGone, "once");
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::state::{DEDUP_TTL_MS, PRODUCER_AGE_MS, PRODUCER_WINDOW};
 
 fn send(fixture: &mut Fixture, origin: Origin) -> Result<MessageResult, Code> {
-    let result = fixture.one(message(1, 1, 0, "", origin));
+    let result = fixture.apply_one(message(1, 1, 0, "", origin));
     match result.code() {
         Code::Ok => Ok(result.message.expect("a location")),
         code => Err(code),
@@ -78,12 +78,12 @@ fn higher_epoch_takes_over_and_clears_the_results() {
     let mut fixture = Fixture::with_topic_and_group();
     let first = stored(&mut fixture, native(7, 1, 0, 0));
     let open = |epoch| item(command::PRODUCER, &ProducerCommand { producer_id: 7, epoch });
-    assert_eq!(fixture.one(open(1)).code(), Code::Ok, "the current epoch");
+    assert_eq!(fixture.apply_one(open(1)).code(), Code::Ok, "the current epoch");
     assert_duplicate(&mut fixture, native(7, 1, 0, 0), first);
-    assert_eq!(fixture.one(open(2)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(open(2)).code(), Code::Ok);
     fixture.restart();
     assert_eq!(send(&mut fixture, native(7, 1, 0, 1)), Err(Code::OlderEpoch));
-    assert_eq!(fixture.one(open(1)).code(), Code::OlderEpoch);
+    assert_eq!(fixture.apply_one(open(1)).code(), Code::OlderEpoch);
     let second = stored(&mut fixture, native(7, 2, 0, 0));
     assert_ne!(second.queue_offset, first.queue_offset);
     // A message may open an epoch, too.
@@ -188,25 +188,25 @@ fn dedup_window_is_bounded_by_count() {
 fn only_stored_sends_are_remembered() {
     let mut fixture = Fixture::with_topic_and_group();
     let key = Origin::SendKey([1; 16]);
-    assert_eq!(fixture.one(message(1, 1, 9, "", key)).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(message(1, 1, 9, "", key)).code(), Code::UnknownTopic);
     stored(&mut fixture, key);
-    assert_eq!(fixture.one(message(1, 1, 9, "", native(7, 1, 0, 0))).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(message(1, 1, 9, "", native(7, 1, 0, 0))).code(), Code::UnknownTopic);
     stored(&mut fixture, native(7, 1, 0, 0));
 }
 
 #[test]
 fn other_topics_keep_their_sends_when_one_is_deleted() {
     let mut fixture = Fixture::with_topic_and_group();
-    fixture.one(put_topic("u", Some(1)));
+    fixture.apply_one(put_topic("u", Some(1)));
     let (here, there) = (Origin::SendKey([1; 16]), Origin::SendKey([2; 16]));
     let results = fixture.frame(&[message(1, 1, 0, "", here), message(2, 1, 0, "", there)]);
     let kept = results[1].message.expect("stored");
-    fixture.one(delete_topic("t"));
+    fixture.apply_one(delete_topic("t"));
     for restarted in [false, true] {
         if restarted {
             fixture.restart();
         }
-        let again = fixture.one(message(2, 1, 0, "", there)).message.expect("accepted");
+        let again = fixture.apply_one(message(2, 1, 0, "", there)).message.expect("accepted");
         assert_eq!(again, MessageResult { repeat: true, ..kept }, "restarted: {restarted}");
     }
 }

@@ -22,7 +22,7 @@ fn in_flight(fixture: &Fixture, position: u64) -> Option<InFlight> {
 }
 
 fn delivered(fixture: &mut Fixture, command: DeliverCommand) -> ItemResult {
-    fixture.one(item(command::DELIVER, &command))
+    fixture.apply_one(item(command::DELIVER, &command))
 }
 
 fn codes(result: &ItemResult) -> Vec<Code> {
@@ -139,13 +139,13 @@ fn ack_requires_the_matching_delivery() {
     fixture.send(4, 0);
     let first = delivered(&mut fixture, deliver(0, 3, &[0, 1], &[]));
     let positions = [(0, first.index), (1, first.index + 1), (2, first.index), (3, first.index)];
-    let result = fixture.one(ack(&positions));
+    let result = fixture.apply_one(ack(&positions));
     let expected = [Code::Ok, Code::HandleExpired, Code::Ok, Code::HandleExpired];
     assert_eq!(codes(&result), expected, "acked, other delivery, skipped, never delivered");
     assert!(in_flight(&fixture, 0).is_none() && in_flight(&fixture, 1).is_some());
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::Ok], "again: still OK");
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, first.index)]))), [Code::Ok], "again: still OK");
     fixture.restart();
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::Ok], "after a restart, too");
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, first.index)]))), [Code::Ok], "after a restart, too");
 }
 
 #[test]
@@ -154,13 +154,17 @@ fn late_ack_is_rejected() {
     fixture.send(1, 0);
     let first = delivered(&mut fixture, deliver(0, 1, &[0], &[]));
     fixture.lease = first.lease_time + 999;
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::HandleExpired], "at expiry");
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, first.index)]))), [Code::HandleExpired], "at expiry");
     let second = delivered(&mut fixture, deliver(1, 1, &[], &[again(0, 2, first.index)]));
     assert_eq!(second.code(), Code::Ok);
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::HandleExpired], "a later delivery");
+    assert_eq!(
+        codes(&fixture.apply_one(ack(&[(0, first.index)]))),
+        [Code::HandleExpired],
+        "a later delivery"
+    );
     assert!(in_flight(&fixture, 0).is_some());
     fixture.lease = second.lease_time + 998;
-    assert_eq!(codes(&fixture.one(ack(&[(0, second.index)]))), [Code::Ok], "1 ms before expiry");
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, second.index)]))), [Code::Ok], "1 ms before expiry");
 }
 
 #[test]
@@ -168,19 +172,19 @@ fn change_issues_a_new_handle_without_counting_an_attempt() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(1, 0);
     let first = delivered(&mut fixture, deliver(0, 1, &[0], &[]));
-    let changed = fixture.one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 5_000)));
+    let changed = fixture.apply_one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 5_000)));
     assert_eq!(changed.code(), Code::Ok);
     let entry = in_flight(&fixture, 0).expect("in flight");
     assert_eq!((entry.deliver_index, entry.attempt), (changed.index, 1));
     assert_eq!(entry.invisible_end, changed.lease_time + 5_000);
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::HandleExpired], "the old handle");
-    let stale = fixture.one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 0)));
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, first.index)]))), [Code::HandleExpired], "the old handle");
+    let stale = fixture.apply_one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 0)));
     assert_eq!(stale.code(), Code::HandleExpired);
     let due = fixture.machine.deliveries.lock().progress(&key()).map(|progress| progress.due.len());
     assert_eq!(due, Some(1), "one pending redelivery");
     // To 0: visible at once, and no longer acknowledgeable.
-    let zero = fixture.one(item(command::CHANGE_INVISIBLE, &change(0, changed.index, 0)));
-    assert_eq!(codes(&fixture.one(ack(&[(0, zero.index)]))), [Code::HandleExpired]);
+    let zero = fixture.apply_one(item(command::CHANGE_INVISIBLE, &change(0, changed.index, 0)));
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, zero.index)]))), [Code::HandleExpired]);
     let retry = delivered(&mut fixture, deliver(1, 1, &[], &[again(0, 2, zero.index)]));
     assert_eq!(retry.code(), Code::Ok);
     assert_eq!(in_flight(&fixture, 0).expect("in flight").attempt, 2);
@@ -194,23 +198,23 @@ fn retried_change_returns_the_same_handle() {
     let request = |call_key| {
         item(command::CHANGE_INVISIBLE, &ChangeInvisibleCommand { call_key, ..change(0, first.index, 5_000) })
     };
-    let changed = fixture.one(request(7));
+    let changed = fixture.apply_one(request(7));
     let entry = in_flight(&fixture, 0);
     fixture.restart();
     fixture.lease += 1_000;
-    let repeated = fixture.one(request(7));
+    let repeated = fixture.apply_one(request(7));
     assert_eq!((repeated.code(), repeated.deliver_index), (Code::Ok, changed.index));
     assert_eq!(in_flight(&fixture, 0), entry);
     for other in [0, 8] {
         assert_eq!(
-            fixture.one(request(other)).code(),
+            fixture.apply_one(request(other)).code(),
             Code::HandleExpired,
             "another request with the old handle"
         );
     }
     fixture.lease += 5_000;
     assert_eq!(delivered(&mut fixture, deliver(1, 1, &[], &[again(0, 2, changed.index)])).code(), Code::Ok);
-    assert_eq!(fixture.one(request(7)).code(), Code::HandleExpired, "superseded by the next delivery");
+    assert_eq!(fixture.apply_one(request(7)).code(), Code::HandleExpired, "superseded by the next delivery");
 }
 
 #[test]
@@ -219,10 +223,10 @@ fn renewal_keeps_the_handle() {
     fixture.send(1, 0);
     let first = delivered(&mut fixture, deliver(0, 1, &[0], &[]));
     let renewal = ChangeInvisibleCommand { renewal: true, ..change(0, first.index, 9_000) };
-    assert_eq!(fixture.one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);
     fixture.lease += 5_000;
-    assert_eq!(codes(&fixture.one(ack(&[(0, first.index)]))), [Code::Ok]);
-    let settled = fixture.one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 1)));
+    assert_eq!(codes(&fixture.apply_one(ack(&[(0, first.index)]))), [Code::Ok]);
+    let settled = fixture.apply_one(item(command::CHANGE_INVISIBLE, &change(0, first.index, 1)));
     assert_eq!(settled.code(), Code::HandleExpired, "already acknowledged");
 }
 
@@ -241,14 +245,14 @@ fn client_termination_releases_auto_renewed_deliveries() {
     }
     fixture.restart();
     let gone = ClientGoneCommand { client_id: "gone".to_owned(), invisible_ms: 1_000 };
-    let result = fixture.one(item(command::CLIENT_GONE, &gone));
+    let result = fixture.apply_one(item(command::CLIENT_GONE, &gone));
     assert_eq!(result.code(), Code::Ok);
     let end = |position| in_flight(&fixture, position).expect("in flight").invisible_end;
     assert_eq!([end(0), end(3)], [result.lease_time + 1_000; 2]);
     assert!(end(1) > result.lease_time + 50_000, "another client's");
     let before = dump(&*fixture.state);
     fixture.lease += 100;
-    fixture.one(item(command::CLIENT_GONE, &gone));
+    fixture.apply_one(item(command::CLIENT_GONE, &gone));
     assert_eq!(dump(&*fixture.state), before, "never extended");
 }
 
@@ -265,7 +269,7 @@ fn in_flight_limit_is_enforced() {
     let one_more =
         deliver(MAX_IN_FLIGHT_PER_QUEUE, MAX_IN_FLIGHT_PER_QUEUE + 1, &[MAX_IN_FLIGHT_PER_QUEUE], &[]);
     assert_eq!(delivered(&mut fixture, one_more.clone()).code(), Code::InFlightLimit);
-    assert_eq!(codes(&fixture.one(ack(&[(5, first.index)]))), [Code::Ok]);
+    assert_eq!(codes(&fixture.apply_one(ack(&[(5, first.index)]))), [Code::Ok]);
     assert_eq!(delivered(&mut fixture, one_more).code(), Code::Ok, "an ack frees a slot");
 }
 
@@ -274,10 +278,10 @@ fn recreated_group_starts_over() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(2, 0);
     let first = delivered(&mut fixture, deliver(0, 2, &[0, 1], &[]));
-    fixture.one(delete_group("g"));
+    fixture.apply_one(delete_group("g"));
     assert_eq!(fixture.machine.deliveries.lock().total(), 0);
-    assert_eq!(fixture.one(ack(&[(0, first.index)])).code(), Code::UnknownGroup);
-    fixture.one(put_group("g"));
+    assert_eq!(fixture.apply_one(ack(&[(0, first.index)])).code(), Code::UnknownGroup);
+    fixture.apply_one(put_group("g"));
     let command = DeliverCommand { group_incarnation: 2, ..deliver(0, 2, &[0, 1], &[]) };
     assert_eq!(delivered(&mut fixture, command).code(), Code::Ok, "from the queue's minimum");
 }

@@ -16,13 +16,16 @@ fn describe_decodes_every_byte() {
     fixture.send(500, 0);
     for origin in [native(7, 1, 1, 1), native(7, 1, 1, 1), Origin::SendKey([9; 16]), Origin::SendKey([9; 16])]
     {
-        assert_eq!(fixture.one(message(1, 1, 1, "", origin)).code(), Code::Ok);
+        assert_eq!(fixture.apply_one(message(1, 1, 1, "", origin)).code(), Code::Ok);
     }
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
-    let _ = fixture.one(pointers::delayed((1, 1, 0), 9, Origin::Anonymous));
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
+    let _ = fixture.apply_one(pointers::delayed((1, 1, 0), 9, Origin::Anonymous));
     let later = pointers::delayed((1, 1, 0), 19, Origin::Anonymous);
-    assert_eq!(fixture.one(later).code(), Code::Ok);
-    assert_eq!(fixture.one(relocation::relocate_any(&fixture, 1).expect("a pinned record")).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(later).code(), Code::Ok);
+    assert_eq!(
+        fixture.apply_one(relocation::relocate_any(&fixture, 1).expect("a pinned record")).code(),
+        Code::Ok
+    );
     let _ = transactions::prepare(&mut fixture);
     let rows = dump(&*fixture.state);
     for (family, key, value) in &rows {

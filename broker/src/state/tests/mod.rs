@@ -82,8 +82,8 @@ impl Fixture {
     /// Creates a fixture with topic 1 (`t`, two queues) and group 1 (`g`).
     pub fn with_topic_and_group() -> Self {
         let mut fixture = Self::new();
-        assert_eq!(fixture.one(put_topic("t", Some(2))).code(), Code::Ok);
-        assert_eq!(fixture.one(put_group("g")).code(), Code::Ok);
+        assert_eq!(fixture.apply_one(put_topic("t", Some(2))).code(), Code::Ok);
+        assert_eq!(fixture.apply_one(put_group("g")).code(), Code::Ok);
         fixture
     }
 
@@ -114,7 +114,7 @@ impl Fixture {
         self.end
     }
 
-    pub fn one(&mut self, item: EncodedItem) -> ItemResult {
+    pub fn apply_one(&mut self, item: EncodedItem) -> ItemResult {
         self.frame(&[item]).remove(0)
     }
 
@@ -125,7 +125,7 @@ impl Fixture {
 
     pub fn send(&mut self, count: usize, queue: u32) {
         for _ in 0..count {
-            assert_eq!(self.one(message(1, 1, queue, "", Origin::Anonymous)).code(), Code::Ok);
+            assert_eq!(self.apply_one(message(1, 1, queue, "", Origin::Anonymous)).code(), Code::Ok);
         }
     }
 }

@@ -25,7 +25,7 @@ fn cursor(fixture: &Fixture) -> u64 {
 /// Creates topic `t` with messages in queue 0, and a group with these settings.
 fn fixture(messages: usize, ordered: bool, max_attempts: u32) -> Fixture {
     let mut fixture = Fixture::with_topic_and_group();
-    assert_eq!(fixture.one(group(ordered, max_attempts)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(group(ordered, max_attempts)).code(), Code::Ok);
     fixture.send(messages, 0);
     fixture
 }
@@ -40,7 +40,7 @@ fn group(ordered: bool, max_attempts: u32) -> EncodedItem {
 }
 
 fn delivered(fixture: &mut Fixture, command: DeliverCommand) -> ItemResult {
-    fixture.one(item(command::DELIVER, &command))
+    fixture.apply_one(item(command::DELIVER, &command))
 }
 
 fn keyed(command: DeliverCommand) -> DeliverCommand {
@@ -65,7 +65,7 @@ fn ordered_queue_blocks_while_a_message_is_in_flight() {
         Code::Rejected,
         "both are in flight"
     );
-    assert_eq!(fixture.one(ack(&[(1, first.index)])).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(ack(&[(1, first.index)])).code(), Code::Ok);
     assert_eq!(delivered(&mut fixture, deliver(2, 3, &[2], &[])).code(), Code::Rejected, "one is left");
     fixture.restart();
     assert_eq!(
@@ -73,7 +73,7 @@ fn ordered_queue_blocks_while_a_message_is_in_flight() {
         Code::Rejected,
         "after a restart, too"
     );
-    assert_eq!(fixture.one(ack(&[(0, first.index)])).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(ack(&[(0, first.index)])).code(), Code::Ok);
     assert_eq!(delivered(&mut fixture, deliver(2, 3, &[2], &[])).code(), Code::Ok);
 }
 
@@ -82,7 +82,7 @@ fn ordered_queue_redelivers_in_order_once_all_are_visible() {
     let mut fixture = fixture(5, true, 17);
     let first = delivered(&mut fixture, deliver(0, 3, &[0, 1, 2], &[])).index;
     let longer = change(2, first, 5_000);
-    let changed = fixture.one(item(command::CHANGE_INVISIBLE, &longer)).index;
+    let changed = fixture.apply_one(item(command::CHANGE_INVISIBLE, &longer)).index;
     fixture.lease += 2_000;
     let early = deliver(3, 3, &[], &[retry(0, 2, first)]);
     assert_eq!(delivered(&mut fixture, early).code(), Code::Rejected, "the third is still invisible");
@@ -100,7 +100,7 @@ fn ordered_queue_redelivers_in_order_once_all_are_visible() {
 fn retried_receive_gets_the_same_attempt() {
     let mut fixture = fixture(5, true, 17);
     let first = delivered(&mut fixture, keyed(deliver(0, 2, &[0, 1], &[]))).index;
-    assert_eq!(fixture.one(ack(&[(0, first)])).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(ack(&[(0, first)])).code(), Code::Ok);
     let other =
         DeliverCommand { attempt_id: "try-2".to_owned(), ..deliver(2, 2, &[], &[same_attempt(1, 1, first)]) };
     assert_eq!(delivered(&mut fixture, other).code(), Code::Rejected, "another receive");
@@ -114,7 +114,7 @@ fn retried_receive_gets_the_same_attempt() {
     assert_eq!(again.code(), Code::Ok);
     let entry = in_flight(&fixture, 1).expect("in flight");
     assert_eq!((entry.attempt, entry.deliver_index), (1, again.index), "a new handle, no new attempt");
-    let codes = fixture.one(ack(&[(1, first)])).ack.map(|ack| ack.codes);
+    let codes = fixture.apply_one(ack(&[(1, first)])).ack.map(|ack| ack.codes);
     assert_eq!(codes, Some(vec![Code::HandleExpired as u32]), "the handle from the lost response");
     fixture.lease += 2_000;
     let late = keyed(deliver(2, 2, &[], &[same_attempt(1, 1, again.index)]));
@@ -146,9 +146,9 @@ fn attempt_limit_follows_changes_to_max_attempts() {
     assert_eq!(delivered(&mut fixture, third()).code(), Code::Rejected);
     let exhausted = |fixture: &Fixture| fixture.machine.deliveries.lock().exhausted(fixture.lease, 9).len();
     assert_eq!(exhausted(&fixture), 1);
-    assert_eq!(fixture.one(group(false, 1)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(group(false, 1)).code(), Code::Ok);
     assert_eq!(exhausted(&fixture), 2, "the other one had its last attempt, too");
-    assert_eq!(fixture.one(group(false, 3)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(group(false, 3)).code(), Code::Ok);
     assert_eq!(exhausted(&fixture), 0);
     fixture.restart();
     assert_eq!(delivered(&mut fixture, third()).code(), Code::Ok, "a higher maximum gives it one more");
@@ -162,17 +162,17 @@ fn offset_reset_invalidates_earlier_handles() {
         let command = CommitOffsetCommand { group_id: 1, group_incarnation: 1, queue: queue_ref(0), offset };
         item(command::COMMIT_OFFSET, &command)
     };
-    assert_eq!(fixture.one(commit(5)).code(), Code::OffsetAboveEnd);
-    assert_eq!(fixture.one(commit(0)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(commit(5)).code(), Code::OffsetAboveEnd);
+    assert_eq!(fixture.apply_one(commit(0)).code(), Code::Ok);
     assert_eq!((cursor(&fixture), in_flight(&fixture, 1)), (0, None));
-    let codes = fixture.one(ack(&[(1, first)])).ack.map(|ack| ack.codes);
+    let codes = fixture.apply_one(ack(&[(1, first)])).ack.map(|ack| ack.codes);
     assert_eq!(codes, Some(vec![Code::HandleExpired as u32]));
     assert_eq!(
         delivered(&mut fixture, deliver(0, 2, &[0, 1], &[])).code(),
         Code::Ok,
         "redelivered from the start"
     );
-    assert_eq!(fixture.one(commit(4)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(commit(4)).code(), Code::Ok);
     fixture.restart();
     assert_eq!((cursor(&fixture), fixture.machine.deliveries.lock().total()), (4, 0));
 }
@@ -187,10 +187,10 @@ fn client_change_stops_auto_renewal() {
     };
     assert_eq!(renewable(&fixture), 1);
     let renewal = ChangeInvisibleCommand { renewal: true, ..change(0, first, 3_000) };
-    assert_eq!(fixture.one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::CHANGE_INVISIBLE, &renewal)).code(), Code::Ok);
     fixture.restart();
     assert_eq!(renewable(&fixture), 1, "under its old handle");
-    assert_eq!(fixture.one(item(command::CHANGE_INVISIBLE, &change(0, first, 3_000))).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::CHANGE_INVISIBLE, &change(0, first, 3_000))).code(), Code::Ok);
     assert_eq!(renewable(&fixture), 0);
 }
 
@@ -206,22 +206,23 @@ fn group_settings_are_stored_and_validated() {
         Some(ExponentialPauses { initial_ms, max_ms, multiplier_percent })
     };
     for (initial, max, percent) in [(0, 5, 200), (5, 4, 200), (5, 5, 99), (5, 5, 100_001)] {
-        let result = fixture.one(put("g", &|group| group.exponential = exponential(initial, max, percent)));
+        let result =
+            fixture.apply_one(put("g", &|group| group.exponential = exponential(initial, max, percent)));
         assert_eq!(result.code(), Code::Invalid, "{initial} {max} {percent}");
     }
     let both = |group: &mut SubscriptionGroupCommand| {
         group.exponential = exponential(1, 2, 200);
         group.retry_pauses_ms = vec![1];
     };
-    assert_eq!(fixture.one(put("g", &both)).code(), Code::Invalid);
+    assert_eq!(fixture.apply_one(put("g", &both)).code(), Code::Invalid);
     assert_eq!(
-        fixture.one(put("g", &|group| group.from_latest = Some(true))).code(),
+        fixture.apply_one(put("g", &|group| group.from_latest = Some(true))).code(),
         Code::Invalid,
         "too late"
     );
-    assert_eq!(fixture.one(put("new", &|group| group.from_latest = Some(true))).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put("new", &|group| group.from_latest = Some(true))).code(), Code::Ok);
     assert_eq!(
-        fixture.one(put("g", &|group| group.exponential = exponential(100, 1_000, 300))).code(),
+        fixture.apply_one(put("g", &|group| group.exponential = exponential(100, 1_000, 300))).code(),
         Code::Ok
     );
     fixture.restart();
@@ -230,7 +231,7 @@ fn group_settings_are_stored_and_validated() {
     let backoffs =
         |fixture: &Fixture| [1, 2, 3, 4, 1_000].map(|attempt| group_named(fixture, "g").backoff_ms(attempt));
     assert_eq!(backoffs(&fixture), [100, 300, 900, 1_000, 1_000]);
-    assert_eq!(fixture.one(put("g", &|group| group.retry_pauses_ms = vec![1, 5])).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put("g", &|group| group.retry_pauses_ms = vec![1, 5])).code(), Code::Ok);
     assert_eq!(backoffs(&fixture), [1, 5, 5, 5, 5]);
     let new = group_named(&fixture, "new");
     assert!(new.from_latest && new.created_at > group_named(&fixture, "g").created_at);
@@ -249,10 +250,10 @@ fn fifo_queue_count_change_requires_allow_reorder() {
         };
         item(command::TOPIC, &command)
     };
-    assert_eq!(fixture.one(put(4, false)).code(), Code::Ok);
-    assert_eq!(fixture.one(put(4, false)).code(), Code::Ok, "no change");
-    let rejected = fixture.one(put(8, false));
+    assert_eq!(fixture.apply_one(put(4, false)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put(4, false)).code(), Code::Ok, "no change");
+    let rejected = fixture.apply_one(put(8, false));
     assert_eq!(rejected.code(), Code::Invalid);
     assert!(rejected.detail.contains("lose their order"), "{}", rejected.detail);
-    assert_eq!(fixture.one(put(8, true)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put(8, true)).code(), Code::Ok);
 }

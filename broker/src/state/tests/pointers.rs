@@ -65,7 +65,7 @@ pub(super) fn due_pointers(fixture: &Fixture, up_to: u64) -> Vec<EncodedItem> {
 }
 
 pub(super) fn send_delayed(fixture: &mut Fixture, due: u64) -> MessageResult {
-    let result = fixture.one(delayed((1, 1, 0), due, Origin::Anonymous));
+    let result = fixture.apply_one(delayed((1, 1, 0), due, Origin::Anonymous));
     assert_eq!(result.code(), Code::Ok);
     result.message.expect("a message's result")
 }
@@ -84,7 +84,7 @@ fn delayed_message_gets_its_offset_from_its_pointer() {
     let pointers = due_pointers(&fixture, 50);
     assert_eq!((pointers.len(), due_pointers(&fixture, 49).len()), (1, 0));
     // The replicated due time decides, not the leader's clock.
-    assert_eq!(fixture.one(pointers[0].clone()).code(), Code::NotDue);
+    assert_eq!(fixture.apply_one(pointers[0].clone()).code(), Code::NotDue);
     let results = fixture.frame(&[time(50), pointers[0].clone()]);
     let released = results[1].message.expect("appended");
     assert!(!released.held && (released.queue, released.queue_offset) == (0, 1), "{released:?}");
@@ -93,7 +93,7 @@ fn delayed_message_gets_its_offset_from_its_pointer() {
     assert_ne!(released.item_offset, delayed.item_offset, "the pointer's own offset");
     assert_eq!(fixture.machine.timers.len(), 0);
     // A second pointer to the same message does nothing.
-    assert_eq!(fixture.one(pointers[0].clone()).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(pointers[0].clone()).code(), Code::SourceGone);
     assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((0, 2)));
 }
 
@@ -102,14 +102,14 @@ fn recalled_message_never_gets_an_offset() {
     let mut fixture = Fixture::with_topic_and_group();
     let (kept, cancelled) = (send_delayed(&mut fixture, 50), send_delayed(&mut fixture, 50));
     let pointers = due_pointers(&fixture, 50);
-    let recalled = fixture.one(recall(at(&cancelled)));
+    let recalled = fixture.apply_one(recall(at(&cancelled)));
     assert_eq!(recalled.recall.map(|recall| recall.item_offset), Some(cancelled.item_offset));
     fixture.restart();
-    let again = fixture.one(recall(at(&cancelled)));
+    let again = fixture.apply_one(recall(at(&cancelled)));
     assert_eq!(again.recall.map(|recall| recall.item_offset), Some(cancelled.item_offset), "idempotent");
     let results = fixture.frame(&[vec![time(60)], pointers].concat());
     assert_eq!((results[1].code(), results[2].code()), (Code::Ok, Code::SourceGone));
-    assert_eq!(fixture.one(recall(at(&kept))).code(), Code::SourceGone, "it is delivered");
+    assert_eq!(fixture.apply_one(recall(at(&kept))).code(), Code::SourceGone, "it is delivered");
     assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((0, 1)));
 }
 
@@ -117,15 +117,15 @@ fn recalled_message_never_gets_an_offset() {
 fn outcomes_are_bounded_in_number_and_age() {
     let mut fixture = Fixture::with_topic_and_group();
     let sent: Vec<_> = (0..6).map(|_| send_delayed(&mut fixture, 50)).collect();
-    sent.iter().for_each(|sent| assert_eq!(fixture.one(recall(at(sent))).code(), Code::Ok));
+    sent.iter().for_each(|sent| assert_eq!(fixture.apply_one(recall(at(sent))).code(), Code::Ok));
     let codes = |fixture: &mut Fixture| {
-        sent.iter().map(|sent| fixture.one(recall(at(sent))).code()).collect::<Vec<_>>()
+        sent.iter().map(|sent| fixture.apply_one(recall(at(sent))).code()).collect::<Vec<_>>()
     };
     let (known, gone) = (Code::Ok, Code::SourceGone);
     assert_eq!(codes(&mut fixture), [gone, gone, known, known, known, known]);
     fixture.lease += 25 * 3_600_000;
     let one_more = send_delayed(&mut fixture, 50);
-    assert_eq!(fixture.one(recall(at(&one_more))).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(recall(at(&one_more))).code(), Code::Ok);
     assert_eq!(codes(&mut fixture), [gone; 6]);
     assert_eq!(fixture.machine.outcomes.len(), 1);
 }
@@ -136,7 +136,7 @@ fn recreated_topic_gets_no_old_delayed_messages() {
     send_delayed(&mut fixture, 5);
     let pointers = due_pointers(&fixture, 5);
     fixture.frame(&[delete_topic("t"), put_topic("t", Some(2)), time(9)]);
-    assert_eq!(fixture.one(pointers[0].clone()).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(pointers[0].clone()).code(), Code::UnknownTopic);
     assert_eq!(fixture.machine.timers.len(), 0, "the timer is removed");
     assert_eq!(fixture.machine.topics().range(QueueId::new(1, 2, 0)), Some((0, 0)));
 }
@@ -145,17 +145,21 @@ fn recreated_topic_gets_no_old_delayed_messages() {
 fn recall_for_a_deleted_topic_leaves_no_state() {
     let mut fixture = Fixture::with_topic_and_group();
     let stored = send_delayed(&mut fixture, 5);
-    assert_eq!(fixture.one(recall_item(at(&stored), true)).code(), Code::Invalid, "the topic still exists");
+    assert_eq!(
+        fixture.apply_one(recall_item(at(&stored), true)).code(),
+        Code::Invalid,
+        "the topic still exists"
+    );
     assert_eq!(fixture.machine.timers.len(), 1);
     fixture.frame(&[delete_topic("t"), put_topic("t", Some(2))]);
-    assert_eq!(fixture.one(recall_item(at(&stored), true)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(recall_item(at(&stored), true)).code(), Code::Ok);
     assert_eq!((fixture.machine.timers.len(), fixture.machine.outcomes.len()), (0, 0));
     let left: Vec<_> = dump(&*fixture.state).into_iter().map(|(family, ..)| FAMILIES[family]).collect();
     assert!(
         !["needed", "timers", "delayed", "outcomes"].iter().any(|family| left.contains(family)),
         "{left:?}"
     );
-    assert_eq!(fixture.one(recall(at(&stored))).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(recall(at(&stored))).code(), Code::SourceGone);
 }
 
 #[test]
@@ -164,8 +168,8 @@ fn delayed_message_reaches_a_read_only_topic() {
     send_delayed(&mut fixture, 5);
     let pointers = due_pointers(&fixture, 5);
     let read_only = topic_command("t", topic_command::Action::Upsert);
-    fixture.one(item(command::TOPIC, &TopicCommand { permission: Some(4), ..read_only }));
-    assert_eq!(fixture.one(delayed((1, 1, 0), 5, Origin::Anonymous)).code(), Code::NotWritable);
+    fixture.apply_one(item(command::TOPIC, &TopicCommand { permission: Some(4), ..read_only }));
+    assert_eq!(fixture.apply_one(delayed((1, 1, 0), 5, Origin::Anonymous)).code(), Code::NotWritable);
     assert_eq!(fixture.frame(&[time(5), pointers[0].clone()])[1].code(), Code::Ok);
 }
 
@@ -173,13 +177,13 @@ fn delayed_message_reaches_a_read_only_topic() {
 fn mismatched_pointer_is_rejected() {
     let mut fixture = Fixture::with_topic_and_group();
     let sent = send_delayed(&mut fixture, 5);
-    fixture.one(time(5));
+    fixture.apply_one(time(5));
     let entry = view(&fixture).due(5, 1).expect("in-memory state").entries.remove(0);
     let mut target = PointerTarget::decode(&entry.value).expect("valid value");
     target.queue.queue = 1;
-    assert_eq!(fixture.one(pointer(target, 5, entry.id)).code(), Code::Invalid);
+    assert_eq!(fixture.apply_one(pointer(target, 5, entry.id)).code(), Code::Invalid);
     let wrong_time = pointer(PointerTarget::decode(&entry.value).expect("valid value"), 4, entry.id);
-    assert_eq!(fixture.one(wrong_time).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(wrong_time).code(), Code::SourceGone);
     assert_eq!((entry.id.index, entry.id.item), at(&sent));
 }
 
@@ -194,7 +198,7 @@ fn duplicate_delayed_send_returns_the_original_location() {
             if restarted {
                 fixture.restart();
             }
-            let again = fixture.one(send()).message.expect("a duplicate");
+            let again = fixture.apply_one(send()).message.expect("a duplicate");
             assert_eq!(again, MessageResult { repeat: true, ..first }, "restarted: {restarted}");
         }
     }
@@ -210,7 +214,7 @@ fn log_scan_yields_the_same_units_as_apply() {
     }
     let pointers = due_pointers(&fixture, 9);
     fixture.frame(&[vec![time(6)], pointers].concat());
-    let void: Vec<u64> = dump(&*fixture.state)
+    let rejected_offsets: Vec<u64> = dump(&*fixture.state)
         .into_iter()
         .filter(|(family, ..)| *family == super::super::keys::UNPLACED)
         .map(|(_, key, _)| u64::from_be_bytes(key.try_into().expect("an offset")))
@@ -221,9 +225,9 @@ fn log_scan_yields_the_same_units_as_apply() {
             scanned.extend(message::unit(*offset, &item.expect("valid item")));
         }
     }
-    scanned.retain(|(_, unit)| !void.contains(&unit.offset.0));
+    scanned.retain(|(_, unit)| !rejected_offsets.contains(&unit.offset.0));
     let applied: Vec<_> = fixture.effects.units.iter().map(|(queue, _, unit)| (*queue, *unit)).collect();
-    assert_eq!((scanned, void.len()), (applied, 1), "the one that was not due yet");
+    assert_eq!((scanned, rejected_offsets.len()), (applied, 1), "the one that was not due yet");
 }
 
 #[test]
@@ -297,7 +301,7 @@ fn pending_message_or_later_pointer_pins_a_segment() {
     send_delayed(&mut fixture, 50);
     fill_segments(&mut fixture, 2);
     let purge = purge_first_segment(&fixture);
-    assert_eq!(fixture.one(purge.clone()).code(), Code::StillNeeded, "still pending");
+    assert_eq!(fixture.apply_one(purge.clone()).code(), Code::StillNeeded, "still pending");
     let pointers = due_pointers(&fixture, 50);
     // Same batch: the outcome must not depend on which changes are already written.
     let together = fixture.frame(&[time(50), pointers[0].clone(), purge.clone()]);
@@ -307,13 +311,13 @@ fn pending_message_or_later_pointer_pins_a_segment() {
         "pinned by its pointer"
     );
     fixture.restart();
-    assert_eq!(fixture.one(purge).code(), Code::StillNeeded);
+    assert_eq!(fixture.apply_one(purge).code(), Code::StillNeeded);
     fill_segments(&mut fixture, 4);
     // Everything can be purged together with the pointer's segment.
     let segments = fixture.machine.retained.read().segments();
     let last = segments[segments.len() - 1];
     let all = RetentionCommand { offset: last.end.0, index: last.last.0 };
-    assert_eq!(fixture.one(item(command::RETENTION, &all)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::RETENTION, &all)).code(), Code::Ok);
     let mut batch = WriteBatch::new();
     fixture.machine.drop_below(last.end, &mut batch).expect("in-memory state");
     fixture.state.write(&batch).expect("in-memory state");
@@ -330,7 +334,7 @@ fn segment_can_be_purged_in_the_frame_that_unpins_it() {
         let purge = purge_first_segment(&fixture);
         let cancelled = recall(at(&sent));
         let codes: Vec<_> = if separate {
-            [cancelled, purge].map(|item| fixture.one(item).code()).to_vec()
+            [cancelled, purge].map(|item| fixture.apply_one(item).code()).to_vec()
         } else {
             fixture.frame(&[cancelled, purge]).iter().map(ItemResult::code).collect()
         };

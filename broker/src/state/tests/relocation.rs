@@ -46,11 +46,11 @@ fn relocate_only(fixture: &mut Fixture, to: u64) -> LogOffset {
         panic!("expected exactly one pinned record")
     };
     let item = relocation_item(fixture, pin.original_offset, pin.offset);
-    assert_eq!(fixture.one(item.clone()).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item.clone()).code(), Code::Ok);
     let location =
         moved_to(&*fixture.state, pin.original_offset).expect("in-memory state").expect("relocated");
     assert!(location > pin.offset);
-    assert_eq!(fixture.one(item).code(), Code::SourceGone, "stale source offset");
+    assert_eq!(fixture.apply_one(item).code(), Code::SourceGone, "stale source offset");
     let (_, _, first) = stored(fixture, pin.original_offset);
     let (_, _, now) = stored(fixture, location);
     let now = Relocation::parse(&now).expect("valid item");
@@ -64,7 +64,7 @@ fn purge(fixture: &mut Fixture, count: usize) -> Code {
     let segments = fixture.machine.retained.read().segments();
     let last = segments[count - 1];
     let command = RetentionCommand { offset: last.end.0, index: last.last.0 };
-    let code = fixture.one(item(command::RETENTION, &command)).code();
+    let code = fixture.apply_one(item(command::RETENTION, &command)).code();
     if code == Code::Ok {
         let mut batch = WriteBatch::new();
         fixture.machine.drop_below(last.end, &mut batch).expect("in-memory state");
@@ -97,7 +97,7 @@ fn relocated_message_frees_its_segment_and_is_delivered_once() {
     let pointers = due_pointers(&fixture, 50);
     let released = fixture.frame(&[time(50), pointers[0].clone()]);
     assert_eq!(released[1].message.expect("appended").queue_offset, 0);
-    assert_eq!(fixture.one(pointers[0].clone()).code(), Code::SourceGone, "once");
+    assert_eq!(fixture.apply_one(pointers[0].clone()).code(), Code::SourceGone, "once");
     fixture.restart();
     assert_eq!(
         moved_to(&*fixture.state, original).expect("in-memory state"),
@@ -138,7 +138,7 @@ fn recall_of_a_relocated_message_returns_its_offset() {
     let location = relocate_only(&mut fixture, SEGMENT);
     assert_eq!(purge(&mut fixture, 1), Code::Ok);
     for _ in 0..2 {
-        let recalled = fixture.one(recall(at(&sent))).recall.expect("recalled");
+        let recalled = fixture.apply_one(recall(at(&sent))).recall.expect("recalled");
         assert_eq!(recalled.item_offset, location.0, "the relocated offset");
         fixture.restart();
     }
@@ -153,16 +153,19 @@ fn relocated_half_message_can_commit_or_expire() {
     let late = commit(&fixture, half);
     relocate_only(&mut fixture, SEGMENT);
     assert_eq!(purge(&mut fixture, 1), Code::Ok);
-    assert_eq!(fixture.one(late).code(), Code::Ok, "a commit built before the relocation");
+    assert_eq!(fixture.apply_one(late).code(), Code::Ok, "a commit built before the relocation");
 
     let abandoned = prepare(&mut fixture);
     fill_segments(&mut fixture, 4);
     let to = fixture.machine.retained.read().segments()[3].end.0;
     let all = pins_between(&*fixture.state, (LogOffset(0), LogOffset(to)), 9).expect("in-memory state");
     for pin in all {
-        assert_eq!(fixture.one(relocation_item(&fixture, pin.original_offset, pin.offset)).code(), Code::Ok);
+        assert_eq!(
+            fixture.apply_one(relocation_item(&fixture, pin.original_offset, pin.offset)).code(),
+            Code::Ok
+        );
     }
-    assert_eq!(fixture.one(end(abandoned, Resolution::GiveUp)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(end(abandoned, Resolution::GiveUp)).code(), Code::Ok);
     assert_eq!(purge(&mut fixture, 4), Code::Ok);
     assert_eq!(fixture.machine.expired.len(), 1, "its record was relocated above the floor");
     let left = fixture.machine.retained.read().segments().len();
@@ -178,13 +181,17 @@ fn unpinned_or_stale_relocation_is_rejected() {
     let original = LogOffset(sent.item_offset);
     fixture.send(1, 0);
     let other = LogOffset(fixture.effects.units[0].2.offset.0);
-    assert_eq!(fixture.one(relocation_item(&fixture, other, other)).code(), Code::SourceGone, "not pinned");
+    assert_eq!(
+        fixture.apply_one(relocation_item(&fixture, other, other)).code(),
+        Code::SourceGone,
+        "not pinned"
+    );
     let wrong =
         Relocation { name: original.0 - 8, from: original.0, store_time: 0, flags: 0, body: Bytes::new() };
     let wrong = EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&wrong.head()]);
-    assert_eq!(fixture.one(wrong).code(), Code::SourceGone, "wrong original offset");
+    assert_eq!(fixture.apply_one(wrong).code(), Code::SourceGone, "wrong original offset");
     let short = EncodedItem::new(command::RELOCATE, 0, command::VERSION, &[&[0; 9]]);
-    assert_eq!(fixture.one(short).code(), Code::Invalid);
+    assert_eq!(fixture.apply_one(short).code(), Code::Invalid);
     let mine = relocation_item(&fixture, original, original);
     let frame = fixture.frame(&[recall(at(&sent)), mine]);
     assert_eq!(frame[1].code(), Code::SourceGone, "recalled in the same frame");

@@ -312,10 +312,10 @@ impl Op {
 fn run(frames: &[Vec<Op>]) -> (Fixture, Vec<Vec<ItemResult>>) {
     let mut fixture = Fixture::new();
     for name in ["t0", "t1"] {
-        fixture.one(put_topic(name, Some(2)));
+        fixture.apply_one(put_topic(name, Some(2)));
     }
     for name in ["g0", "g1"] {
-        fixture.one(put_group(name));
+        fixture.apply_one(put_group(name));
     }
     let mut all_results = Vec::new();
     for frame in frames {
@@ -462,7 +462,7 @@ fn every_kind_of_item_is_replayed() {
     }
     let known = |kind: &u8| {
         let empty = EncodedItem::new(*kind, 0, command::VERSION, &[&[]]);
-        Fixture::new().one(empty).code() != Code::UnsupportedKind
+        Fixture::new().apply_one(empty).code() != Code::UnsupportedKind
     };
     let named = (0..=u8::MAX).filter(|kind| command::kind_name(*kind) != "unknown");
     // Two numbers are only reserved.

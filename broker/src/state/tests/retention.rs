@@ -70,16 +70,20 @@ fn floor_rises_only_to_segment_boundaries() {
         RetentionCommand { offset: found[2].end.0 + SEGMENT, index: found[2].last.0 },
     ];
     for command in wrong {
-        assert_eq!(fixture.one(item(command::RETENTION, &command)).code(), Code::Invalid, "{command:?}");
+        assert_eq!(
+            fixture.apply_one(item(command::RETENTION, &command)).code(),
+            Code::Invalid,
+            "{command:?}"
+        );
     }
     assert_eq!((segments(&fixture).len(), fixture.effects.floor), (3, None));
 
-    let done = fixture.one(retention(found[1])).retention.expect("a result");
+    let done = fixture.apply_one(retention(found[1])).retention.expect("a result");
     let expected = RetentionResult { changed: true, offset: found[1].end.0, index: found[1].last.0 };
     assert_eq!(done, expected);
     let floor = LogFloor { offset: found[1].end, index: found[1].last };
     assert_eq!(fixture.effects.floor.take(), Some(floor));
-    let lower = fixture.one(retention(found[0])).retention.expect("a result");
+    let lower = fixture.apply_one(retention(found[0])).retention.expect("a result");
     assert_eq!(lower, RetentionResult { changed: false, ..expected }, "reached already");
     assert_eq!(fixture.effects.floor, None);
     fixture.restart();
@@ -95,8 +99,8 @@ fn groups_resume_at_the_oldest_remaining_message() {
     fixture.send(3, 1);
     let taken = deliver(0, 6, &[0, 1, 2, 4, 5], &[]);
     let index = fixture.log.len() as u64;
-    assert_eq!(fixture.one(item(command::DELIVER, &taken)).code(), Code::Ok);
-    assert_eq!(fixture.one(ack(&[(0, index), (4, index)])).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &taken)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(ack(&[(0, index), (4, index)])).code(), Code::Ok);
 
     // 1, 2 and 5 were in flight; 6 to 9 were never delivered.
     let lost = raise(&mut fixture, 10);
@@ -104,12 +108,15 @@ fn groups_resume_at_the_oldest_remaining_message() {
     assert_eq!(cursor(&fixture, 0), Some(10));
     assert_eq!(fixture.machine.deliveries.lock().total(), 0, "purged messages are not in flight");
     assert!(fixture.effects.wake.contains(&1));
-    let late = fixture.one(ack(&[(1, index), (12, index)])).ack.expect("a result");
+    let late = fixture.apply_one(ack(&[(1, index), (12, index)])).ack.expect("a result");
     assert_eq!(late.codes, [Code::Ok as u32, Code::HandleExpired as u32], "acking a purged message succeeds");
 
     // Offsets selected before the purge are rejected, even for a group without progress in the queue.
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(6, 8, &[6, 7], &[]))).code(), Code::Rejected);
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(10, 12, &[10, 11], &[]))).code(), Code::Ok);
+    assert_eq!(
+        fixture.apply_one(item(command::DELIVER, &deliver(6, 8, &[6, 7], &[]))).code(),
+        Code::Rejected
+    );
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &deliver(10, 12, &[10, 11], &[]))).code(), Code::Ok);
     assert_eq!(raise(&mut fixture, 10), [], "not counted twice");
     assert_eq!(raise(&mut fixture, 12), [Skipped { group: GROUP, topic_id: 1, count: 2 }]);
     fixture.restart();
@@ -122,14 +129,14 @@ fn groups_resume_at_the_oldest_remaining_message() {
 #[test]
 fn unread_queues_count_as_skipped_only_for_consuming_groups() {
     let mut fixture = Fixture::with_topic_and_group();
-    assert_eq!(fixture.one(put_group("stranger")).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(put_group("stranger")).code(), Code::Ok);
     fixture.send(5, 0);
     fixture.send(2, 1);
     let from_queue_1 = DeliverCommand { queue: queue_ref(1), ..deliver(0, 1, &[0], &[]) };
-    assert_eq!(fixture.one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
     assert_eq!(raise(&mut fixture, 4), [Skipped { group: GROUP, topic_id: 1, count: 4 }]);
     assert_eq!((cursor(&fixture, 0), cursor(&fixture, 1)), (Some(4), Some(1)));
-    assert_eq!(fixture.one(delete_group("g")).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(delete_group("g")).code(), Code::Ok);
     assert_eq!(fixture.machine.retained.read().skipped().count(), 0, "deleted with the group");
     fixture.restart();
     assert_eq!(fixture.machine.retained.read().skipped().count(), 0);
@@ -145,9 +152,9 @@ fn from_latest_group_loses_nothing_in_unread_queues() {
         from_latest: Some(true),
         ..group_command("late", subscription_group_command::Action::Create)
     };
-    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &late)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &late)).code(), Code::Ok);
     let from_queue_1 = DeliverCommand { group_id: 2, queue: queue_ref(1), ..deliver(0, 2, &[], &[]) };
-    assert_eq!(fixture.one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &from_queue_1)).code(), Code::Ok);
     assert_eq!(raise(&mut fixture, 4), []);
     let key = ProgressKey { group: GroupRef { id: 2, incarnation: 1 }, queue: queue_id(0) };
     let known = fixture.machine.deliveries.lock().progress(&key).is_some();
@@ -159,8 +166,11 @@ fn delivery_below_the_minimum_offset_is_rejected() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(5, 0);
     assert_eq!(raise(&mut fixture, 3), [], "the topic has no consumers");
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 4, &[2, 3], &[]))).code(), Code::Rejected);
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 4, &[3], &[]))).code(), Code::Ok);
+    assert_eq!(
+        fixture.apply_one(item(command::DELIVER, &deliver(0, 4, &[2, 3], &[]))).code(),
+        Code::Rejected
+    );
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &deliver(0, 4, &[3], &[]))).code(), Code::Ok);
 }
 
 #[test]
@@ -173,20 +183,20 @@ fn settled_offset_is_the_minimum_over_consuming_groups() {
     };
     assert_eq!(settled(&fixture), [0, 0], "no consumers");
     let index = fixture.log.len() as u64;
-    fixture.one(item(command::DELIVER, &deliver(0, 8, &[3, 5], &[])));
+    fixture.apply_one(item(command::DELIVER, &deliver(0, 8, &[3, 5], &[])));
     assert_eq!(settled(&fixture), [3, 0]);
-    fixture.one(ack(&[(3, index)]));
+    fixture.apply_one(ack(&[(3, index)]));
     assert_eq!(settled(&fixture), [5, 0]);
-    fixture.one(ack(&[(5, index)]));
+    fixture.apply_one(ack(&[(5, index)]));
     assert_eq!(settled(&fixture), [8, 0]);
-    assert_eq!(fixture.one(put_group("second")).code(), Code::Ok);
-    fixture.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..deliver(0, 2, &[], &[]) }));
+    assert_eq!(fixture.apply_one(put_group("second")).code(), Code::Ok);
+    fixture.apply_one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..deliver(0, 2, &[], &[]) }));
     assert_eq!(settled(&fixture), [2, 0], "the slowest group decides");
     fixture.send(5, 1);
     let second = |to| DeliverCommand { queue: queue_ref(1), ..deliver(0, to, &[], &[]) };
-    fixture.one(item(command::DELIVER, &second(5)));
+    fixture.apply_one(item(command::DELIVER, &second(5)));
     assert_eq!(settled(&fixture), [2, 0], "one group never read this queue");
-    fixture.one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..second(4) }));
+    fixture.apply_one(item(command::DELIVER, &DeliverCommand { group_id: 2, ..second(4) }));
     assert_eq!(settled(&fixture), [2, 4]);
 }
 
@@ -194,7 +204,10 @@ fn settled_offset_is_the_minimum_over_consuming_groups() {
 fn due_time_is_monotonic() {
     let mut fixture = Fixture::new();
     for (proposed, expected) in [(50, 50), (40, 50), (60, 60)] {
-        assert_eq!(fixture.one(item(command::TIME, &TimeCommand { due_time: proposed })).code(), Code::Ok);
+        assert_eq!(
+            fixture.apply_one(item(command::TIME, &TimeCommand { due_time: proposed })).code(),
+            Code::Ok
+        );
         assert_eq!(fixture.machine.retained.read().due_time(), expected);
     }
     fixture.restart();

@@ -15,13 +15,13 @@ use super::*;
 #[test]
 fn topic_keeps_its_id_and_gets_a_new_incarnation() {
     let mut fixture = Fixture::new();
-    let first = fixture.one(put_topic("a", None)).topic.expect("created");
+    let first = fixture.apply_one(put_topic("a", None)).topic.expect("created");
     assert_eq!((first.id, first.incarnation, first.changed), (1, 1, true));
-    assert_eq!(fixture.one(put_topic("b", None)).topic.expect("created").id, 2);
-    assert_eq!(fixture.one(delete_topic("a")).code(), Code::Ok);
-    assert_eq!(fixture.one(delete_topic("a")).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(put_topic("b", None)).topic.expect("created").id, 2);
+    assert_eq!(fixture.apply_one(delete_topic("a")).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(delete_topic("a")).code(), Code::UnknownTopic);
     fixture.restart();
-    let again = fixture.one(put_topic("a", None)).topic.expect("recreated");
+    let again = fixture.apply_one(put_topic("a", None)).topic.expect("recreated");
     assert_eq!((again.id, again.incarnation), (1, 2));
     let topic = fixture.machine.catalog.read().topic("", "a").expect("exists");
     assert_eq!((topic.queues, topic.permission, topic.message_type), (8, 6, 1), "defaults of a new topic");
@@ -38,14 +38,14 @@ fn update_changes_only_set_fields_and_never_shrinks() {
         message_type: Some(3),
         ..topic_command("t", Action::Create)
     };
-    assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Ok);
-    assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Exists);
-    let unchanged = fixture.one(put_topic("t", Some(4))).topic.expect("exists");
+    assert_eq!(fixture.apply_one(item(command::TOPIC, &command)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(item(command::TOPIC, &command)).code(), Code::Exists);
+    let unchanged = fixture.apply_one(put_topic("t", Some(4))).topic.expect("exists");
     assert!(!unchanged.changed);
-    let shrunk = fixture.one(put_topic("t", Some(3)));
+    let shrunk = fixture.apply_one(put_topic("t", Some(3)));
     assert_eq!(shrunk.code(), Code::Invalid);
     assert!(shrunk.detail.contains("cannot shrink"), "{}", shrunk.detail);
-    assert!(fixture.one(put_topic("t", Some(6))).topic.expect("exists").changed);
+    assert!(fixture.apply_one(put_topic("t", Some(6))).topic.expect("exists").changed);
     let topic = fixture.machine.catalog.read().topic("", "t").expect("exists");
     assert_eq!((topic.queues, topic.permission, topic.message_type, topic.incarnation), (6, 2, 3, 1));
     assert_eq!(fixture.machine.topics().range(queue_id(5)), Some((0, 0)), "the new queues exist");
@@ -66,7 +66,7 @@ fn malformed_topics_are_invalid() {
         TopicCommand { message_type: Some(0), ..topic_command("t", Action::Create) },
     ];
     for command in bad {
-        assert_eq!(fixture.one(item(command::TOPIC, &command)).code(), Code::Invalid, "{command:?}");
+        assert_eq!(fixture.apply_one(item(command::TOPIC, &command)).code(), Code::Invalid, "{command:?}");
     }
     assert!(dump(&*fixture.state).is_empty(), "nothing was changed");
 }
@@ -82,18 +82,18 @@ fn group_keeps_its_id_and_its_settings() {
         broadcast_enabled: Some(false),
         ..group_command("g", subscription_group_command::Action::Create)
     };
-    let created = fixture.one(item(command::SUBSCRIPTION_GROUP, &command)).topic.expect("created");
+    let created = fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &command)).topic.expect("created");
     assert_eq!((created.id, created.incarnation), (1, 1));
-    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &command)).code(), Code::Exists);
-    assert!(!fixture.one(put_group("g")).topic.expect("exists").changed, "no field is set");
+    assert_eq!(fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &command)).code(), Code::Exists);
+    assert!(!fixture.apply_one(put_group("g")).topic.expect("exists").changed, "no field is set");
     fixture.restart();
     let group = fixture.machine.catalog.read().group("", "g").expect("exists");
     assert_eq!((group.ordered, group.max_attempts, group.consume_enabled), (true, 3, false));
     assert!(!group.broadcast_enabled);
     assert_eq!(group.retry_pauses_ms, [1, 2]);
-    assert_eq!(fixture.one(delete_group("g")).code(), Code::Ok);
-    assert_eq!(fixture.one(delete_group("g")).code(), Code::UnknownGroup);
-    let again = fixture.one(put_group("g")).topic.expect("recreated");
+    assert_eq!(fixture.apply_one(delete_group("g")).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(delete_group("g")).code(), Code::UnknownGroup);
+    let again = fixture.apply_one(put_group("g")).topic.expect("recreated");
     assert_eq!((again.id, again.incarnation), (1, 2));
     let group = fixture.machine.catalog.read().group("", "g").expect("exists");
     assert_eq!((group.ordered, group.max_attempts), (false, 17), "settings are reset");
@@ -102,7 +102,7 @@ fn group_keeps_its_id_and_its_settings() {
         max_attempts: Some(0),
         ..group_command("h", subscription_group_command::Action::Create)
     };
-    assert_eq!(fixture.one(item(command::SUBSCRIPTION_GROUP, &none)).code(), Code::Invalid);
+    assert_eq!(fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &none)).code(), Code::Invalid);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn messages_get_dense_offsets_in_log_order() {
     let unit = Unit { offset: LogOffset(first.item_offset), size, tag_hash: tag_hash(Some("TagA")) };
     assert_eq!(fixture.effects.units[0], (queue_id(0), QueueOffset(0), unit));
     fixture.restart();
-    let next = fixture.one(message(1, 1, 0, "", Origin::Anonymous)).message.expect("stored");
+    let next = fixture.apply_one(message(1, 1, 0, "", Origin::Anonymous)).message.expect("stored");
     assert_eq!(next.queue_offset, 2, "the next offset survives a restart");
 }
 
@@ -133,12 +133,12 @@ fn messages_get_dense_offsets_in_log_order() {
 fn message_for_a_missing_queue_is_rejected_without_an_offset() {
     let mut fixture = Fixture::with_topic_and_group();
     for (topic, incarnation, queue) in [(0, 1, 0), (2, 1, 0), (1, 2, 0), (1, 0, 0), (1, 1, 2)] {
-        let result = fixture.one(message(topic, incarnation, queue, "", Origin::Anonymous));
+        let result = fixture.apply_one(message(topic, incarnation, queue, "", Origin::Anonymous));
         assert_eq!(result.code(), Code::UnknownTopic, "{topic} {incarnation} {queue}");
     }
     let closed = TopicCommand { permission: Some(4), ..topic_command("t", Action::Upsert) };
-    fixture.one(item(command::TOPIC, &closed));
-    assert_eq!(fixture.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::NotWritable);
+    fixture.apply_one(item(command::TOPIC, &closed));
+    assert_eq!(fixture.apply_one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::NotWritable);
     assert!(fixture.effects.units.is_empty());
     assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((0, 0)));
 }
@@ -147,8 +147,8 @@ fn message_for_a_missing_queue_is_rejected_without_an_offset() {
 fn deleting_a_topic_removes_all_its_state() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(3, 0);
-    fixture.one(message(1, 1, 0, "", Origin::SendKey([7; 16])));
-    assert_eq!(fixture.one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
+    fixture.apply_one(message(1, 1, 0, "", Origin::SendKey([7; 16])));
+    assert_eq!(fixture.apply_one(item(command::DELIVER, &deliver(0, 2, &[0, 1], &[]))).code(), Code::Ok);
     fixture.effects.units.clear();
     // Sent in the same frame as the deletion, so it must never become visible.
     let items = [message(1, 1, 0, "", Origin::SendKey([8; 16])), delete_topic("t"), put_topic("t", Some(1))];
@@ -158,10 +158,10 @@ fn deleting_a_topic_removes_all_its_state() {
     assert_eq!(fixture.machine.deliveries.lock().total(), 0);
     let left: Vec<usize> = dump(&*fixture.state).into_iter().map(|(family, ..)| family).collect();
     assert_eq!(left, [0, 1, 2, 8], "one topic, one group, one queue, the newest store time");
-    assert_eq!(fixture.one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::UnknownTopic);
-    assert_eq!(fixture.one(ack(&[(0, 6)])).code(), Code::UnknownTopic, "ack for the old incarnation");
+    assert_eq!(fixture.apply_one(message(1, 1, 0, "", Origin::Anonymous)).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(ack(&[(0, 6)])).code(), Code::UnknownTopic, "ack for the old incarnation");
     let key = Origin::SendKey([8; 16]);
-    let new = fixture.one(message(1, 2, 0, "", key)).message.expect("stored");
+    let new = fixture.apply_one(message(1, 2, 0, "", key)).message.expect("stored");
     assert_eq!((new.queue_offset, new.repeat), (0, false), "the new incarnation starts at 0");
 }
 
@@ -175,13 +175,13 @@ fn unknown_kinds_and_versions_are_rejected() {
     };
     let before = dump(&*fixture.state);
     for kind in (0..=u8::MAX).filter(|kind| !matches!(kind, 1 | 2 | 10..=14 | 17..=24 | 30..=32)) {
-        let result = fixture.one(EncodedItem::new(kind, 0, 1, &[b"?"]));
+        let result = fixture.apply_one(EncodedItem::new(kind, 0, 1, &[b"?"]));
         assert_eq!(result.code(), Code::UnsupportedKind, "kind {kind}");
     }
     let newer = EncodedItem::new(command::ACK, 0, 2, &[]);
-    assert_eq!(fixture.one(newer).code(), Code::UnsupportedKind);
+    assert_eq!(fixture.apply_one(newer).code(), Code::UnsupportedKind);
     for kind in [1, 2, 10, 11, 12, 13, 14, 17, 18, 19, 20, 21, 22, 23, 24, 30, 31, 32] {
-        let result = fixture.one(EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
+        let result = fixture.apply_one(EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
         assert_eq!(result.code(), Code::Invalid, "undecodable body, kind {kind}");
     }
     assert_eq!(dump(&*fixture.state), before, "nothing was changed");
@@ -192,7 +192,7 @@ fn an_unknown_or_undecodable_command_is_an_error_from_level_2() {
     let mut fixture = Fixture::with_topic_and_group();
     let garbage = (0..=u8::MAX).map(|kind| EncodedItem::new(kind, 0, 1, &[&[0xFF; 7]]));
     for item in garbage.chain([EncodedItem::new(command::ACK, 0, 2, &[])]) {
-        assert_ne!(fixture.one(item).code(), Code::Ok, "skipped at level 1");
+        assert_ne!(fixture.apply_one(item).code(), Code::Ok, "skipped at level 1");
         let mut frame = fixture.log.last().expect("just applied").clone();
         frame.head.feature_level = 2;
         let mut batch = mq_store::WriteBatch::new();
@@ -206,15 +206,15 @@ fn an_unknown_or_undecodable_command_is_an_error_from_level_2() {
 fn the_legacy_feature_level_command_replays_as_in_the_first_release() {
     let mut fixture = Fixture::new();
     let level = |level| item(command::FEATURE_LEVEL, &FeatureLevelCommand { level });
-    assert_eq!(fixture.one(level(1)).code(), Code::Ok);
-    assert_eq!(fixture.one(level(2)).code(), Code::UnsupportedKind);
+    assert_eq!(fixture.apply_one(level(1)).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(level(2)).code(), Code::UnsupportedKind);
 }
 
 #[test]
 fn digest_mark_becomes_an_effect() {
     let mut fixture = Fixture::new();
     let mark = item(command::DIGEST_MARK, &DigestMarkCommand { mark: 9, ..Default::default() });
-    assert_eq!(fixture.one(mark).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(mark).code(), Code::Ok);
     assert_eq!(fixture.effects.marks, [DigestMarkCommand { mark: 9, ..Default::default() }]);
 }
 
@@ -227,11 +227,11 @@ fn group_backoff_is_bounded() {
         |max_ms| mq_protocol::cluster::ExponentialPauses { initial_ms: 1, max_ms, multiplier_percent: 200 };
     for (backoff, expected) in [(limit, Code::Ok), (limit + 1, Code::Invalid), (u64::MAX, Code::Invalid)] {
         let list = SubscriptionGroupCommand { retry_pauses_ms: vec![0, backoff], ..upsert() };
-        let result = fixture.one(item(command::SUBSCRIPTION_GROUP, &list));
+        let result = fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &list));
         assert_eq!(result.code(), expected, "{backoff}: {}", result.detail);
         let with_exponential =
             SubscriptionGroupCommand { exponential: Some(exponential(backoff)), ..upsert() };
-        let result = fixture.one(item(command::SUBSCRIPTION_GROUP, &with_exponential));
+        let result = fixture.apply_one(item(command::SUBSCRIPTION_GROUP, &with_exponential));
         assert_eq!(result.code(), expected, "{backoff}: {}", result.detail);
     }
 }

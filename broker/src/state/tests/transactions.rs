@@ -51,7 +51,7 @@ pub(super) fn commit(fixture: &Fixture, (index, number): (u64, u32)) -> EncodedI
 }
 
 pub(super) fn prepare(fixture: &mut Fixture) -> (u64, u32) {
-    let result = fixture.one(half((1, 1, 0), 6, Origin::Anonymous));
+    let result = fixture.apply_one(half((1, 1, 0), 6, Origin::Anonymous));
     assert_eq!(result.code(), Code::Ok);
     let MessageResult { held: true, item: Some(ItemRef { index, item }), .. } =
         result.message.expect("a message's result")
@@ -62,7 +62,7 @@ pub(super) fn prepare(fixture: &mut Fixture) -> (u64, u32) {
 }
 
 fn outcome(fixture: &mut Fixture, at: (u64, u32), resolution: Resolution) -> (Code, u32) {
-    let result = fixture.one(end(at, resolution));
+    let result = fixture.apply_one(end(at, resolution));
     (result.code(), result.outcome)
 }
 
@@ -77,15 +77,15 @@ fn half_message_needs_a_commit_and_the_first_resolution_wins() {
     assert!(fixture.effects.units.is_empty(), "half messages are invisible");
     let [commit_first, commit_second] = [first, second].map(|at| commit(&fixture, at));
     assert_eq!(outcome(&mut fixture, first, Resolution::Ask).0, Code::Rejected);
-    let committed = fixture.one(commit_first.clone()).message.expect("appended");
+    let committed = fixture.apply_one(commit_first.clone()).message.expect("appended");
     assert_eq!((committed.queue_offset, fixture.effects.units.len()), (0, 1));
-    assert_eq!(fixture.one(commit_first).code(), Code::SourceGone, "committed twice, appended once");
+    assert_eq!(fixture.apply_one(commit_first).code(), Code::SourceGone, "committed twice, appended once");
     fixture.restart();
     assert_eq!(outcome(&mut fixture, first, Resolution::Ask), COMMITTED);
     assert_eq!(outcome(&mut fixture, first, Resolution::Rollback), COMMITTED, "too late");
     assert_eq!(outcome(&mut fixture, second, Resolution::Rollback), ROLLED_BACK);
     assert_eq!(outcome(&mut fixture, second, Resolution::Rollback), ROLLED_BACK, "idempotent");
-    assert_eq!(fixture.one(commit_second).code(), Code::SourceGone, "too late");
+    assert_eq!(fixture.apply_one(commit_second).code(), Code::SourceGone, "too late");
     assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((0, 1)));
     assert_eq!((fixture.machine.halves.len(), fixture.machine.expired.len()), (0, 0));
     assert_eq!(outcome(&mut fixture, (999, 0), Resolution::Ask).0, Code::SourceGone);
@@ -98,7 +98,7 @@ fn only_sent_checks_count_and_a_late_commit_succeeds() {
     let stored = fixture.lease;
     assert_eq!((due(&fixture, stored + 5).len(), due(&fixture, stored + 6).len()), (0, 1));
     for (before, asked, after) in [(0, true, 1), (0, true, 1), (1, false, 1), (1, true, 2)] {
-        let result = fixture.one(check(at, before, asked));
+        let result = fixture.apply_one(check(at, before, asked));
         let rejected = (before, asked, after) == (0, true, 1) && result.code() == Code::Rejected;
         assert!(result.code() == Code::Ok || rejected, "{before} {asked}: {result:?}");
         let waiting = due(&fixture, u64::MAX);
@@ -107,9 +107,9 @@ fn only_sent_checks_count_and_a_late_commit_succeeds() {
     assert!(due(&fixture, fixture.lease + 29).is_empty(), "not due during the backoff");
     assert_eq!(due(&fixture, fixture.lease + 30).len(), 1);
     let late = commit(&fixture, at);
-    assert_eq!(fixture.one(late).code(), Code::Ok);
+    assert_eq!(fixture.apply_one(late).code(), Code::Ok);
     assert!(due(&fixture, u64::MAX).is_empty(), "no further checks");
-    assert_eq!(fixture.one(check(at, 2, true)).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(check(at, 2, true)).code(), Code::SourceGone);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn expired_transaction_stays_invisible_and_listed() {
     let at = prepare(&mut fixture);
     let late = commit(&fixture, at);
     assert_eq!(outcome(&mut fixture, at, Resolution::GiveUp), EXPIRED);
-    assert_eq!(fixture.one(late).code(), Code::SourceGone);
+    assert_eq!(fixture.apply_one(late).code(), Code::SourceGone);
     assert_eq!(outcome(&mut fixture, at, Resolution::Rollback), EXPIRED);
     fixture.restart();
     assert_eq!((fixture.machine.halves.len(), fixture.machine.expired.len()), (0, 1));
@@ -130,7 +130,7 @@ fn commit_does_not_reach_a_recreated_topic() {
     let at = prepare(&mut fixture);
     let late = commit(&fixture, at);
     fixture.frame(&[delete_topic("t"), put_topic("t", Some(2))]);
-    assert_eq!(fixture.one(late).code(), Code::UnknownTopic);
+    assert_eq!(fixture.apply_one(late).code(), Code::UnknownTopic);
     assert_eq!(fixture.machine.halves.len(), 0);
     assert_eq!(fixture.machine.topics().range(QueueId::new(1, 2, 0)), Some((0, 0)));
 }
@@ -139,8 +139,8 @@ fn commit_does_not_reach_a_recreated_topic() {
 fn duplicate_half_message_returns_the_original_location() {
     let mut fixture = Fixture::with_topic_and_group();
     for origin in [native(7, 1, 1, 1), Origin::SendKey([9; 16])] {
-        let first = fixture.one(half((1, 1, 0), 6, origin)).message.expect("stored");
-        let again = fixture.one(half((1, 1, 0), 6, origin)).message.expect("a duplicate");
+        let first = fixture.apply_one(half((1, 1, 0), 6, origin)).message.expect("stored");
+        let again = fixture.apply_one(half((1, 1, 0), 6, origin)).message.expect("a duplicate");
         assert_eq!(again, MessageResult { repeat: true, ..first });
     }
     assert_eq!(fixture.machine.halves.len(), 2);

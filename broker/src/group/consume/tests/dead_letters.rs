@@ -4,7 +4,7 @@ use super::push::{set_group, start_maintenance};
 use super::*;
 use crate::state::READ;
 
-fn short(group: &str, topic: &str) -> Receive {
+fn short_invisible(group: &str, topic: &str) -> Receive {
     Receive {
         group: group.to_owned(),
         topic: topic.to_owned(),
@@ -21,7 +21,7 @@ pub(super) async fn dead_letters(node: &Node, count: usize) -> Vec<Delivered> {
         ..SubscriptionGroupCommand::default()
     };
     node.propose(vec![EncodedItem::new(command::SUBSCRIPTION_GROUP, 0, 1, &[&reader.encode_to_vec()])]).await;
-    let until = soon(15_000);
+    let until = after_ms(15_000);
     while node.view.topic("", "%DLQ%g").is_none() {
         assert!(Instant::now() < until, "no dead letter topic within 15 s");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -29,7 +29,8 @@ pub(super) async fn dead_letters(node: &Node, count: usize) -> Vec<Delivered> {
     let mut found = Vec::new();
     while found.len() < count {
         assert!(Instant::now() < until, "{} of {count} dead letters within 15 s", found.len());
-        let receive = Receive { invisible: Some(Duration::from_secs(60)), ..short("reader", "%DLQ%g") };
+        let receive =
+            Receive { invisible: Some(Duration::from_secs(60)), ..short_invisible("reader", "%DLQ%g") };
         found.extend(node.receive(receive).await);
     }
     found
@@ -44,7 +45,7 @@ async fn message_is_dead_lettered_after_its_last_attempt() {
     set_group(&node, |group| group.max_attempts = Some(3)).await;
     node.send([(0, "tag", "m".to_owned())]).await;
     for attempt in 1..=3 {
-        let delivered = node.receive(short("g", "t")).await;
+        let delivered = node.receive(short_invisible("g", "t")).await;
         assert_eq!(system(&delivered[0]).delivery_attempt(), attempt);
     }
     let began = Instant::now();
@@ -75,14 +76,15 @@ async fn ordered_group_continues_after_a_dead_letter() {
     node.propose(items).await;
     let mut seen = Vec::new();
     for expected in ["m1", "m1"] {
-        let delivered = node.receive(short("g", "t")).await;
+        let delivered = node.receive(short_invisible("g", "t")).await;
         assert_eq!(bodies(&delivered), [expected]);
         seen.push(system(&delivered[0]).delivery_attempt());
     }
     assert_eq!(seen, [1, 2]);
     for expected in ["m2", "m3"] {
-        let delivered =
-            node.receive(Receive { invisible: Some(Duration::from_secs(20)), ..short("g", "t") }).await;
+        let delivered = node
+            .receive(Receive { invisible: Some(Duration::from_secs(20)), ..short_invisible("g", "t") })
+            .await;
         assert_eq!(bodies(&delivered), [expected]);
         assert!(node.ack(&[handle(&delivered[0])]).await[0].is_ok());
     }
@@ -100,14 +102,14 @@ async fn forwarding_to_the_dead_letter_queue_is_idempotent() {
     let first = node.receive(poll(2_000)).await;
     let forward = |handle: String| {
         let consumer = Arc::clone(&node.consumer);
-        async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, soon(5_000)).await }
+        async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, after_ms(5_000)).await }
     };
     let changed = node.consumer.change_invisible(
         SUBSCRIPTION,
         handle(&first[0]),
         Duration::from_secs(20),
         None,
-        soon(5_000),
+        after_ms(5_000),
     );
     let changed = changed.await.expect("changed");
     let stale = forward(handle(&first[0]).to_owned()).await;
@@ -118,7 +120,11 @@ async fn forwarding_to_the_dead_letter_queue_is_idempotent() {
     forward(changed.clone()).await.expect("a duplicate succeeds");
     assert!(node.ack(&[&changed]).await[0].is_ok(), "already completed");
     assert_eq!(bodies(&dead_letters(&node, 1).await), ["m"]);
-    assert!(node.receive(Receive { poll_until: soon(500), ..short("reader", "%DLQ%g") }).await.is_empty());
+    assert!(
+        node.receive(Receive { poll_until: after_ms(500), ..short_invisible("reader", "%DLQ%g") })
+            .await
+            .is_empty()
+    );
     node.stop().await;
 }
 
@@ -145,7 +151,7 @@ async fn log_overhead_of_a_failing_message_is_bounded() {
             got.extend(delivered);
         }
         let nacks = got.iter().map(|one| {
-            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, soon(20_000))
+            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, after_ms(20_000))
         });
         for changed in futures::future::join_all(nacks).await {
             changed.expect("nacked");

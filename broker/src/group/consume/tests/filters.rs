@@ -81,11 +81,11 @@ async fn skipped_retries_do_not_starve_new_messages() {
         node.propose(vec![with_body(&format!("old {number}"), &large, &[("kind", "a")])]).await;
     }
     let filter_for = |kind: &str| Filter::sql(&format!("kind = '{kind}'")).expect("valid SQL");
-    let short =
+    let short_invisible =
         Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
     let mut taken = 0;
     while taken < 3 {
-        taken += node.receive(short.clone()).await.len();
+        taken += node.receive(short_invisible.clone()).await.len();
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     node.propose(vec![with_properties("new", &[("kind", "b")])]).await;
@@ -103,9 +103,9 @@ async fn skipped_retry_is_dead_lettered_and_unblocks_its_queue() {
     set_group(&node, |group| group.ordered = Some(true)).await;
     node.send([(0, "a", "old".to_owned())]).await;
     let filter_for = |tag| Filter::tags(tag).expect("a tag");
-    let short =
+    let short_invisible =
         Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
-    assert_eq!(bodies(&node.receive(short).await), ["old"]);
+    assert_eq!(bodies(&node.receive(short_invisible).await), ["old"]);
     node.send([(0, "b", "new".to_owned())]).await;
     let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(8_000) }).await;
     assert_eq!(bodies(&delivered), ["new"]);

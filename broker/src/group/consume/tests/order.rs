@@ -72,16 +72,17 @@ async fn unacked_batch_blocks_its_queue_and_is_redelivered_in_order() {
     let items =
         ["a", "b", "c", "a", "d"].iter().zip(0..).map(|(group, n)| grouped(0, group, &format!("{n}{group}")));
     node.propose(items.collect()).await;
-    let short = || Receive { invisible: Some(Duration::from_millis(1_500)), ..poll_as("x", "", 3_000) };
-    let first = node.receive(short()).await;
+    let short_invisible =
+        || Receive { invisible: Some(Duration::from_millis(1_500)), ..poll_as("x", "", 3_000) };
+    let first = node.receive(short_invisible()).await;
     assert_eq!(bodies(&first), ["0a", "1b", "2c"], "up to the second message of a message group");
     assert!(node.ack(&[handle(&first[1])]).await[0].is_ok());
     assert!(node.receive(poll_as("y", "", 500)).await.is_empty(), "two messages of the batch are in flight");
-    let second = node.receive(short()).await;
+    let second = node.receive(short_invisible()).await;
     assert_eq!(bodies(&second), ["0a", "2c"], "the rest of the batch, in order");
     assert!(second.iter().all(|one| system(one).delivery_attempt() == 2));
     assert!(node.ack(&[handle(&second[0]), handle(&second[1])]).await.iter().all(Result::is_ok));
-    assert_eq!(bodies(&node.receive(short()).await), ["3a", "4d"]);
+    assert_eq!(bodies(&node.receive(short_invisible()).await), ["3a", "4d"]);
     node.stop().await;
 }
 

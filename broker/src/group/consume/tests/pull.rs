@@ -13,8 +13,8 @@ fn pull(offset: u64, poll_ms: u64) -> Pull {
         offset,
         filter: Filter::all(),
         batch: 3,
-        poll_until: soon(poll_ms),
-        deadline: soon(poll_ms + 10_000),
+        poll_until: after_ms(poll_ms),
+        deadline: after_ms(poll_ms + 10_000),
     }
 }
 
@@ -59,10 +59,10 @@ async fn committed_offset_survives_a_crash() {
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..5).map(|number| (0, "", number.to_string()))).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), None);
-    let commit = |offset| node.consumer.commit_offset(SUBSCRIPTION, 0, offset, soon(5_000));
+    let commit = |offset| node.consumer.commit_offset(SUBSCRIPTION, 0, offset, after_ms(5_000));
     assert!(matches!(commit(6).await, Err(BrokerError::OffsetOutOfRange { .. })));
     commit(3).await.expect("committed");
-    let unknown = node.consumer.commit_offset(SUBSCRIPTION, 1, 0, soon(5_000)).await;
+    let unknown = node.consumer.commit_offset(SUBSCRIPTION, 1, 0, after_ms(5_000)).await;
     assert!(matches!(unknown, Err(BrokerError::Invalid { .. })), "{unknown:?}");
     node.kill().await;
     let node = Node::start(dir.path()).await;

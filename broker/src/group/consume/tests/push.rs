@@ -53,7 +53,7 @@ pub(super) async fn confirm(node: &Node, delivered: &[Delivered]) {
         .iter()
         .map(|one| mq_protocol::token::ReceiptHandle::decode(handle(one)).expect("valid handle"))
         .collect();
-    node.consumer.confirm(&handles, soon(5_000)).await.expect("confirmed");
+    node.consumer.confirm(&handles, after_ms(5_000)).await.expect("confirmed");
 }
 
 pub(super) async fn set_group(node: &Node, change: impl FnOnce(&mut SubscriptionGroupCommand)) {
@@ -166,18 +166,20 @@ async fn push_consumer_nack_uses_the_group_backoff() {
     let mut delivered = node.receive(renewed()).await;
     for (attempt, backoff) in [(2, 1_000), (3, 2_000)] {
         let handle = handle(&delivered[0]).to_owned();
-        let change = node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, None, soon(5_000));
+        let change =
+            node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, None, after_ms(5_000));
         change.await.expect("changed");
         let at = Instant::now();
-        delivered =
-            node.receive(Receive { poll_until: soon(6_000), deadline: soon(9_000), ..renewed() }).await;
+        delivered = node
+            .receive(Receive { poll_until: after_ms(6_000), deadline: after_ms(9_000), ..renewed() })
+            .await;
         let after = at.elapsed().as_millis();
         assert_eq!(system(&delivered[0]).delivery_attempt(), attempt);
         assert!((backoff - 100..backoff + 1_000).contains(&after), "attempt {attempt} after {after} ms");
     }
     let simple = handle(&delivered[0]).to_owned();
     node.consumer
-        .change_invisible(SUBSCRIPTION, &simple, Duration::from_secs(4), None, soon(5_000))
+        .change_invisible(SUBSCRIPTION, &simple, Duration::from_secs(4), None, after_ms(5_000))
         .await
         .expect("a delay above the backoff is accepted");
     assert!(node.receive(poll(2_500)).await.is_empty());
