@@ -74,7 +74,8 @@ pub struct Timers {
     /// A snapshot transfer fails after this long without data or a progress event. After the disk ran full,
     /// snapshots are rejected for twice as long.
     pub transfer_silence: Duration,
-    /// A snapshot offer expires after this long without a request, because it blocks retention.
+    /// Idle timeout of a snapshot offered to another member. The offer expires after this long without a
+    /// request, because it blocks retention.
     pub offer_unused: Duration,
 }
 

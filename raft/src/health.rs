@@ -1,6 +1,6 @@
 //! Whether this member is in contact with a quorum, and which peers it cannot reach.
 //!
-//! Every member probes its peers. The leader's response says when a quorum and the prober last acknowledged it, so a
+//! Every member probes its peers. The leader's response reports when a quorum and the prober last acknowledged it, so a
 //! follower of a leader without a quorum is not healthy either. Probes bypass Raft's core and the disk: they do not
 //! affect elections, and a slow disk does not delay them.
 

@@ -104,7 +104,7 @@ pub struct GroupStatusView {
     pub state: GroupState,
     /// The condition that it waits for; empty unless waiting.
     pub waiting_for: String,
-    /// Why it stopped; empty unless stopped.
+    /// The fatal error that stopped the group, if any; otherwise empty.
     pub stopped_by: String,
     /// Newest term seen.
     pub term: Term,

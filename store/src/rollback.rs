@@ -1,5 +1,5 @@
 //! The operator's last resort for corruption that no member can repair: discards a stopped member's log from the corrupt
-//! entry on, together with the checkpoints that include it. The next start rebuilds state and queues from what is left.
+//! entry on, together with the checkpoints that include it. The next start rebuilds state and queues from the remaining log.
 
 #[cfg(feature = "dump-command")]
 pub mod command;

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A request is retried only if the previous attempt certainly had no effect, or if it is idempotent.
-//! - Once an attempt has had an unknown outcome, the caller is never told that the request was not applied.
+//! - Once an attempt has had an unknown outcome, the request is never reported as not applied.
 //! - A forwarded request is not forwarded again.
 
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use super::{BrokerError, ErrorCode as Code, InvalidRequest};
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What a failed attempt did. Retries are decided by this, not by the code.
+/// The effect of a failed attempt. It decides whether to retry; the error code does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Not applied, because no leader was available.

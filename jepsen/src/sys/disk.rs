@@ -19,12 +19,12 @@ use super::tool;
 const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
 /// Shutdown flag that skips the journal flush, so unsynced data is lost.
 const NO_LOG_FLUSH: u32 = 2;
-/// Time for a disk to become unmountable after its processes exit.
+/// How long to retry `umount` while killed processes still hold files open.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of an atomic disk write.
 pub const SECTOR: usize = 512;
 
-/// A probe write in progress.
+/// A background write that tests whether a disk is frozen.
 #[derive(Debug)]
 pub struct ProbeWrite {
     thread: std::thread::JoinHandle<()>,
@@ -44,7 +44,7 @@ impl ProbeWrite {
     }
 }
 
-/// A snapshot of a disk's files and their contents.
+/// The contents of every file on a disk, by path relative to the mount point.
 pub type DiskContents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// A mounted disk image.
@@ -120,7 +120,7 @@ impl Disk {
         tool("fsfreeze", &["--unfreeze", &self.mount.display().to_string()]).map(drop)
     }
 
-    /// Allocates all free space except `leave_mib` MiB.
+    /// Creates a ballast file that occupies all free space except `leave_mib` MiB.
     pub fn fill(&self, leave_mib: u64) -> anyhow::Result<()> {
         let status = rustix::fs::statvfs(&self.mount).context("free space")?;
         let free = status.f_bavail * status.f_frsize;
@@ -149,7 +149,7 @@ impl Disk {
         tool("sync", &["--file-system", &self.mount.display().to_string()]).map(drop)
     }
 
-    /// Frees the space allocated by [`Self::fill`], if any.
+    /// Deletes the ballast file created by [`Self::fill`], if any.
     pub fn remove_ballast(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.ballast()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("ballast"),
@@ -223,6 +223,7 @@ pub fn lost_bytes(before: &DiskContents, after: &DiskContents) -> u64 {
     before.iter().map(|(path, old)| lost_bytes_in_file(old, after.get(path))).sum()
 }
 
+/// Counts the bytes of `old` that are changed or missing in `new`, which is `None` for a deleted file.
 fn lost_bytes_in_file(old: &[u8], new: Option<&Vec<u8>>) -> u64 {
     const BLOCK: usize = 4096;
     let new = new.map_or(&[][..], Vec::as_slice);

@@ -8,7 +8,7 @@
 //! 32  source kind 1 | zero 1 | source key length 2
 //! 36  attempt 4                                overrides the record's unless 0
 //! 40  overlay length 4
-//! 44  source key                               state entry to remove; the pointer is void if that is absent
+//! 44  source key                               state entry to remove; if it is absent, the pointer is rejected
 //!     overlay                                  properties that override the record's, in the same encoding
 //! ```
 //! Little-endian. A target is always a message item, never another pointer.

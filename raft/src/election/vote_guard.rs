@@ -53,7 +53,7 @@ impl VoteGuard {
         self.0.lock().as_ref()?.lost.synced
     }
 
-    /// Describes what this member waits for, and why.
+    /// Describes the condition that this member is waiting for, and the reason.
     pub(crate) fn waiting_for(&self) -> Option<String> {
         let restriction = self.0.lock();
         let Restriction { lost, waiting_for, .. } = restriction.as_ref()?;

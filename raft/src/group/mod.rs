@@ -61,7 +61,9 @@ pub(crate) struct Inner {
     transport: Arc<Transport>,
     pub cx: Context,
     clock: GroupClock,
-    /// Enabled only by the regression test that shows why it must stay off.
+    /// Lets a restarted leader resume its old term without an election (openraft's `enable_leader_restore`).
+    /// If it lost the end of its log, it then reuses entry ids that followers already hold, which loses
+    /// acknowledged data. Only the regression test that demonstrates this enables it.
     leader_restore: bool,
     retention: RetentionFloor,
     make_apply: MakeApply,
@@ -130,8 +132,8 @@ impl RaftGroup {
             &meta.group_uuid,
             config.limits.max_feature_level,
         );
-        let (rate, ttl) = (config.limits.snapshot_bytes_per_second, config.timers.offer_unused);
-        let offers = Offers::new(deps.random.u64(), rate, ttl);
+        let (rate, offer_ttl) = (config.limits.snapshot_bytes_per_second, config.timers.offer_unused);
+        let offers = Offers::new(deps.random.u64(), rate, offer_ttl);
         let (faults, peers) = (transport.faults.clone(), transport.peers.clone());
         let endpoint =
             Arc::new(Endpoint::new(&config, local, clock.clone(), faults, peers, bootstrap, offers));
@@ -239,16 +241,20 @@ impl RaftGroup {
         view
     }
 
-    /// Returns the group's lease time: exact on the leader, extrapolated elsewhere.
+    /// Returns the group's lease time in ms: a monotonic clock that starts at 0 and continues across leader
+    /// changes. It measures durations, such as a message's invisible duration, and is unrelated to Raft leader
+    /// leases. It is exact on the leader and extrapolated elsewhere.
     #[must_use]
     pub fn lease_now(&self) -> u64 {
         self.inner.clock.lease_now()
     }
 
-    /// Returns the group's due time in Unix ms. On the leader this is the lower median of the voters' wall
-    /// clocks, extrapolated with its monotonic clock; elsewhere it is the highest value received from a
-    /// leader. It never decreases while the node runs and is 0 until a quorum has reported its clocks.
-    /// Decisions based on it must go through the log.
+    /// Returns the group's due time in Unix ms: the clock for absolute deadlines, such as delayed delivery and
+    /// retention.
+    ///
+    /// On the leader this is the lower median of the voters' wall clocks, extrapolated with its monotonic
+    /// clock; elsewhere it is the highest value received from a leader. It never decreases while the node runs
+    /// and is 0 until a quorum has reported its clocks. Decisions based on it must go through the log.
     #[must_use]
     pub fn due_time(&self) -> u64 {
         self.inner.clock.due_now()

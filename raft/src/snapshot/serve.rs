@@ -1,4 +1,7 @@
 //! Serves the manifest and the chunks of an offered snapshot.
+//!
+//! The manifest lists the snapshot's log segments and checkpoint files, and is streamed as a series of
+//! `SnapshotPart` messages ("parts"). The receiver then fetches each segment and file in chunks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,9 +20,9 @@ use crate::membership::codec::role_to_wire;
 use crate::network::convert;
 use crate::types::log_id;
 
-/// Parts of a manifest that wait to be sent.
+/// Maximum number of manifest parts queued for sending.
 const PARTS_QUEUED: usize = 2;
-/// An incomplete part is sent after this time, so that the receiver does not time out.
+/// A manifest part that is not yet full is sent after this time, so that the receiver does not time out.
 const PART_INTERVAL: Duration = Duration::from_millis(500);
 
 fn store_status(error: &StoreError) -> Status {
@@ -130,20 +133,21 @@ fn send_parts(
     drop(sender.blocking_send(Ok(part)));
 }
 
-/// Returns one chunk of an offer. Without a `part`, only renews the offer.
+/// Returns the chunk at byte `offset` of `target`: a segment or file, identified by its position in the
+/// manifest. Without a `target`, only renews the offer.
 pub(crate) async fn chunk(
     cx: &Context,
     offer_number: u64,
     target: Option<wire::fetch_snapshot_request::Part>,
     offset: u64,
 ) -> Result<bytes::Bytes, Status> {
-    use wire::fetch_snapshot_request::Part;
+    use wire::fetch_snapshot_request::Part as Target;
     let expired = || Status::failed_precondition(format!("snapshot offer {offer_number} has expired"));
     let offer = cx.endpoint.offers.get(offer_number).ok_or_else(expired)?;
     let Some(target) = target else { return Ok(bytes::Bytes::new()) };
     let read = tokio::task::spawn_blocking(move || match target {
-        Part::Segment(position) => offer.segment(position as usize, offset),
-        Part::File(position) => offer.file(position as usize, offset),
+        Target::Segment(position) => offer.segment(position as usize, offset),
+        Target::File(position) => offer.file(position as usize, offset),
     });
     let bytes = read.await.map_err(stopping_status)?.map_err(|error| store_status(&error))?;
     cx.endpoint.offers.throttle(bytes.len()).await;

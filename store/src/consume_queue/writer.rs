@@ -1,4 +1,8 @@
-//! The write side of all queues of a group: buffered appends, one write per queue and file at publish, sync.
+//! Writes the ConsumeQueues of a group. A unit (one queue entry) passes through three steps:
+//!
+//! 1. *Append* buffers it in memory, where readers cannot see it.
+//! 2. *Publish* writes the buffered units, with one write per queue and file, and makes them visible to readers.
+//! 3. *Sync* makes the written files durable before the next checkpoint is committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::IoSlice;
@@ -16,11 +20,13 @@ use crate::fs::{FileSystem, OpenMode};
 /// Units of one queue that are appended and not yet published.
 pub(super) struct Pending {
     pub queue: Arc<Queue>,
+    /// Queue offset of the first unit in `bytes`.
     pub first_offset: u64,
     pub bytes: Vec<u8>,
 }
 
 impl Pending {
+    /// Returns the queue offset of the next unit to append.
     pub fn next(&self) -> u64 {
         self.first_offset + (self.bytes.len() / UNIT_LEN) as u64
     }
@@ -39,7 +45,7 @@ pub(super) struct Writer {
     pub dirty: Dirty,
     /// Removed queues whose files a retained checkpoint may still need.
     pub removed: BTreeSet<QueueId>,
-    /// Queues that may still have files below their raised minimum.
+    /// Queues whose minimum offset has advanced and that may still have files below it.
     pub trimmed: BTreeSet<QueueId>,
     /// Published batches (queue and unit count) in eviction order, oldest first.
     pub hot: VecDeque<(Arc<Queue>, usize)>,
@@ -49,6 +55,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    /// Fails with the first write or sync error, if there was one.
     pub fn ensure_healthy(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -89,7 +96,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Publishes written units and evicts the oldest cached ones beyond `limit`.
+    /// Makes written units visible to readers and caches them, evicting the oldest beyond `limit` units.
     pub fn publish(&mut self, pending: Pending, limit: usize) {
         let count = pending.bytes.len() / UNIT_LEN;
         pending.queue.publish(decode_run(&pending.bytes));

@@ -79,7 +79,7 @@ impl AdminService {
         result.await
     }
 
-    /// Returns this member's digests at a mark. If there are none, the response says why and whether to retry.
+    /// Returns this member's digests at a mark. If there are none, the response gives the reason and whether to retry.
     pub async fn read_digest(
         &self,
         cx: &RequestContext,

@@ -73,8 +73,8 @@ impl Machine {
         Ok(stored(location, false))
     }
 
-    /// Removes the source entry of a pointer. An inner error voids the pointer. A delayed message is removed
-    /// even if its topic was deleted.
+    /// Removes the source entry of a pointer. An inner error rejects the pointer, which then gets no queue
+    /// offset. A delayed message is removed even if its topic was deleted.
     fn end_source(
         &mut self,
         pointer: &MessagePointer<'_>,

@@ -78,7 +78,7 @@ fn dead_lettering_is_atomic_and_idempotent() {
     assert_eq!(
         (dlq_len(&fixture), dump(&*fixture.state).len()),
         (1, before.len() + 1),
-        "only a row for the void pointer is added"
+        "the only new row records that the duplicate pointer was rejected"
     );
     fixture.restart();
     assert_eq!((in_flight(&fixture), dlq_len(&fixture)), (1, 1));

@@ -114,6 +114,7 @@ impl Fixture {
         self.end
     }
 
+    /// Applies a frame that holds only `item` and returns its result.
     pub fn apply_one(&mut self, item: EncodedItem) -> ItemResult {
         self.frame(&[item]).remove(0)
     }

@@ -214,6 +214,7 @@ fn log_scan_yields_the_same_units_as_apply() {
     }
     let pointers = due_pointers(&fixture, 9);
     fixture.frame(&[vec![time(6)], pointers].concat());
+    // A rejected pointer stays in the log but gets no queue offset, so the state records its physical offset.
     let rejected_offsets: Vec<u64> = dump(&*fixture.state)
         .into_iter()
         .filter(|(family, ..)| *family == super::super::keys::UNPLACED)
@@ -227,7 +228,11 @@ fn log_scan_yields_the_same_units_as_apply() {
     }
     scanned.retain(|(_, unit)| !rejected_offsets.contains(&unit.offset.0));
     let applied: Vec<_> = fixture.effects.units.iter().map(|(queue, _, unit)| (*queue, *unit)).collect();
-    assert_eq!((scanned, rejected_offsets.len()), (applied, 1), "the one that was not due yet");
+    assert_eq!(
+        (scanned, rejected_offsets.len()),
+        (applied, 1),
+        "only the pointer that was not due yet is rejected"
+    );
 }
 
 #[test]

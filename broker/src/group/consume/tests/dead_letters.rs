@@ -4,6 +4,7 @@ use super::push::{set_group, start_maintenance};
 use super::*;
 use crate::state::READ;
 
+/// Returns a receive request whose messages become visible again after 300 ms.
 fn short_invisible(group: &str, topic: &str) -> Receive {
     Receive {
         group: group.to_owned(),
