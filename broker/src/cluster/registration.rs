@@ -30,9 +30,11 @@ const TOPICS_PER_PART: usize = 1_000;
 #[derive(Debug, Default)]
 struct Reported {
     term: Term,
-    /// The log index of their view; `None` before the first report of the term.
+    /// The log index of the topic list that they accepted; `None` if the next report must be a full one.
     index: Option<u64>,
-    /// The index of a view that was ahead of this log. That view stays wrong when the log grows past it.
+    /// The index of a topic list that the name servers hold but this log did not produce, as after a restore
+    /// from a backup. It is detected by being ahead of the applied index, and remembered because the list
+    /// is still wrong once the log has grown past that index.
     diverged_index: Option<u64>,
 }
 
@@ -120,21 +122,19 @@ impl Reporter {
         let status = self.group.raft.status();
         let current_index = view.topics_index();
         let base = |index: u64| self.base(&status, reported.term, view.applied().index.0.max(index));
-        let changed = reported
-            .index
-            .filter(|reported| *reported != current_index)
-            .map(|reported| (reported, view.topics_changed_since(reported).filter(fits_one_part)));
-        let (index, outcome) = match (reported.index, changed) {
-            (Some(index), None) => (index, self.report(base(index)).await),
-            (_, Some((from, Some(changed)))) => {
-                let index = changed.index;
-                let increment = increment(from, changed);
-                (index, self.report(ReportRequest { increment: Some(increment), ..base(index) }).await)
-            }
-            (None, _) | (_, Some((_, None))) => {
-                let (index, topics) = view.topics_with_index();
-                (index, self.full(&|| base(index), index, &topics).await)
-            }
+        let (index, outcome) = if reported.index == Some(current_index) {
+            // Nothing changed: a report without topics is a heartbeat.
+            (current_index, self.report(base(current_index)).await)
+        } else if let Some(from) = reported.index
+            && let Some(changed) = view.topics_changed_since(from).filter(fits_one_part)
+        {
+            let index = changed.index;
+            let increment = increment(from, changed);
+            (index, self.report(ReportRequest { increment: Some(increment), ..base(index) }).await)
+        } else {
+            // This is the first report or a resync, or the changes are unknown or too many for an increment.
+            let (index, topics) = view.topics_with_index();
+            (index, self.full(&|| base(index), index, &topics).await)
         };
         let Some(response) = outcome else { return Round::Failed };
         if let Some(result) = response.result.filter(|result| result.code != v2::Code::Ok as i32) {
@@ -142,16 +142,19 @@ impl Reporter {
             return if transient { Round::Failed } else { Round::Rejected(result.message) };
         }
         if response.resync {
+            // The name servers need a full report, which the next round sends.
             (reported.index, reported.diverged_index) = (None, None);
             return Round::Failed;
         }
         if !response.stale {
             reported.index = Some(index);
         }
+        // An index that this leader has not applied must come from another history of the log.
         if response.stored_index > view.applied().index.0.max(index) {
             reported.diverged_index = Some(response.stored_index);
         }
-        if response.stale || reported.diverged_index == Some(response.stored_index) {
+        let diverged = reported.diverged_index == Some(response.stored_index);
+        if response.stale || diverged {
             return Round::Rejected(format!(
                 "the name servers hold a newer state of this group; if its brokers were restored from a backup, \
                  run `mqadmin forgetBrokerGroup -b {}`",
