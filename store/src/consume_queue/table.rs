@@ -161,7 +161,7 @@ impl QueueTable {
             let low = self.first_at(queue.id, floor)?.0;
             if low > queue.range().0 {
                 queue.raise(low);
-                self.0.writer.lock().raised.insert(queue.id);
+                self.0.writer.lock().trimmed.insert(queue.id);
             }
         }
         Ok(())
