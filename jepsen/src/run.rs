@@ -17,7 +17,7 @@ use crate::checker;
 use crate::cluster::observer::{NAME_GROUP, status_of};
 use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
-use crate::history::record::{Header, Operation, Phase, Role, SCHEMA};
+use crate::history::record::{Header, Payload, Phase, Role, SCHEMA};
 use crate::history::{History, Recorder};
 use crate::nemesis::Nemesis;
 use crate::nemesis::schedule::Class;
@@ -273,7 +273,7 @@ struct Phases<'a> {
 
 impl Phases<'_> {
     fn phase(&self, name: &str) {
-        self.recorder.record_event(Role::Harness, Operation::Phase(Phase { name: name.into() }));
+        self.recorder.record_event(Role::Harness, Payload::Phase(Phase { name: name.into() }));
     }
 
     async fn run(&self) -> anyhow::Result<()> {
@@ -365,7 +365,7 @@ impl Phases<'_> {
         }
         let digest = self.observer.digest(setup::BROKER_GROUP, RECOVERY_TIMEOUT).await?;
         ensure!(digest.members as usize == self.cluster.brokers.len(), "a member's digest is missing");
-        self.recorder.record_event(Role::Harness, Operation::Digest(digest));
+        self.recorder.record_event(Role::Harness, Payload::Digest(digest));
         self.phase("end");
         Ok(())
     }
@@ -428,7 +428,7 @@ pub async fn watch(observer: Arc<Observer>, recorder: Recorder, stop: Arc<Atomic
             let key = (status.group.clone(), status.node.clone());
             if known.get(&key) != Some(&status) {
                 known.insert(key, status.clone());
-                recorder.record_event(Role::Monitor, Operation::Status(status));
+                recorder.record_event(Role::Monitor, Payload::Status(status));
             }
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

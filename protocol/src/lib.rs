@@ -49,7 +49,6 @@ pub mod cluster {
 /// The brokers' protocol-neutral requests and the RPC that forwards them (`raftmq.forward.v1`).
 #[expect(
     missing_docs,
-    clippy::all,
     clippy::pedantic,
     clippy::allow_attributes,
     reason = "generated; documented in the .proto files"

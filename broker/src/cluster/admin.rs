@@ -83,6 +83,8 @@ pub(crate) async fn status(
 ) -> Option<GetStatusResponse> {
     let channel = forwarder.channel(&address).ok()?;
     let mut client = BrokerAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let response = tokio::time::timeout(timeout, client.get_status(GetStatusRequest::default())).await;
+    let mut request = tonic::Request::new(GetStatusRequest::default());
+    request.set_timeout(timeout);
+    let response = tokio::time::timeout(timeout, client.get_status(request)).await;
     Some(response.ok()?.ok()?.into_inner())
 }

@@ -66,6 +66,9 @@ pub(super) async fn forward(mut peer: Peer, payload: Payload) -> tonic::Result<F
         Payload::Pull(request) => leader.pull(request).await,
         Payload::Route(request) => leader.route(request).await,
         Payload::CheckTransaction(request) => leader.check_transaction(request).await,
+        Payload::Ack(request) => leader.ack(request).await,
+        Payload::Heartbeat(request) => leader.heartbeat(request).await,
+        Payload::Terminate(request) => leader.terminate(request).await,
         payload => leader.unary(payload).await,
     }
 }
@@ -192,25 +195,36 @@ impl Leader {
             .encode())
     }
 
+    async fn ack(mut self, request: model::AckRequest) -> tonic::Result<ForwardResponse> {
+        let model::AckRequest { group, topic, receipt_handles } = request;
+        let entry = |receipt_handle| v2::AckMessageEntry { receipt_handle, ..Default::default() };
+        let entries: Vec<_> = receipt_handles.into_iter().map(entry).collect();
+        let response = call!(self.ack_message(AckMessageRequest {
+            group: name(group),
+            topic: name(topic),
+            entries: entries
+        }));
+        let entries =
+            response.entries.into_iter().map(|entry| Entry { failure: failure(entry.status), sent: None });
+        // A failure of the whole request is repeated in every entry.
+        let failure =
+            failure(response.status).filter(|failure| failure.code != ErrorCode::MultipleResults as i32);
+        Ok(ForwardResponse { failure, entries: entries.collect(), ..Default::default() })
+    }
+
+    async fn heartbeat(mut self, request: model::HeartbeatRequest) -> tonic::Result<ForwardResponse> {
+        let (group, kind) = (name(request.group), request.client_type);
+        Ok(reply(call!(self.heartbeat(HeartbeatRequest { group: group, client_type: kind })).status, ()))
+    }
+
+    async fn terminate(mut self, request: model::TerminateRequest) -> tonic::Result<ForwardResponse> {
+        let group = name(request.group);
+        let response = call!(self.notify_client_termination(NotifyClientTerminationRequest { group: group }));
+        Ok(reply(response.status, ()))
+    }
+
     async fn unary(mut self, payload: Payload) -> tonic::Result<ForwardResponse> {
         Ok(match payload {
-            Payload::Ack(model::AckRequest { group, topic, receipt_handles }) => {
-                let entry = |receipt_handle| v2::AckMessageEntry { receipt_handle, ..Default::default() };
-                let entries: Vec<_> = receipt_handles.into_iter().map(entry).collect();
-                let response = call!(self.ack_message(AckMessageRequest {
-                    group: name(group),
-                    topic: name(topic),
-                    entries: entries
-                }));
-                let entries = response
-                    .entries
-                    .into_iter()
-                    .map(|entry| Entry { failure: failure(entry.status), sent: None });
-                // A failure of the whole request is repeated in every entry.
-                let failure = failure(response.status)
-                    .filter(|failure| failure.code != ErrorCode::MultipleResults as i32);
-                ForwardResponse { failure, entries: entries.collect(), ..Default::default() }
-            }
             Payload::ChangeInvisible(request) => {
                 self.set_header(headers::CALL_KEY, Some(request.idempotency_key));
                 let response = call!(self.change_invisible_duration(ChangeInvisibleDurationRequest {
@@ -274,16 +288,6 @@ impl Leader {
                 }));
                 reply(response.status, response.message_id)
             }
-            Payload::Heartbeat(model::HeartbeatRequest { client_type, group }) => reply(
-                call!(self.heartbeat(HeartbeatRequest { group: name(group), client_type: client_type }))
-                    .status,
-                (),
-            ),
-            Payload::Terminate(model::TerminateRequest { group }) => reply(
-                call!(self.notify_client_termination(NotifyClientTerminationRequest { group: name(group) }))
-                    .status,
-                (),
-            ),
             _ => return Err(tonic::Status::unimplemented("the leader runs an older release")),
         })
     }

@@ -21,16 +21,7 @@ pub(crate) fn context(cx: &RequestContext) -> Result {
 
 /// Checks the topic, the batch and the sizes. The other rules for properties depend on the protocol and are the front end's.
 pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
-    let count = request.messages.len();
-    if count == 0 {
-        return Err(InvalidRequest::Batch("the request contains no message"));
-    }
-    if count > MESSAGES_MAX {
-        return Err(InvalidRequest::BadRequest(format!(
-            "{count} messages in one request, the limit is {MESSAGES_MAX}"
-        )));
-    }
-    writable_topic(&request.topic)?;
+    batch(&request.topic, request.messages.len())?;
     let limit = limits.body_bytes_max as usize;
     let too_long =
         |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
@@ -40,6 +31,19 @@ pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
         (_, bytes) if bytes > PROPERTIES_LIMIT => too_long(Field::Properties, bytes, PROPERTIES_LIMIT),
         _ => Ok(()),
     })
+}
+
+/// Checks the topic and the number of messages of a send.
+pub(crate) fn batch(topic: &Resource, count: usize) -> Result {
+    if count == 0 {
+        return Err(InvalidRequest::Batch("the request contains no message"));
+    }
+    if count > MESSAGES_MAX {
+        return Err(InvalidRequest::BadRequest(format!(
+            "{count} messages in one request, the limit is {MESSAGES_MAX}"
+        )));
+    }
+    writable_topic(topic)
 }
 
 pub(crate) fn topic(topic: &Resource) -> Result {

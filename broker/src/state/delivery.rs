@@ -381,8 +381,8 @@ impl Deliveries {
     }
 
     /// Advances all groups to the raised minimum offsets, given as (old, new), and returns how many messages
-    /// each lost. A group for which `starts_at_latest` holds loses nothing in a queue where it has no
-    /// progress.
+    /// each lost. A queue in which a `starts_at_latest` group has no progress is not counted, because the
+    /// group's start there is not fixed yet.
     pub(crate) fn raise(
         &mut self,
         minimums: &BTreeMap<QueueId, (u64, u64)>,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::coverage::{leader_changes, time_of};
-use crate::history::record::{Operation as Values, Record};
+use crate::history::record::{Payload, Record};
 use crate::history::{Operation, Outcome};
 
 /// Describes each function's longest outage in the main phase, with nearby faults, and counts the faults.
@@ -30,7 +30,7 @@ pub fn notes(records: &[Record], operations: &[Operation], functions: &[&str]) -
     }
     let mut faults: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for record in records {
-        if let Values::Fault(fault) = &record.op
+        if let Payload::Fault(fault) = &record.op
             && let Some(took_effect) = fault.took_effect
         {
             let counts = faults.entry(format!("{}@{}", fault.class, fault.target)).or_default();
@@ -53,7 +53,7 @@ pub fn longest_gap(sorted: &[u64]) -> Option<(u64, u64)> {
 fn faults_between(records: &[Record], from: u64, to: u64) -> String {
     let mut text = String::new();
     for record in records.iter().filter(|record| (from..=to).contains(&record.t)) {
-        if let Values::Fault(fault) = &record.op
+        if let Payload::Fault(fault) = &record.op
             && fault.step == "start"
         {
             text.push_str(if text.is_empty() { "; faults near: " } else { ", " });

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::record::{Fault, Operation as Values, Record};
+use crate::history::record::{Fault, Payload, Record};
 use crate::history::{History, Operation, Outcome};
 
 const OK_IN_MAIN: u64 = 50;
@@ -20,7 +20,7 @@ pub fn drained(history: &History) -> bool {
 
 /// Returns the start time of a phase.
 pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
-    records.iter().find(|r| matches!(&r.op, Values::Phase(p) if p.name == phase)).map(|r| r.t)
+    records.iter().find(|r| matches!(&r.op, Payload::Phase(p) if p.name == phase)).map(|r| r.t)
 }
 
 /// Describes each unmet coverage requirement.
@@ -61,7 +61,7 @@ fn missing_faults(history: &History) -> Vec<String> {
         .records
         .iter()
         .filter_map(|record| match &record.op {
-            Values::Fault(fault) => Some(fault),
+            Payload::Fault(fault) => Some(fault),
             _ => None,
         })
         .collect();
@@ -93,7 +93,7 @@ fn missing_faults(history: &History) -> Vec<String> {
 pub fn leader_changes(records: &[Record]) -> usize {
     let mut leaders: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for record in records {
-        if let Values::Status(status) = &record.op
+        if let Payload::Status(status) = &record.op
             && status.leads
             && status.group != "name"
         {
@@ -107,15 +107,15 @@ pub fn leader_changes(records: &[Record]) -> usize {
 mod tests {
     use crate::checker::test_util::HistoryBuilder;
     use crate::checker::{Verdict, check};
-    use crate::history::record::{Fault, Footer, Operation, Phase, Role, Status};
+    use crate::history::record::{Fault, Footer, Payload, Phase, Role, Status};
 
-    fn phase(name: &str) -> Operation {
-        Operation::Phase(Phase { name: name.into() })
+    fn phase(name: &str) -> Payload {
+        Payload::Phase(Phase { name: name.into() })
     }
 
-    fn fault(step: &str, took_effect: Option<bool>) -> Operation {
+    fn fault(step: &str, took_effect: Option<bool>) -> Payload {
         let (class, target) = ("kill".into(), "leader".into());
-        Operation::Fault(Fault {
+        Payload::Fault(Fault {
             class,
             target,
             node: "b1".into(),
@@ -125,9 +125,9 @@ mod tests {
         })
     }
 
-    fn leader(term: u64) -> Operation {
+    fn leader(term: u64) -> Payload {
         let (node, group) = ("b1".into(), "broker-a".into());
-        Operation::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
+        Payload::Status(Status { node, group, term, leads: true, committed: 1, applied: 1 })
     }
 
     fn run(main: u64, last: u64, effective_faults: u64, terms: u64) -> (Verdict, Vec<String>) {

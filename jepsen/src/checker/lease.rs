@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::{Anomaly, Delivered, by_message};
-use crate::history::record::Operation as Values;
+use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
 /// Clocks of different machines run at slightly different speeds.
@@ -33,7 +33,7 @@ pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anom
 fn unseen_receives(operations: &[Operation]) -> BTreeMap<&str, Vec<u64>> {
     let mut map: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for op in operations {
-        if let Values::Receive(receive) = &op.values
+        if let Payload::Receive(receive) = &op.values
             && (op.outcome == Outcome::Unknown || (op.outcome == Outcome::Ok && receive.truncated))
         {
             map.entry(&receive.group).or_default().push(op.start);

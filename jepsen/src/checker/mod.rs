@@ -16,7 +16,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::history::record::{Delivery, Operation as Values, Process, Receive};
+use crate::history::record::{Delivery, Payload, Process, Receive};
 use crate::history::{History, HistoryError, Operation, Outcome};
 
 /// A violated guarantee.
@@ -198,7 +198,7 @@ fn deliveries(operations: &[Operation]) -> Vec<Delivered<'_>> {
         .iter()
         .filter(|op| op.outcome == Outcome::Ok)
         .filter_map(|op| match &op.values {
-            Values::Receive(receive) => Some((op, receive)),
+            Payload::Receive(receive) => Some((op, receive)),
             _ => None,
         })
         .flat_map(|(op, receive)| {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::{Anomaly, is_role};
-use crate::history::record::{Operation, Record};
+use crate::history::record::{Payload, Record};
 
 /// Checks the records of the monitor, nemesis and harness in one pass.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
@@ -22,7 +22,7 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
     let mut ahead: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for record in records.iter().filter(|record| is_role(record.p)) {
         match &record.op {
-            Operation::Status(status) => {
+            Payload::Status(status) => {
                 let (group, node) = (status.group.as_str(), status.node.as_str());
                 if status.leads {
                     let (first, at) = *leaders.entry((group, status.term)).or_insert((node, record.i));
@@ -45,14 +45,14 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
                     anomalies.push(Anomaly::new("applied-ahead", text, [at, record.i]));
                 }
             }
-            Operation::Digest(digest) if !digest.difference.is_empty() => {
+            Payload::Digest(digest) if !digest.difference.is_empty() => {
                 let text = format!("{}: members differ: {}", digest.group, digest.difference);
                 anomalies.push(Anomaly::new("divergence", text, [record.i]));
             }
-            Operation::Phase(phase) if phase.name.starts_with("failed") => {
+            Payload::Phase(phase) if phase.name.starts_with("failed") => {
                 anomalies.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
             }
-            Operation::Fault(fault) if fault.step == "crash" => {
+            Payload::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
                 anomalies.push(Anomaly::new("crash", text, [record.i]));
             }
@@ -65,18 +65,18 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
 #[cfg(test)]
 mod tests {
     use crate::checker::test_util::{HistoryBuilder, names};
-    use crate::history::record::{Digest, Fault, Operation, Phase, Role, Status};
+    use crate::history::record::{Digest, Fault, Payload, Phase, Role, Status};
 
-    fn status(node: &str, term: u64, leads: bool) -> Operation {
+    fn status(node: &str, term: u64, leads: bool) -> Payload {
         progress(node, term, leads, 9, 9)
     }
 
-    fn progress(node: &str, term: u64, leads: bool, committed: u64, applied: u64) -> Operation {
+    fn progress(node: &str, term: u64, leads: bool, committed: u64, applied: u64) -> Payload {
         let (node, group) = (node.into(), "broker-a".into());
-        Operation::Status(Status { node, group, term, leads, committed, applied })
+        Payload::Status(Status { node, group, term, leads, committed, applied })
     }
 
-    fn found(events: impl IntoIterator<Item = Operation>) -> Vec<&'static str> {
+    fn found(events: impl IntoIterator<Item = Payload>) -> Vec<&'static str> {
         let mut builder = HistoryBuilder::new(&["g"]);
         for event in events {
             builder.record_event(Role::Monitor, event);
@@ -111,12 +111,12 @@ mod tests {
     fn different_digests_failed_recovery_and_crashes_are_found() {
         let digest = |difference: &str| {
             let (group, difference) = ("broker-a".into(), difference.into());
-            Operation::Digest(Digest { group, index: 9, members: 3, difference })
+            Payload::Digest(Digest { group, index: 9, members: 3, difference })
         };
         assert_eq!(found([digest("")]), [""; 0]);
         assert_eq!(found([digest("b2: queue 1/1/0")]), ["divergence"]);
         let phase = Phase { name: "failed: no leader within 60 s".into() };
-        assert_eq!(found([Operation::Phase(phase)]), ["recovery"]);
+        assert_eq!(found([Payload::Phase(phase)]), ["recovery"]);
         let fault = Fault {
             class: "none".into(),
             target: "none".into(),
@@ -125,6 +125,6 @@ mod tests {
             took_effect: None,
             detail: "pid 7".into(),
         };
-        assert_eq!(found([Operation::Fault(fault)]), ["crash"]);
+        assert_eq!(found([Payload::Fault(fault)]), ["crash"]);
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::{Anomaly, Delivered};
-use crate::history::record::Operation as Values;
+use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
@@ -70,7 +70,7 @@ fn check_send_results(operations: &[Operation], positions: &BTreeMap<&str, Queue
 
 fn acknowledged(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &str, (Option<u32>, u64))> {
     operations.iter().filter(|op| op.outcome == Outcome::Ok).filter_map(|op| match &op.values {
-        Values::Send(send) => {
+        Payload::Send(send) => {
             send.position.map(|position| (op, send.mid.as_str(), (position.queue, position.offset)))
         }
         _ => None,

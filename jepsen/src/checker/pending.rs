@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Anomaly, log};
-use crate::history::record::{Operation as Values, Record};
+use crate::history::record::{Payload, Record};
 use crate::history::{History, Operation, Outcome};
 
 /// Grace period for a transaction check that was in flight when the transaction ended.
@@ -48,12 +48,12 @@ fn group_by_message<'a>(
     let mut messages: BTreeMap<&str, MessageHistory<'_>> = BTreeMap::new();
     for op in operations {
         match &op.values {
-            Values::Hold(hold) => {
+            Payload::Hold(hold) => {
                 let message = messages.entry(&hold.mid).or_default();
                 (message.send, message.due_ms) = (Some(op), hold.due_ms);
             }
-            Values::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(op),
-            Values::End(end) => {
+            Payload::Recall(recall) => messages.entry(&recall.mid).or_default().recalls.push(op),
+            Payload::End(end) => {
                 let message = messages.entry(&end.mid).or_default();
                 if end.commit { message.commits.push(op) } else { message.rollbacks.push(op) }
             }
@@ -61,7 +61,7 @@ fn group_by_message<'a>(
         }
     }
     for record in &history.records {
-        if let Values::Check(check) = &record.op {
+        if let Payload::Check(check) = &record.op {
             messages.entry(&check.mid).or_default().checks.push((record.t, record.i));
         }
     }
@@ -148,7 +148,7 @@ fn check_transaction(
         anomalies.push(Anomaly::new("checked-after-end", text, [op.invoked, *record]));
     }
     let over =
-        records.iter().any(|record| matches!(&record.op, Values::Phase(phase) if phase.name == "drained"));
+        records.iter().any(|record| matches!(&record.op, Payload::Phase(phase) if phase.name == "drained"));
     // An indeterminate request may have ended the transaction; a commit did only if the message is visible.
     let unknown = |ends: &[&Operation]| ends.iter().any(|end| end.outcome == Outcome::Unknown);
     let maybe_ended = unknown(&message.rollbacks) || (unknown(&message.commits) && message.seen.is_some());
@@ -164,7 +164,7 @@ fn check_transaction(
 fn fault_nearby(records: &[Record], (from, to): (u64, u64)) -> bool {
     let mut active: BTreeSet<(&str, &str)> = BTreeSet::new();
     for record in records.iter().take_while(|record| record.t <= to) {
-        if let Values::Fault(fault) = &record.op {
+        if let Payload::Fault(fault) = &record.op {
             let key = (fault.class.as_str(), fault.node.as_str());
             match fault.step.as_str() {
                 "start" | "probe" => {
@@ -211,18 +211,18 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
     let mut missing: Vec<String> = nodes
         .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
         .collect();
-    let count = |wanted: fn(&Values) -> bool| {
+    let count = |wanted: fn(&Payload) -> bool| {
         operations.iter().filter(|op| op.outcome == Outcome::Ok && wanted(&op.values)).count()
     };
-    let checks = history.records.iter().filter(|record| matches!(record.op, Values::Check(_))).count();
+    let checks = history.records.iter().filter(|record| matches!(record.op, Payload::Check(_))).count();
     let kinds = if transactions {
         vec![
-            ("commits", count(|values| matches!(values, Values::End(end) if end.commit))),
-            ("rollbacks", count(|values| matches!(values, Values::End(end) if !end.commit))),
+            ("commits", count(|values| matches!(values, Payload::End(end) if end.commit))),
+            ("rollbacks", count(|values| matches!(values, Payload::End(end) if !end.commit))),
             ("transaction checks", checks),
         ]
     } else {
-        vec![("recalls", count(|values| matches!(values, Values::Recall(_))))]
+        vec![("recalls", count(|values| matches!(values, Payload::Recall(_))))]
     };
     let few = kinds.into_iter().filter(|(_, count)| *count < 10);
     missing.extend(few.map(|(kind, count)| format!("{count} {kind}, at least 10 are needed")));

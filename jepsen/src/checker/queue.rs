@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Anomaly, Delivered};
-use crate::history::record::Operation as Values;
+use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
 /// Returns one anomaly per violated guarantee and message. Losses are reported only if the run `drained`.
@@ -34,7 +34,7 @@ fn sends(operations: &[Operation]) -> BTreeMap<&str, &Operation> {
     operations
         .iter()
         .filter_map(|op| match &op.values {
-            Values::Send(send) => Some((send.mid.as_str(), op)),
+            Payload::Send(send) => Some((send.mid.as_str(), op)),
             _ => None,
         })
         .collect()
@@ -101,7 +101,7 @@ fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group:
 fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut acked: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
     for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
-        if let Values::Ack(ack) = &op.values {
+        if let Payload::Ack(ack) = &op.values {
             let first = acked.entry((&ack.group, &ack.mid)).or_insert(op);
             if op.end < first.end {
                 *first = op;

@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 
 use super::Anomaly;
 use crate::history::History;
-use crate::history::record::{Operation, Record};
+use crate::history::record::{Payload, Record};
 
 const NAMES: [&str; 8] =
     ["elected", "served-cut-off", "hang", "phantom", "unavailable", "recovery", "crash", "no-exit"];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
     records.iter().filter_map(|record| match &record.op {
-        Operation::Phase(phase) => Some((phase.name.as_str(), record.i)),
+        Payload::Phase(phase) => Some((phase.name.as_str(), record.i)),
         _ => None,
     })
 }
@@ -44,10 +44,10 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for record in records {
         let mids: Vec<&str> = match &record.op {
-            Operation::Pull(pull) => {
+            Payload::Pull(pull) => {
                 pull.response.iter().flat_map(|a| &a.records).map(|seen| seen.mid.as_str()).collect()
             }
-            Operation::Receive(receive) => {
+            Payload::Receive(receive) => {
                 receive.messages.iter().map(|message| message.mid.as_str()).collect()
             }
             _ => continue,
@@ -92,7 +92,7 @@ mod tests {
     fn history(names: &[&str]) -> History {
         let mut builder = HistoryBuilder::new(&["g"]);
         for name in names {
-            builder.record_event(Role::Harness, Operation::Phase(Phase { name: (*name).into() }));
+            builder.record_event(Role::Harness, Payload::Phase(Phase { name: (*name).into() }));
         }
         builder.history()
     }
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn a_forbidden_message_is_reported_once() {
         let mut builder = HistoryBuilder::new(&["g"]);
-        builder.record_event(Role::Harness, Operation::Phase(Phase { name: "never m1".into() }));
+        builder.record_event(Role::Harness, Payload::Phase(Phase { name: "never m1".into() }));
         builder.sent("m2", 0, 0).delivered("g", "m2", 0, 0, 1);
         assert_eq!(check(&builder.history().records), []);
         builder.delivered("g", "m1", 0, 1, 1).delivered("g", "m1", 0, 1, 2);

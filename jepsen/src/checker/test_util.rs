@@ -3,7 +3,7 @@
 use super::{Anomaly, check};
 use crate::history::History;
 use crate::history::record::{
-    Ack, Cause, Delivery, Header, Kind, Operation, Phase, Process, QueuePosition, Receive, Record, Role,
+    Ack, Cause, Delivery, Header, Kind, Payload, Phase, Process, QueuePosition, Receive, Record, Role,
     SCHEMA, Send,
 };
 
@@ -47,7 +47,7 @@ impl HistoryBuilder {
         let mut history = self.history.clone();
         if self.drained {
             let (i, t) = (history.records.len() as u64, self.time);
-            let op = Operation::Phase(Phase { name: "drained".into() });
+            let op = Payload::Phase(Phase { name: "drained".into() });
             let p = Process::Role(Role::Harness);
             history.records.push(Record { i, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
         }
@@ -58,10 +58,10 @@ impl HistoryBuilder {
         self.history.clone()
     }
 
-    pub(crate) fn add(&mut self, p: Process, ty: Kind, op: Operation) {
+    pub(crate) fn add(&mut self, p: Process, ty: Kind, op: Payload) {
         self.time += 500_000;
         let code = match op {
-            Operation::Ack(_) => "40013",
+            Payload::Ack(_) => "40013",
             _ => "50002",
         };
         let err = (ty == Kind::Fail).then(|| Cause { code: code.into(), msg: String::new() });
@@ -69,18 +69,18 @@ impl HistoryBuilder {
         self.history.records.push(Record { i, t: self.time, w: 0, p, ty, op, n: vec![], err });
     }
 
-    pub(crate) fn record_event(&mut self, role: Role, op: Operation) -> &mut Self {
+    pub(crate) fn record_event(&mut self, role: Role, op: Payload) -> &mut Self {
         self.add(Process::Role(role), Kind::Info, op);
         self
     }
 
-    fn begin(&mut self, op: Operation) -> Open {
+    fn begin(&mut self, op: Payload) -> Open {
         self.process += 1;
         self.add(Process::Worker(self.process), Kind::Invoke, op);
         Open(self.process)
     }
 
-    fn completed(&mut self, begin: Operation, ty: Kind, end: Operation) -> &mut Self {
+    fn completed(&mut self, begin: Payload, ty: Kind, end: Payload) -> &mut Self {
         let Open(process) = self.begin(begin);
         self.add(Process::Worker(process), ty, end);
         self
@@ -158,7 +158,7 @@ impl HistoryBuilder {
 
     /// Corrupts the body of the last delivery.
     pub(crate) fn corrupt_body(&mut self) -> &mut Self {
-        if let Some(Record { op: Operation::Receive(receive), .. }) = self.history.records.last_mut() {
+        if let Some(Record { op: Payload::Receive(receive), .. }) = self.history.records.last_mut() {
             receive.messages[0].intact = false;
         }
         self
@@ -171,7 +171,7 @@ impl HistoryBuilder {
     /// Adds an empty receive that was truncated by a leader failure.
     pub(crate) fn receive_truncated(&mut self, group: &str) -> &mut Self {
         let invisible_ms = 10_000;
-        let end = Operation::Receive(Receive {
+        let end = Payload::Receive(Receive {
             group: group.into(),
             invisible_ms,
             messages: Vec::new(),
@@ -193,14 +193,14 @@ impl HistoryBuilder {
     }
 }
 
-fn send(mid: &str, position: Option<QueuePosition>) -> Operation {
-    Operation::Send(Send { mid: mid.into(), position })
+fn send(mid: &str, position: Option<QueuePosition>) -> Payload {
+    Payload::Send(Send { mid: mid.into(), position })
 }
 
-fn receive(group: &str, messages: Vec<Delivery>) -> Operation {
-    Operation::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, truncated: false })
+fn receive(group: &str, messages: Vec<Delivery>) -> Payload {
+    Payload::Receive(Receive { group: group.into(), invisible_ms: 10_000, messages, truncated: false })
 }
 
-fn ack(group: &str, mid: &str) -> Operation {
-    Operation::Ack(Ack { group: group.into(), mid: mid.into(), attempt: 1 })
+fn ack(group: &str, mid: &str) -> Payload {
+    Payload::Ack(Ack { group: group.into(), mid: mid.into(), attempt: 1 })
 }

@@ -164,7 +164,7 @@ impl Recorder {
         &self,
         p: Process,
         ty: Kind,
-        op: record::Operation,
+        op: record::Payload,
         n: Vec<String>,
         err: Option<Cause>,
     ) -> u64 {
@@ -184,7 +184,7 @@ impl Recorder {
     }
 
     /// Records an `info` event from the nemesis, monitor or harness.
-    pub fn record_event(&self, role: record::Role, op: record::Operation) {
+    pub fn record_event(&self, role: record::Role, op: record::Payload) {
         self.record(Process::Role(role), Kind::Info, op, Vec::new(), None);
     }
 
@@ -255,8 +255,8 @@ mod tests {
     fn written(dir: &Path) -> (PathBuf, History) {
         let path = dir.join("history.jsonl");
         let recorder = Recorder::create(&path, header()).expect("new file");
-        let send = |position| record::Operation::Send(Send { mid: "r-0-0".into(), position });
-        recorder.record_event(Role::Harness, record::Operation::Phase(Phase { name: "main".into() }));
+        let send = |position| record::Payload::Send(Send { mid: "r-0-0".into(), position });
+        recorder.record_event(Role::Harness, record::Payload::Phase(Phase { name: "main".into() }));
         recorder.record(Process::Worker(0), Kind::Invoke, send(None), vec!["b1".into()], None);
         let position = Some(QueuePosition { queue: Some(1), offset: 4 });
         recorder.record(Process::Worker(0), Kind::Ok, send(position), vec!["b1".into()], None);

@@ -30,7 +30,7 @@ pub struct Operation {
     /// Outcome.
     pub outcome: Outcome,
     /// Values of the completion, or of the invocation if there is none.
-    pub values: record::Operation,
+    pub values: record::Payload,
     /// The error, unless it succeeded.
     pub cause: Option<Cause>,
 }
@@ -118,7 +118,7 @@ mod tests {
     use crate::history::record::Send;
 
     fn record(i: u64, t: u64, p: u64, ty: Kind) -> Record {
-        let op = record::Operation::Send(Send { mid: format!("r-{p}-0"), position: None });
+        let op = record::Payload::Send(Send { mid: format!("r-{p}-0"), position: None });
         Record { i, t, w: 0, p: Process::Worker(p), ty, op, n: vec![], err: None }
     }
 

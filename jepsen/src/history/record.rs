@@ -28,7 +28,7 @@ pub struct Record {
     pub ty: Kind,
     /// Function, arguments and, on completion, results.
     #[serde(flatten)]
-    pub op: Operation,
+    pub op: Payload,
     /// Nodes contacted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub n: Vec<String>,
@@ -85,7 +85,7 @@ pub struct Cause {
 /// Function and values of a record (`f` and `v`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "v", rename_all = "lowercase")]
-pub enum Operation {
+pub enum Payload {
     /// Sends a message.
     Send(Send),
     /// Sends a delayed or half message.
@@ -114,12 +114,12 @@ pub enum Operation {
     Digest(Digest),
 }
 
-impl Operation {
+impl Payload {
     /// Returns the message id if this is a send of any kind.
     pub fn sent(&self) -> Option<&str> {
         match self {
-            Operation::Send(send) => Some(&send.mid),
-            Operation::Hold(hold) => Some(&hold.mid),
+            Payload::Send(send) => Some(&send.mid),
+            Payload::Hold(hold) => Some(&hold.mid),
             _ => None,
         }
     }
@@ -127,19 +127,19 @@ impl Operation {
     /// Returns the function name, as in `f`.
     pub fn function(&self) -> &'static str {
         match self {
-            Operation::Send(_) => "send",
-            Operation::Hold(_) => "hold",
-            Operation::Recall(_) => "recall",
-            Operation::End(_) => "end",
-            Operation::Check(_) => "check",
-            Operation::Receive(_) => "receive",
-            Operation::Ack(_) => "ack",
-            Operation::Pull(_) => "pull",
-            Operation::Bounds(_) => "bounds",
-            Operation::Fault(_) => "fault",
-            Operation::Status(_) => "status",
-            Operation::Phase(_) => "phase",
-            Operation::Digest(_) => "digest",
+            Payload::Send(_) => "send",
+            Payload::Hold(_) => "hold",
+            Payload::Recall(_) => "recall",
+            Payload::End(_) => "end",
+            Payload::Check(_) => "check",
+            Payload::Receive(_) => "receive",
+            Payload::Ack(_) => "ack",
+            Payload::Pull(_) => "pull",
+            Payload::Bounds(_) => "bounds",
+            Payload::Fault(_) => "fault",
+            Payload::Status(_) => "status",
+            Payload::Phase(_) => "phase",
+            Payload::Digest(_) => "digest",
         }
     }
 }

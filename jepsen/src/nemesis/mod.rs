@@ -16,7 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
-use crate::history::record::{Fault, Operation, Role};
+use crate::history::record::{Fault, Payload, Role};
 pub use coverage::Coverage;
 use schedule::{Class, ScheduledFault, Target};
 
@@ -205,7 +205,7 @@ impl Nemesis {
             took_effect,
             detail: detail.into(),
         };
-        self.recorder.record_event(Role::Nemesis, Operation::Fault(fault));
+        self.recorder.record_event(Role::Nemesis, Payload::Fault(fault));
     }
 
     /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.

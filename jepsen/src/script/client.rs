@@ -9,7 +9,7 @@ use rand::Rng;
 
 use crate::body;
 use crate::history::Recorder;
-use crate::history::record::{Ack, Kind, Operation, Phase, Process, QueuePosition, Receive, Role, Send};
+use crate::history::record::{Ack, Kind, Payload, Phase, Process, QueuePosition, Receive, Role, Send};
 use crate::rpc::{ReceivedMessage, RequestError, Session, Target};
 use crate::workload::client::Connection;
 
@@ -125,7 +125,7 @@ impl Client {
         self.connection.session(at, &self.shared.nodes[at].1, self.process, target).await
     }
 
-    pub(super) fn begin(&self, op: Operation, node: &str) -> Process {
+    pub(super) fn begin(&self, op: Payload, node: &str) -> Process {
         let process = Process::Worker(self.process);
         self.shared.recorder.record(process, Kind::Invoke, op, vec![node.to_owned()], None);
         process
@@ -134,7 +134,7 @@ impl Client {
     pub(super) fn record_failure(
         &mut self,
         process: Process,
-        op: Operation,
+        op: Payload,
         node: &str,
         error: RequestError,
     ) -> Outcome {
@@ -166,14 +166,14 @@ impl Client {
     pub async fn send(&mut self, node: &str, forbidden: bool) -> Outcome {
         let mid = self.next_mid();
         if forbidden {
-            let never = Operation::Phase(Phase { name: format!("never {mid}") });
+            let never = Payload::Phase(Phase { name: format!("never {mid}") });
             self.shared.recorder.record_event(Role::Harness, never);
         }
         let queue = u32::try_from(self.counter % u64::from(QUEUES)).unwrap_or_default();
         // Each process is one producer with one request in flight.
         let (producer_id, sequence) = (self.shared.producer(self.process), self.counter);
         let numbers = ProducerSequence { producer_id, epoch: 1, floor: sequence, first_sequence: sequence };
-        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let op = |position| Payload::Send(Send { mid: mid.clone(), position });
         let process = self.begin(op(None), node);
         let padding = self.padding;
         let sent = match self.session(node).await {
@@ -195,7 +195,7 @@ impl Client {
         let group = self.shared.group.clone();
         let invisible_ms = u64::try_from(INVISIBLE.as_millis()).unwrap_or(u64::MAX);
         let op = |messages, truncated| {
-            Operation::Receive(Receive { group: group.clone(), invisible_ms, messages, truncated })
+            Payload::Receive(Receive { group: group.clone(), invisible_ms, messages, truncated })
         };
         let process = self.begin(op(Vec::new(), false), node);
         let result = match self.session(node).await {
@@ -217,7 +217,7 @@ impl Client {
     pub async fn ack(&mut self, node: &str, message: &ReceivedMessage) -> Outcome {
         let group = self.shared.group.clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let op = Operation::Ack(Ack { group: group.clone(), mid, attempt });
+        let op = Payload::Ack(Ack { group: group.clone(), mid, attempt });
         let process = self.begin(op.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,

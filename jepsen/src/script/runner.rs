@@ -14,7 +14,7 @@ use super::step::{Role, Step};
 use super::transactions::OpenTransaction;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::stream;
-use crate::history::record::{Fault, Operation, Phase, Role as Author};
+use crate::history::record::{Fault, Payload, Phase, Role as Author};
 use crate::rpc::ReceivedMessage;
 use crate::setup;
 use crate::sys::trace::Trace;
@@ -110,7 +110,7 @@ impl Runner {
 
     /// Records the start of a phase.
     pub fn phase(&self, name: &str) {
-        self.shared.recorder.record_event(Author::Harness, Operation::Phase(Phase { name: name.into() }));
+        self.shared.recorder.record_event(Author::Harness, Payload::Phase(Phase { name: name.into() }));
     }
 
     /// Records a fault event.
@@ -124,7 +124,7 @@ impl Runner {
     ) {
         let (class, target, node, step) = (class.into(), "script".into(), node.into(), step.into());
         let fault = Fault { class, target, node, step, took_effect, detail };
-        self.shared.recorder.record_event(Author::Nemesis, Operation::Fault(fault));
+        self.shared.recorder.record_event(Author::Nemesis, Payload::Fault(fault));
     }
 
     /// Runs the steps until one fails, then always runs the final phase, where losses become visible.
@@ -317,7 +317,7 @@ impl Runner {
         let limit = if problems.is_empty() { RECOVERY_TIMEOUT } else { RECOVERY_TIMEOUT / 6 };
         let digest = self.observer.digest(setup::BROKER_GROUP, limit).await;
         let digest = digest.map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
-        self.shared.recorder.record_event(Author::Harness, Operation::Digest(digest));
+        self.shared.recorder.record_event(Author::Harness, Payload::Digest(digest));
         self.phase("end");
         Ok(())
     }

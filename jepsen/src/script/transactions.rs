@@ -9,7 +9,7 @@ use super::client::{Client, Outcome, QUEUES};
 use super::runner::{POLL_INTERVAL, Runner, StepError, StepResult};
 use crate::body;
 use crate::cluster::Cluster;
-use crate::history::record::{End as EndTransaction, Hold, Kind, Operation};
+use crate::history::record::{End as EndTransaction, Hold, Kind, Payload};
 use crate::rpc::admin::QueueReader;
 use crate::rpc::pending::VisibleAt;
 use crate::rpc::{Session, Target};
@@ -39,7 +39,7 @@ impl Client {
     /// Begins a transaction.
     async fn hold(&mut self, node: &str) -> (Outcome, Option<OpenTransaction>) {
         let mid = self.next_mid();
-        let op = Operation::Hold(Hold { mid: mid.clone(), due_ms: None });
+        let op = Payload::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(op.clone(), node);
         let sent = match self.session_for(node, &target()).await {
             Ok(session) => session.send_pending(&mid, body::encode(&mid, 100), VisibleAt::End).await,
@@ -56,7 +56,7 @@ impl Client {
 
     /// Commits or rolls back a transaction.
     pub(super) async fn end(&mut self, node: &str, transaction: &OpenTransaction, commit: bool) -> Outcome {
-        let op = Operation::End(EndTransaction { mid: transaction.mid.clone(), commit });
+        let op = Payload::End(EndTransaction { mid: transaction.mid.clone(), commit });
         let process = self.begin(op.clone(), node);
         let session: Result<&mut Session, _> = self.session_for(node, &target()).await;
         let ended = match session {

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::generator::{ProcessNumber, stream};
 use crate::history::Recorder;
-use crate::history::record::{Cause, Kind, Operation, Process};
+use crate::history::record::{Cause, Kind, Payload, Process};
 use crate::rpc::{RequestError, Session, Target};
 
 /// A client's connection, to one node at a time.
@@ -104,7 +104,7 @@ impl WorkloadClient {
     }
 
     /// Records an invocation.
-    pub(super) fn begin(&self, op: Operation, node: &str) -> Process {
+    pub(super) fn begin(&self, op: Payload, node: &str) -> Process {
         let process = Process::Worker(self.process.get());
         self.recorder.record(process, Kind::Invoke, op, vec![node.to_owned()], None);
         process
@@ -115,7 +115,7 @@ impl WorkloadClient {
         &mut self,
         process: Process,
         kind: Kind,
-        op: Operation,
+        op: Payload,
         node: &str,
         cause: Option<Cause>,
     ) {
@@ -129,7 +129,7 @@ impl WorkloadClient {
     pub(super) async fn record_failure(
         &mut self,
         process: Process,
-        op: Operation,
+        op: Payload,
         node: &str,
         error: RequestError,
     ) {

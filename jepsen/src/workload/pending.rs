@@ -18,7 +18,7 @@ use super::log;
 use crate::body;
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Check, End, Hold, Kind, Operation, Recall, Role};
+use crate::history::record::{Check, End, Hold, Kind, Payload, Recall, Role};
 use crate::rpc::pending::{CheckStream, TransactionCheck, VisibleAt};
 use crate::rpc::{RequestError, Session};
 
@@ -85,7 +85,7 @@ impl Shared {
     fn on_check(&self, check: TransactionCheck) {
         let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_check_ms.fetch_max(elapsed, Ordering::Relaxed);
-        self.recorder.record_event(Role::Harness, Operation::Check(Check { mid: check.mid.clone() }));
+        self.recorder.record_event(Role::Harness, Payload::Check(Check { mid: check.mid.clone() }));
         let mut checks = self.checks.lock();
         if checks.1.insert(check.mid.clone()) {
             checks.0.push_back(check);
@@ -175,7 +175,7 @@ impl Worker {
             VisibleAt::Due(ms) => Some(ms),
             VisibleAt::End => None,
         };
-        let op = Operation::Hold(Hold { mid: mid.clone(), due_ms });
+        let op = Payload::Hold(Hold { mid: mid.clone(), due_ms });
         let process = self.client.begin(op.clone(), &node);
         let sent = match self.session(at).await {
             Ok(session) => session.send_pending(&mid, body, until).await,
@@ -223,8 +223,8 @@ impl Worker {
         let at = self.client.random.random_range(0..self.shared.plan.log.members.len());
         let node = self.node(at);
         let op = match action {
-            Action::Recall => Operation::Recall(Recall { mid: mid.to_owned() }),
-            Action::End { commit } => Operation::End(End { mid: mid.to_owned(), commit }),
+            Action::Recall => Payload::Recall(Recall { mid: mid.to_owned() }),
+            Action::End { commit } => Payload::End(End { mid: mid.to_owned(), commit }),
         };
         let process = self.client.begin(op.clone(), &node);
         let done = match (self.session(at).await, action) {

@@ -14,7 +14,7 @@ use super::client::WorkloadClient;
 use crate::body;
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Ack, Kind, Operation, Process, QueuePosition, Receive, Send};
+use crate::history::record::{Ack, Kind, Payload, Process, QueuePosition, Receive, Send};
 use crate::rpc::{ReceivedMessage, RequestError, Session, Target};
 
 /// Workload parameters.
@@ -118,16 +118,16 @@ impl Worker {
         self.shared.plan.nodes[node].0.clone()
     }
 
-    fn begin(&self, op: Operation, node: usize) -> Process {
+    fn begin(&self, op: Payload, node: usize) -> Process {
         self.client.begin(op, &self.node(node))
     }
 
-    fn done(&mut self, process: Process, op: Operation, node: usize) {
+    fn done(&mut self, process: Process, op: Payload, node: usize) {
         let node = self.node(node);
         self.client.end(process, Kind::Ok, op, &node, None);
     }
 
-    async fn record_failure(&mut self, process: Process, op: Operation, node: usize, error: RequestError) {
+    async fn record_failure(&mut self, process: Process, op: Payload, node: usize, error: RequestError) {
         let node = self.node(node);
         self.client.record_failure(process, op, &node, error).await;
     }
@@ -142,7 +142,7 @@ impl Worker {
             self.client.random.random_range(0..1_500)
         };
         let body = body::encode(&mid, padding);
-        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let op = |position| Payload::Send(Send { mid: mid.clone(), position });
         let process = self.begin(op(None), node);
         let sent = match self.session(node).await {
             Ok(session) => session.send(&mid, body).await,
@@ -165,7 +165,7 @@ impl Worker {
         let (name, invisible) = (self.shared.plan.groups[group].clone(), self.shared.plan.invisible);
         let invisible_ms = u64::try_from(invisible.as_millis()).unwrap_or(u64::MAX);
         let op = |messages, truncated| {
-            Operation::Receive(Receive { group: name.clone(), invisible_ms, messages, truncated })
+            Payload::Receive(Receive { group: name.clone(), invisible_ms, messages, truncated })
         };
         let process = self.begin(op(Vec::new(), false), node);
         let result = match self.session(node).await {
@@ -194,7 +194,7 @@ impl Worker {
         let node = self.choose_node();
         let group = self.shared.plan.groups[group].clone();
         let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let op = Operation::Ack(Ack { group: group.clone(), mid, attempt });
+        let op = Payload::Ack(Ack { group: group.clone(), mid, attempt });
         let process = self.begin(op.clone(), node);
         let acked = match self.session(node).await {
             Ok(session) => session.ack(&group, message).await,

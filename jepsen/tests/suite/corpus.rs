@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use mq_jepsen::checker::check;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Cause, Header, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range,
+    Bounds, Cause, Header, Kind, Payload, Process, Pull, PullResult, PulledRecord, QueuePosition, Range,
     Record, SCHEMA, Send,
 };
 
@@ -34,7 +34,7 @@ struct Case {
 #[derive(Default)]
 struct Reader {
     now: u64,
-    open: BTreeMap<u64, (Operation, u32)>,
+    open: BTreeMap<u64, (Payload, u32)>,
     records: Vec<Record>,
     scanners: Vec<String>,
     expected: Option<BTreeSet<String>>,
@@ -93,7 +93,7 @@ impl Reader {
     fn event(&mut self, process: u64, words: &[&str]) -> Result<(), String> {
         match words {
             ["send", mid, queue_id] => {
-                let op = Operation::Send(Send { mid: (*mid).into(), position: None });
+                let op = Payload::Send(Send { mid: (*mid).into(), position: None });
                 self.begin(process, op, queue(queue_id)?);
             }
             ["pull", queue_id, from, options @ ..] => {
@@ -112,19 +112,19 @@ impl Reader {
                         _ => {}
                     }
                 }
-                self.begin(process, Operation::Pull(pull), 0);
+                self.begin(process, Payload::Pull(pull), 0);
             }
             ["bounds", queue_id, options @ ..] => {
                 let replica = options.get(1).map(ToString::to_string);
                 let bounds = Bounds { queue: queue(queue_id)?, replica, range: None };
-                self.begin(process, Operation::Bounds(bounds), 0);
+                self.begin(process, Payload::Bounds(bounds), 0);
             }
             end => return self.end(process, end),
         }
         Ok(())
     }
 
-    fn begin(&mut self, process: u64, op: Operation, queue_id: u32) {
+    fn begin(&mut self, process: u64, op: Payload, queue_id: u32) {
         self.open.insert(process, (op.clone(), queue_id));
         self.add(process, Kind::Invoke, op);
     }
@@ -139,17 +139,17 @@ impl Reader {
         };
         match (&mut op, words) {
             (_, ["fail" | "unknown"]) => {}
-            (Operation::Send(send), ["ok", offset]) => {
+            (Payload::Send(send), ["ok", offset]) => {
                 send.position = Some(QueuePosition { queue: Some(queue_id), offset: number(offset)? });
             }
-            (Operation::Pull(pull), ["got", min, max, records @ ..]) => {
+            (Payload::Pull(pull), ["got", min, max, records @ ..]) => {
                 let (min, max) = (number(min)?, number(max)?);
                 let from = pull.from.max(min);
                 let records = (from..).zip(records).filter(|(_, word)| **word != "_");
                 let records = records.map(|(offset, word)| seen(offset, word)).collect::<Result<_, _>>()?;
                 pull.response = Some(PullResult { min, max, records });
             }
-            (Operation::Bounds(bounds), ["range", min, max]) => {
+            (Payload::Bounds(bounds), ["range", min, max]) => {
                 bounds.range = Some(Range { min: number(min)?, max: number(max)? });
             }
             _ => return Err(format!("`{}` does not complete the pending operation", words.join(" "))),
@@ -158,7 +158,7 @@ impl Reader {
         Ok(())
     }
 
-    fn add(&mut self, process: u64, ty: Kind, op: Operation) {
+    fn add(&mut self, process: u64, ty: Kind, op: Payload) {
         let err = match ty {
             Kind::Fail => Some(Cause { code: "50002".into(), msg: String::new() }),
             Kind::Info => Some(Cause { code: "deadline".into(), msg: String::new() }),

@@ -1,6 +1,6 @@
 //! Pins the JSON keys of the history format that differ from their Rust field names.
 
-use mq_jepsen::history::record::Operation;
+use mq_jepsen::history::record::Payload;
 use serde_json::json;
 
 #[test]
@@ -11,7 +11,7 @@ fn renamed_fields_keep_their_json_keys() {
         json!({"f": "pull", "v": {"queue": 0, "from": 0, "answer": {"min": 0, "max": 0}}}),
         json!({"f": "fault", "v": {"class": "kill", "target": "all", "node": "b1", "step": "probe", "bit": true}}),
     ] {
-        let op: Operation = serde_json::from_value(value.clone()).expect("valid operation");
+        let op: Payload = serde_json::from_value(value.clone()).expect("valid operation");
         assert_eq!(serde_json::to_value(op).expect("serializable"), value);
     }
 }

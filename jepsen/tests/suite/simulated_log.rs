@@ -5,8 +5,7 @@ use mq_jepsen::checker::check;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Bounds, Cause, Kind, Operation, Process, Pull, PullResult, PulledRecord, QueuePosition, Range, Record,
-    Send,
+    Bounds, Cause, Kind, Payload, Process, Pull, PullResult, PulledRecord, QueuePosition, Range, Record, Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -47,7 +46,7 @@ impl Simulation {
     }
 
     /// Records an operation. Those of a fixed `process` are kept short so that they do not overlap.
-    fn record_op(&mut self, process: Option<u64>, begin: Operation, ty: Kind, end: Operation) {
+    fn record_op(&mut self, process: Option<u64>, begin: Payload, ty: Kind, end: Payload) {
         let process = process.unwrap_or_else(|| {
             self.process += 1;
             self.process
@@ -67,7 +66,7 @@ impl Simulation {
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
         let queue = self.random.random_range(0..QUEUES);
-        let begin = Operation::Send(Send { mid: mid.clone(), position: None });
+        let begin = Payload::Send(Send { mid: mid.clone(), position: None });
         let dice = self.random.random_range(0..100);
         let list = &mut self.queues[queue as usize];
         let offset = list.len() as u64;
@@ -77,7 +76,7 @@ impl Simulation {
         match dice {
             0..80 => {
                 let position = Some(QueuePosition { queue: Some(queue), offset });
-                self.record_op(None, begin, Kind::Ok, Operation::Send(Send { mid, position }));
+                self.record_op(None, begin, Kind::Ok, Payload::Send(Send { mid, position }));
             }
             80..92 => self.record_op(None, begin.clone(), Kind::Info, begin),
             _ => self.record_op(None, begin.clone(), Kind::Fail, begin),
@@ -101,9 +100,8 @@ impl Simulation {
         let response = self.response(queue, from, self.end(queue));
         let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
         self.readers[queue as usize].1 = next;
-        let pull = |response| {
-            Operation::Pull(Pull { queue, from, replica: None, seek: false, scan: None, response })
-        };
+        let pull =
+            |response| Payload::Pull(Pull { queue, from, replica: None, seek: false, scan: None, response });
         self.record_op(Some(process), pull(None), Kind::Ok, pull(Some(response)));
     }
 
@@ -117,7 +115,7 @@ impl Simulation {
         let replica = Some(NODES[node].to_owned());
         let response = self.response(queue, from, end);
         let pull = |response| {
-            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, response })
+            Payload::Pull(Pull { queue, from, replica: replica.clone(), seek: true, scan: None, response })
         };
         self.record_op(None, pull(None), Kind::Ok, pull(Some(response)));
     }
@@ -125,7 +123,7 @@ impl Simulation {
     fn bounds(&mut self) {
         let queue = self.random.random_range(0..QUEUES);
         let range = Range { min: self.min[queue as usize], max: self.end(queue) };
-        let bounds = |range| Operation::Bounds(Bounds { queue, replica: None, range });
+        let bounds = |range| Payload::Bounds(Bounds { queue, replica: None, range });
         if self.random.random_bool(0.1) {
             return self.record_op(None, bounds(None), Kind::Fail, bounds(None));
         }
@@ -142,14 +140,7 @@ impl Simulation {
                     let next = response.records.last().map_or(from.max(response.min), |seen| seen.offset + 1);
                     let scan = Some(node.to_owned());
                     let pull = |response| {
-                        Operation::Pull(Pull {
-                            queue,
-                            from,
-                            replica: None,
-                            seek,
-                            scan: scan.clone(),
-                            response,
-                        })
+                        Payload::Pull(Pull { queue, from, replica: None, seek, scan: scan.clone(), response })
                     };
                     self.record_op(Some(number), pull(None), Kind::Ok, pull(Some(response)));
                     (from, seek) = (next, false);
@@ -197,7 +188,7 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 fn pulls(history: &mut History) -> impl Iterator<Item = (&mut u64, &mut Pull)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
         match &mut record.op {
-            Operation::Pull(pull) => Some((&mut record.t, pull)),
+            Payload::Pull(pull) => Some((&mut record.t, pull)),
             _ => None,
         }
     })
@@ -217,7 +208,7 @@ fn victim(history: &mut History) -> Option<(u32, u64, String)> {
         .iter()
         .filter(|record| record.ty == Kind::Ok)
         .filter_map(|record| match &record.op {
-            Operation::Send(send) => Some(send.mid.clone()),
+            Payload::Send(send) => Some(send.mid.clone()),
             _ => None,
         })
         .collect();
@@ -258,7 +249,7 @@ fn an_acknowledged_tail_missing_on_one_leader_is_lost() {
             .iter()
             .filter(|record| record.ty == Kind::Ok)
             .filter_map(|record| match &record.op {
-                Operation::Send(Send { mid, position: Some(position) }) => {
+                Payload::Send(Send { mid, position: Some(position) }) => {
                     Some((position.queue?, position.offset, mid.clone()))
                 }
                 _ => None,
@@ -314,7 +305,7 @@ fn a_message_acknowledged_at_another_offset_is_a_duplicate_offset() {
     mutated("duplicate-offset", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if let Operation::Send(Send { mid, position: Some(position) }) = &mut record.op
+            if let Payload::Send(Send { mid, position: Some(position) }) = &mut record.op
                 && *mid == victim
             {
                 position.offset += 1_000;
@@ -339,7 +330,7 @@ fn a_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some((_, _, victim)) = victim(history) else { return false };
         for record in &mut history.records {
-            if matches!(&record.op, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.op, Payload::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -415,7 +406,7 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
             .iter()
             .filter(|record| record.ty == Kind::Ok)
             .filter_map(|record| match &record.op {
-                Operation::Send(Send { mid, position: Some(QueuePosition { queue: Some(0), offset }) }) => {
+                Payload::Send(Send { mid, position: Some(QueuePosition { queue: Some(0), offset }) }) => {
                     Some((record.t, *offset, mid.clone()))
                 }
                 _ => None,
@@ -434,14 +425,14 @@ fn a_later_send_at_a_smaller_offset_is_out_of_order() {
         };
         for record in &mut history.records {
             match &mut record.op {
-                Operation::Send(Send { mid, position: Some(position) }) if *mid == first.2 => {
+                Payload::Send(Send { mid, position: Some(position) }) if *mid == first.2 => {
                     debug_assert_eq!(position.offset, first.1);
                     position.offset = last.1;
                 }
-                Operation::Send(Send { mid, position: Some(position) }) if *mid == last.2 => {
+                Payload::Send(Send { mid, position: Some(position) }) if *mid == last.2 => {
                     position.offset = first.1
                 }
-                Operation::Pull(Pull { response: Some(response), .. }) => {
+                Payload::Pull(Pull { response: Some(response), .. }) => {
                     response.records.iter_mut().for_each(|seen| swap(&mut seen.mid));
                 }
                 _ => {}
@@ -457,7 +448,7 @@ fn a_max_offset_below_an_acknowledged_send_is_stale() {
         let last =
             history.records.iter_mut().rev().filter(|record| record.ty == Kind::Ok).find_map(|record| {
                 match &mut record.op {
-                    Operation::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
+                    Payload::Bounds(Bounds { range: Some(range), .. }) if range.max > 5 => Some(range),
                     _ => None,
                 }
             });
@@ -469,7 +460,7 @@ fn a_max_offset_below_an_acknowledged_send_is_stale() {
 fn a_missing_or_incomplete_scan_is_reported() {
     let mut history = simulated(1);
     history.records.retain(
-        |record| !matches!(&record.op, Operation::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
+        |record| !matches!(&record.op, Payload::Pull(pull) if pull.scan.as_deref() == Some("b3") && pull.queue == 1),
     );
     let history = self::history("log", 1, &[], &NODES, history.records);
     let missing = check(&history).expect("well-formed history").missing;

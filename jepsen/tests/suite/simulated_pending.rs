@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Cause, Check, End, Hold, Kind, Operation, Phase, Process, Pull, PullResult, PulledRecord, Recall, Record,
+    Cause, Check, End, Hold, Kind, Payload, Phase, Process, Pull, PullResult, PulledRecord, Recall, Record,
     Role,
 };
 use rand::Rng;
@@ -39,21 +39,21 @@ impl Simulation {
         Self { random, now: 1_000, process: 0, visible: vec![], waiting: vec![], records: vec![] }
     }
 
-    fn add(&mut self, ms: u64, p: Process, ty: Kind, op: Operation) {
+    fn add(&mut self, ms: u64, p: Process, ty: Kind, op: Payload) {
         let err = (ty == Kind::Fail).then(|| Cause { code: "40401".into(), msg: String::new() });
         let w = (WALL_MS + ms) * MS;
         self.records.push(Record { i: 0, t: ms * MS, w, p, ty, op, n: vec![], err });
     }
 
     /// Records an operation that takes effect now.
-    fn record_op(&mut self, begin: Operation, ty: Kind, end: Operation) {
+    fn record_op(&mut self, begin: Payload, ty: Kind, end: Payload) {
         self.process += 1;
         let (before, after) = (self.random.random_range(1..20), self.random.random_range(1..20));
         self.add(self.now - before, Process::Worker(self.process), Kind::Invoke, begin);
         self.add(self.now + after, Process::Worker(self.process), ty, end);
     }
 
-    fn simple(&mut self, op: &Operation, ty: Kind) {
+    fn simple(&mut self, op: &Payload, ty: Kind) {
         self.record_op(op.clone(), ty, op.clone());
     }
 
@@ -71,7 +71,7 @@ impl Simulation {
 
     fn pull(&mut self, scan: Option<&str>) {
         let pull = |response| {
-            Operation::Pull(Pull {
+            Payload::Pull(Pull {
                 queue: 0,
                 from: 0,
                 replica: None,
@@ -95,7 +95,7 @@ impl Simulation {
             self.now,
             Process::Role(Role::Harness),
             Kind::Info,
-            Operation::Phase(Phase { name: name.into() }),
+            Payload::Phase(Phase { name: name.into() }),
         );
     }
 
@@ -117,7 +117,7 @@ impl Simulation {
             1 => Kind::Fail,
             _ => Kind::Ok,
         };
-        self.simple(&Operation::Hold(Hold { mid: mid.clone(), due_ms }), ty);
+        self.simple(&Payload::Hold(Hold { mid: mid.clone(), due_ms }), ty);
         (mid, ty)
     }
 }
@@ -136,7 +136,7 @@ fn delay(seed: u64) -> History {
         if ty == Kind::Ok && simulation.random.random_bool(0.3) {
             let at = simulation.waiting.iter().position(|(_, waiting)| *waiting == mid);
             let known = simulation.random.random_bool(0.8);
-            let recall = Operation::Recall(Recall { mid });
+            let recall = Payload::Recall(Recall { mid });
             match at {
                 Some(at) => {
                     simulation.waiting.remove(at);
@@ -160,10 +160,10 @@ fn transactions(seed: u64) -> History {
         if !stored {
             continue;
         }
-        let end = |commit| Operation::End(End { mid: mid.clone(), commit });
+        let end = |commit| Payload::End(End { mid: mid.clone(), commit });
         let checked = ty == Kind::Info || simulation.random.random_bool(0.3);
         if checked {
-            let op = Operation::Check(Check { mid: mid.clone() });
+            let op = Payload::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, op);
             simulation.advance(50);
             // The producer does not know the outcome.
@@ -183,7 +183,7 @@ fn transactions(seed: u64) -> History {
         }
         if !known && simulation.random.random_bool(0.5) {
             // A check may follow an indeterminate end.
-            let op = Operation::Check(Check { mid: mid.clone() });
+            let op = Payload::Check(Check { mid: mid.clone() });
             simulation.add(simulation.now, Process::Role(Role::Harness), Kind::Info, op);
         }
         simulation.advance(40);
@@ -205,7 +205,7 @@ fn a_correct_broker_has_no_anomalies() {
 fn scanned(history: &History) -> BTreeMap<String, u64> {
     let mut seen = BTreeMap::new();
     for record in &history.records {
-        if let Operation::Pull(Pull { response: Some(pulled), .. }) = &record.op {
+        if let Payload::Pull(Pull { response: Some(pulled), .. }) = &record.op {
             for found in &pulled.records {
                 seen.entry(found.mid.clone()).or_insert(record.i);
             }
@@ -225,7 +225,7 @@ fn visible_before_the_due_time_is_early() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::Hold(hold) = &mut record.op
+            if let Payload::Hold(hold) = &mut record.op
                 && seen.contains_key(&hold.mid)
             {
                 hold.due_ms = Some(WALL_MS + 3_600_000);
@@ -241,7 +241,7 @@ fn visible_long_after_the_due_time_without_faults_is_late() {
     mutated("late", SEEDS, delay, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::Pull(Pull { response: Some(pulled), .. }) = &mut record.op {
+            if let Payload::Pull(Pull { response: Some(pulled), .. }) = &mut record.op {
                 pulled.records.iter_mut().for_each(|seen| seen.store_time += 60_000);
                 changed |= !pulled.records.is_empty();
             }
@@ -253,7 +253,7 @@ fn visible_long_after_the_due_time_without_faults_is_late() {
 /// Removes a message from every response and closes the gap.
 fn remove_message(history: &mut History, mid: &str) {
     for record in &mut history.records {
-        if let Operation::Pull(Pull { response: Some(pulled), .. }) = &mut record.op
+        if let Payload::Pull(Pull { response: Some(pulled), .. }) = &mut record.op
             && let Some(at) = pulled.records.iter().position(|seen| seen.mid == mid)
         {
             pulled.records.remove(at);
@@ -269,9 +269,9 @@ fn acknowledged_but_missing_at_the_end_is_lost() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.op, Payload::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
+        let Some(Payload::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         remove_message(history, &hold.mid);
@@ -280,9 +280,9 @@ fn acknowledged_but_missing_at_the_end_is_lost() {
     mutated("lost", SEEDS, transactions, |history| {
         let found = find(
             history,
-            |record| matches!(&record.op, Operation::End(end) if record.ty == Kind::Ok && end.commit),
+            |record| matches!(&record.op, Payload::End(end) if record.ty == Kind::Ok && end.commit),
         );
-        let Some(Operation::End(end)) = found.map(|at| history.records[at].op.clone()) else {
+        let Some(Payload::End(end)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         remove_message(history, &end.mid);
@@ -296,14 +296,14 @@ fn visible_after_a_recall_is_resurrected() {
         let seen = scanned(history);
         let found = find(
             history,
-            |record| matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
+            |record| matches!(&record.op, Payload::Hold(hold) if record.ty == Kind::Ok && seen.contains_key(&hold.mid)),
         );
-        let Some(Operation::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
+        let Some(Payload::Hold(hold)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         let last = history.records[history.records.len() - 1].clone();
         for ty in [Kind::Invoke, Kind::Ok] {
-            let (p, op) = (Process::Worker(999), Operation::Recall(Recall { mid: hold.mid.clone() }));
+            let (p, op) = (Process::Worker(999), Payload::Recall(Recall { mid: hold.mid.clone() }));
             history.records.push(Record { p, ty, op, err: None, ..last.clone() });
         }
         true
@@ -316,7 +316,7 @@ fn seen_without_a_commit_is_visible_early_and_after_a_rollback_too() {
         let seen = scanned(history);
         let mut changed = false;
         for record in &mut history.records {
-            if let Operation::End(end) = &mut record.op
+            if let Payload::End(end) = &mut record.op
                 && seen.contains_key(&end.mid)
             {
                 end.commit = false;
@@ -334,7 +334,7 @@ fn successful_commit_and_rollback_are_a_double_resolution() {
     mutated("double-resolution", SEEDS, transactions, |history| {
         let mut changed = false;
         for record in &mut history.records {
-            if matches!(record.op, Operation::End(_)) && record.ty != Kind::Invoke {
+            if matches!(record.op, Payload::End(_)) && record.ty != Kind::Invoke {
                 changed |= record.ty == Kind::Fail;
                 (record.ty, record.err) = (Kind::Ok, None);
             }
@@ -346,13 +346,13 @@ fn successful_commit_and_rollback_are_a_double_resolution() {
 #[test]
 fn a_late_or_missing_transaction_check_is_found() {
     mutated("checked-after-end", SEEDS, transactions, |history| {
-        let found = find(history, |record| matches!(&record.op, Operation::End(_)) && record.ty == Kind::Ok);
-        let Some(Operation::End(end)) = found.map(|at| history.records[at].op.clone()) else {
+        let found = find(history, |record| matches!(&record.op, Payload::End(_)) && record.ty == Kind::Ok);
+        let Some(Payload::End(end)) = found.map(|at| history.records[at].op.clone()) else {
             return false;
         };
         let last = history.records[history.records.len() - 1].clone();
         let (p, ty) = (Process::Role(Role::Harness), Kind::Info);
-        history.records.push(Record { p, ty, op: Operation::Check(Check { mid: end.mid }), ..last });
+        history.records.push(Record { p, ty, op: Payload::Check(Check { mid: end.mid }), ..last });
         true
     });
     mutated("unchecked", 2 * SEEDS, transactions, |history| {
@@ -361,14 +361,14 @@ fn a_late_or_missing_transaction_check_is_found() {
             .iter()
             .filter(|record| matches!(record.ty, Kind::Ok | Kind::Info))
             .filter_map(|record| match &record.op {
-                Operation::End(end) => Some(end.mid.clone()),
+                Payload::End(end) => Some(end.mid.clone()),
                 _ => None,
             })
             .collect();
         let open = history.records.iter().any(|record| {
-            matches!(&record.op, Operation::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
+            matches!(&record.op, Payload::Hold(hold) if record.ty == Kind::Ok && !ended.contains(&hold.mid))
         });
-        history.records.retain(|record| !matches!(record.op, Operation::Check(_)));
+        history.records.retain(|record| !matches!(record.op, Payload::Check(_)));
         open
     });
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mq_jepsen::generator::stream;
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{
-    Ack, Cause, Delivery, Kind, Operation, Phase, Process, QueuePosition, Receive, Record, Role, Send,
+    Ack, Cause, Delivery, Kind, Payload, Phase, Process, QueuePosition, Receive, Record, Role, Send,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -52,7 +52,7 @@ impl Simulation {
         Self { random, now: 1_000 * MS, process: 0, stored, next: [0; 2], in_flight, records }
     }
 
-    fn record_op(&mut self, begin: Operation, ty: Kind, end: Operation, code: &str) {
+    fn record_op(&mut self, begin: Payload, ty: Kind, end: Payload, code: &str) {
         self.process += 1;
         let p = Process::Worker(self.process);
         let err = (ty != Kind::Ok).then(|| Cause { code: code.into(), msg: String::new() });
@@ -65,7 +65,7 @@ impl Simulation {
 
     fn send(&mut self) {
         let mid = format!("m{}", self.process);
-        let begin = Operation::Send(Send { mid: mid.clone(), position: None });
+        let begin = Payload::Send(Send { mid: mid.clone(), position: None });
         let dice = self.random.random_range(0..100);
         let (queue, stores) = (self.random.random_range(0..2u32), dice < 87);
         let offset = self.next[queue as usize];
@@ -76,7 +76,7 @@ impl Simulation {
         match dice {
             0..80 => {
                 let position = Some(QueuePosition { queue: None, offset });
-                self.record_op(begin, Kind::Ok, Operation::Send(Send { mid, position }), "");
+                self.record_op(begin, Kind::Ok, Payload::Send(Send { mid, position }), "");
             }
             80..92 => self.record_op(begin.clone(), Kind::Info, begin, "deadline"),
             _ => self.record_op(begin.clone(), Kind::Fail, begin, "50002"),
@@ -104,7 +104,7 @@ impl Simulation {
             });
         }
         let receive = |messages| {
-            Operation::Receive(Receive {
+            Payload::Receive(Receive {
                 group: GROUPS[group].into(),
                 invisible_ms: INVISIBLE_MS,
                 messages,
@@ -126,7 +126,7 @@ impl Simulation {
         let (group, at, attempt) = self.in_flight.remove(self.random.random_range(0..self.in_flight.len()));
         let now = self.now;
         let stored = &mut self.stored[at];
-        let op = Operation::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
+        let op = Payload::Ack(Ack { group: GROUPS[group].into(), mid: stored.mid.clone(), attempt });
         let progress = &mut stored.progress[group];
         if !progress.acked && (progress.attempt != attempt || progress.free_at <= now) {
             return self.record_op(op.clone(), Kind::Fail, op, "40013");
@@ -168,7 +168,7 @@ impl Simulation {
         }
         self.records.sort_by_key(|record| record.t);
         let t = self.records.last().map_or(0, |record| record.t);
-        let op = Operation::Phase(Phase { name: "drained".into() });
+        let op = Payload::Phase(Phase { name: "drained".into() });
         let p = Process::Role(Role::Harness);
         self.records.push(Record { i: 0, t, w: 0, p, ty: Kind::Info, op, n: vec![], err: None });
         history("queue", seed, &GROUPS, &[], self.records)
@@ -186,7 +186,7 @@ fn mutated(expected: &str, change: impl Fn(&mut History) -> bool) {
 fn acknowledged(history: &History) -> BTreeMap<String, u64> {
     let ok = history.records.iter().filter(|record| record.ty == Kind::Ok);
     ok.filter_map(|record| match &record.op {
-        Operation::Send(send) => Some((send.mid.clone(), record.t)),
+        Payload::Send(send) => Some((send.mid.clone(), record.t)),
         _ => None,
     })
     .collect()
@@ -195,7 +195,7 @@ fn acknowledged(history: &History) -> BTreeMap<String, u64> {
 fn receives(history: &mut History) -> impl Iterator<Item = (u64, &mut Receive)> {
     history.records.iter_mut().filter(|record| record.ty == Kind::Ok).filter_map(|record| {
         match &mut record.op {
-            Operation::Receive(receive) => Some((record.t, receive)),
+            Payload::Receive(receive) => Some((record.t, receive)),
             _ => None,
         }
     })
@@ -236,7 +236,7 @@ fn a_delivered_message_whose_send_failed_is_an_aborted_read() {
     mutated("aborted-read", |history| {
         let Some(victim) = acknowledged(history).into_keys().next() else { return false };
         for record in &mut history.records {
-            if matches!(&record.op, Operation::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
+            if matches!(&record.op, Payload::Send(send) if send.mid == victim) && record.ty == Kind::Ok {
                 record.ty = Kind::Fail;
                 record.err = Some(Cause { code: "50002".into(), msg: String::new() });
             }
@@ -269,7 +269,7 @@ fn a_delivery_after_the_ack_is_a_resurrection() {
         let acked = history.records.iter().filter(|record| record.ty == Kind::Ok);
         let Some((t, ack)) = acked
             .filter_map(|record| match &record.op {
-                Operation::Ack(ack) => Some((record.t, ack.clone())),
+                Payload::Ack(ack) => Some((record.t, ack.clone())),
                 _ => None,
             })
             .next()
@@ -308,8 +308,8 @@ fn acknowledged_offsets_in_the_wrong_order_are_found() {
         };
         for record in &mut history.records {
             match &mut record.op {
-                Operation::Send(Send { mid, position: Some(position) }) => swap(mid, &mut position.offset),
-                Operation::Receive(receive) => {
+                Payload::Send(Send { mid, position: Some(position) }) => swap(mid, &mut position.offset),
+                Payload::Receive(receive) => {
                     receive.messages.iter_mut().for_each(|message| swap(&message.mid, &mut message.offset));
                 }
                 _ => {}

@@ -100,7 +100,7 @@ impl Document {
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         self.reject_java_properties()?;
         // Declared first because `root` borrows from it.
-        let numbers;
+        let mut numbers = Vec::new();
         let mut root = DeTable::parse(&self.file.text).map_err(|error| self.explain(&error))?;
         // Overrides are padded with spaces so that the parser's spans match their positions in the document.
         let padded: Vec<String> = self.overrides.iter().map(Override::padded).collect();
@@ -108,7 +108,7 @@ impl Document {
             let value = entry.value(padded).map_err(|error| self.explain(&error))?;
             insert(root.get_mut(), &entry.key.path, value);
         }
-        numbers = self.convert_units(root.get_ref())?;
+        numbers.extend(self.convert_units(root.get_ref())?);
         for (key, number) in &numbers {
             let path: Vec<_> = key.split('.').map(str::to_owned).collect();
             let value = DeValue::parse(number.get_ref()).map_err(|error| self.explain(&error))?;

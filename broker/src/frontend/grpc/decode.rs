@@ -11,6 +11,7 @@ use crate::config::Limits;
 use crate::frontend::context::{header, truncated};
 use crate::group::produce::format_error;
 use crate::model::{self, BrokerError, Error, InvalidRequest, Result};
+use crate::service::validate;
 
 fn bad_request(text: impl ToString) -> Error {
     InvalidRequest::BadRequest(text.to_string()).into()
@@ -25,6 +26,9 @@ pub(super) fn send(
     if messages.iter().any(|message| message.topic != topic) {
         return Err(InvalidRequest::Batch("the messages of one request must have one topic").into());
     }
+    let topic = decode_resource(topic);
+    // Checked before any message is decoded.
+    validate::batch(&topic, messages.len())?;
     let sequence = header(metadata, headers::PRODUCER)
         .map(str::parse::<ProducerSequence>)
         .transpose()
@@ -36,7 +40,7 @@ pub(super) fn send(
     };
     let messages = messages.into_iter().map(|sent| message(sent, &limits, sequence.is_some()));
     Ok(model::SendRequest {
-        topic: decode_resource(topic),
+        topic,
         messages: messages.collect::<Result<_>>()?,
         broker_group: header(metadata, headers::BROKER_GROUP).map(str::to_owned),
         sequence: sequence.map(|ProducerSequence { producer_id, epoch, floor, first_sequence }| {

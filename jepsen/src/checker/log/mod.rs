@@ -21,7 +21,7 @@ mod sequence;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Anomaly;
-use crate::history::record::{Operation as Values, Pull, PullResult, PulledRecord};
+use crate::history::record::{Payload, Pull, PullResult, PulledRecord};
 use crate::history::{Operation, Outcome};
 
 /// (queue, offset)
@@ -115,7 +115,7 @@ fn responses(operations: &[Operation]) -> Vec<PullResponse<'_>> {
         .iter()
         .filter(|op| op.outcome == Outcome::Ok)
         .filter_map(|op| match &op.values {
-            Values::Pull(pull) => pull.response.as_ref().map(|pulled| PullResponse { op, pull, pulled }),
+            Payload::Pull(pull) => pull.response.as_ref().map(|pulled| PullResponse { op, pull, pulled }),
             _ => None,
         })
         .collect()
@@ -126,7 +126,7 @@ fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
         .iter()
         .filter(|op| op.outcome != Outcome::Fail)
         .filter_map(|op| match &op.values {
-            Values::Send(send) => {
+            Payload::Send(send) => {
                 let position = send.position.filter(|_| op.outcome == Outcome::Ok);
                 Some(Sent {
                     op,
@@ -135,7 +135,7 @@ fn sends(operations: &[Operation]) -> Vec<Sent<'_>> {
                 })
             }
             // Its offset is assigned only when it becomes visible.
-            Values::Hold(hold) => Some(Sent { op, mid: &hold.mid, reported: None }),
+            Payload::Hold(hold) => Some(Sent { op, mid: &hold.mid, reported: None }),
             _ => None,
         })
         .collect()

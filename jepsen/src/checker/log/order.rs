@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{QueuePosition, Sent, responses};
 use crate::checker::Anomaly;
-use crate::history::record::Operation as Values;
+use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
 /// A send whose offset is known from its response or from a pull.
@@ -112,7 +112,7 @@ fn reads(operations: &[Operation]) -> Vec<Floor<'_>> {
         .map(|response| Floor { op: response.op, queue: response.pull.queue, end: response.pulled.max })
         .collect();
     for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
-        if let Values::Bounds(bounds) = &op.values
+        if let Payload::Bounds(bounds) = &op.values
             && bounds.replica.is_none()
             && let Some(range) = bounds.range
         {

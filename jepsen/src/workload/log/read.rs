@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::Shared;
-use crate::history::record::{Bounds, Kind, Operation, Pull};
+use crate::history::record::{Bounds, Kind, Payload, Pull};
 use crate::rpc::admin::QueueReader;
 use crate::workload::client::WorkloadClient;
 
@@ -58,7 +58,7 @@ impl Reader {
         let (from, seek) = (known.unwrap_or(0), known.is_none());
         let replica = replicas.then(|| node.clone());
         let op = |response| {
-            Operation::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, response })
+            Payload::Pull(Pull { queue, from, replica: replica.clone(), seek, scan: None, response })
         };
         let process = self.client.begin(op(None), &node);
         match self.members[at].pull(queue, from, BATCH, replicas).await {
@@ -91,7 +91,7 @@ impl Reader {
         let node = self.shared.plan.members[at].node.clone();
         let queue = self.client.random.random_range(0..self.shared.plan.queues);
         let replica = self.client.random.random_bool(0.2).then(|| node.clone());
-        let op = |range| Operation::Bounds(Bounds { queue, replica: replica.clone(), range });
+        let op = |range| Payload::Bounds(Bounds { queue, replica: replica.clone(), range });
         let process = self.client.begin(op(None), &node);
         match self.members[at].bounds(queue, replica.is_some()).await {
             Ok(range) => self.client.end(process, Kind::Ok, op(Some(range)), &node, None),

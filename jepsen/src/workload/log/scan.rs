@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Member, Plan};
 use crate::generator::ProcessNumber;
 use crate::history::Recorder;
-use crate::history::record::{Kind, Operation, Pull, PullResult};
+use crate::history::record::{Kind, Payload, Pull, PullResult};
 use crate::rpc::admin::{QueueReader, lead};
 use crate::workload::client::WorkloadClient;
 
@@ -94,7 +94,7 @@ impl<'a> Scan<'a> {
     async fn page(&mut self, queue: u32, from: u64, seek: bool, leader: Option<u64>) -> Option<PullResult> {
         let node = &self.member.node;
         let op = |scan: bool, seek, response| {
-            Operation::Pull(Pull {
+            Payload::Pull(Pull {
                 queue,
                 from,
                 replica: (!self.as_leader).then(|| node.clone()),

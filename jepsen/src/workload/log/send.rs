@@ -10,7 +10,7 @@ use rand::Rng;
 use super::Shared;
 use crate::body;
 use crate::generator::Pacer;
-use crate::history::record::{Kind, Operation, QueuePosition, Send};
+use crate::history::record::{Kind, Payload, QueuePosition, Send};
 use crate::workload::client::WorkloadClient;
 
 /// A sender that restarts as a new client about every 30 s.
@@ -52,7 +52,7 @@ impl Sender {
         let large = self.client.random.random_bool(0.05);
         let padding = if large { 60_000 } else { self.client.random.random_range(0..1_500) };
         let (body, numbers) = (body::encode(&mid, padding), self.numbers());
-        let op = |position| Operation::Send(Send { mid: mid.clone(), position });
+        let op = |position| Payload::Send(Send { mid: mid.clone(), position });
         let process = self.client.begin(op(None), &node);
         let plan = &self.shared.plan;
         let sent = match self.client.session(at, &plan.members[at].client, &plan.target).await {
