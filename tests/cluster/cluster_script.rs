@@ -115,6 +115,7 @@ fn signals_reach_only_the_recorded_processes() {
     let cluster = Cluster::builder().prepare();
     let mut decoys = ["mqbroker", "mqnamesrv"].map(|name| decoy(&cluster, name));
     cluster.script("up").exits(0, "running");
+    cluster.admin("topic create --topic orders").run();
     cluster.script("status").exits(0, "b3");
     let status = cluster.script("status").json();
     assert_eq!(array(&status["nodes"]).iter().filter(|node| node["state"] == "running").count(), 6);
