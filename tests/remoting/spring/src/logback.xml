@@ -1,0 +1,8 @@
+<!-- Standard output carries the results. -->
+<configuration>
+  <appender name="stderr" class="ch.qos.logback.core.ConsoleAppender">
+    <target>System.err</target>
+    <encoder><pattern>%d %level %logger{0}: %msg%n</pattern></encoder>
+  </appender>
+  <root level="ERROR"><appender-ref ref="stderr"/></root>
+</configuration>
