@@ -66,6 +66,16 @@ pub struct Config {
     pub tls: TlsSection,
     /// Automatic renewal of invisible durations.
     pub consume: ConsumeSection,
+    /// RocketMQ's remoting protocol.
+    pub remoting: RemotingSection,
+}
+
+/// `[remoting]`: RocketMQ's remoting protocol.
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RemotingSection {
+    /// Create the topic `RMQ_SYS_TRACE_TOPIC`, to which clients write message traces. Default false.
+    pub trace_topic: bool,
 }
 
 /// `[retention]`: when CommitLog segments are deleted. Each group's leader decides and replicates the
@@ -347,6 +357,7 @@ impl Default for Config {
             retention: RetentionSection::default(),
             tls: TlsSection::default(),
             consume: ConsumeSection::default(),
+            remoting: RemotingSection::default(),
         }
     }
 }

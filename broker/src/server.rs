@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mq_node::Deps;
-use mq_node::listener::{Bound, Listener, Port};
+use mq_node::listener::{Bound, Listener, Port, Remoting};
 use mq_raft::{Transport, exit_of_store};
 use mq_runtime::admin_http::BindError;
 use mq_runtime::exit::Exit;
@@ -22,13 +22,14 @@ use prometheus_client::registry::Registry;
 use crate::cluster::{admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::frontend;
+use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
 use crate::group::ready::{Readiness, readiness};
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService};
+use crate::service::{AdminService, BrokerService, members};
 use crate::tls::{Security, TlsError};
 
 const METRICS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,7 +115,18 @@ impl Broker {
         }
         services.spawn_background_tasks();
         services.service.metrics.open_files_max(connections.files);
-        let (client_routes, api_routes) = frontend::routes(&services.admin);
+        let remoting = RemotingFrontend::new(&services.admin);
+        let (client_routes, api_routes) = frontend::routes(&services.admin, Arc::clone(&remoting));
+        let permits = Arc::new(tokio::sync::Semaphore::new(connections.client as usize));
+        let address = format!("{}:{}", store_host(&own_client_address(&config)).ip(), bound.api.port());
+        let port = remoting::Port {
+            broker_group: config.broker.group[0].name.clone(),
+            store_host: store_host(&address),
+            address,
+        };
+        let handler = remoting.handler(port);
+        let api = api.with_remoting(Remoting::new(security.clone(), Arc::clone(&permits), handler));
+        let client = client.with_permits(permits);
         let listeners = [
             frontend::serve(client, client_routes, connections.client, security),
             frontend::serve(api, api_routes, connections.api, Security::off()),
@@ -258,6 +270,8 @@ impl Services {
         let run = Arc::clone(&self.admin.retention).run(Arc::clone(group), tasks.token());
         tasks.spawn("retention", OnError::StopProcess, run);
         tasks.spawn("delayed messages", OnError::StopProcess, delay::run(Arc::clone(group), tasks.token()));
+        let run = members::run(Arc::clone(&self.service), Arc::clone(group), tasks.token());
+        tasks.spawn("consumer members", OnError::StopProcess, run);
         let clients = Arc::clone(clients);
         let seen_within = move |id: &str, within| clients.seen_within(id, within);
         let run = consume::maintenance::run(Arc::clone(group), seen_within, tasks.token());

@@ -1,9 +1,12 @@
-//! An HTTP/2 listener with optional TLS. It runs one task per connection and limits their number.
+//! A listener for HTTP/2 and remoting, with optional TLS. It runs one task per connection and limits their number.
 //!
-//! Every request carries a [`Peer`] and a [`Connection`] in its extensions.
+//! Every HTTP request carries a [`Peer`] and a [`Connection`] in its extensions.
+
+mod handshake;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,17 +17,15 @@ use mq_runtime::admin_http::{self, BindError};
 use mq_runtime::shutdown::Shutdown;
 use mq_runtime::sockets::{self, Sockets};
 use mq_runtime::tasks::{OnError, Tasks};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::sync::{Notify, Semaphore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
+use self::handshake::{Protocol, handshake};
 use crate::tls::Security;
 
-const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// First byte of a TLS connection (a handshake record). It cannot start an HTTP/2 preface.
-const TLS_HANDSHAKE: u8 = 22;
 /// Time for a new connection to complete the TLS handshake, if any, and send the preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Streams that a peer may reset before they are accepted. Every request that times out while this process is
@@ -126,9 +127,49 @@ where
 }
 
 /// A plaintext or TLS byte stream.
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// A connection whose first byte identified it as remoting. Dropping the stream resets the connection.
+pub struct RemotingConnection {
+    /// The bytes after any TLS handshake.
+    pub stream: Box<dyn Io>,
+    /// The peer's socket address.
+    pub address: SocketAddr,
+    /// Cancelled when the listener stops.
+    pub stop: CancellationToken,
+}
+
+/// A function that serves one remoting connection.
+pub type RemotingHandler =
+    Arc<dyn Fn(RemotingConnection) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+
+/// How a listener serves the remoting protocol.
+#[derive(Clone)]
+pub struct Remoting {
+    /// Applies to remoting connections only.
+    pub security: Security,
+    /// One permit per remoting connection. They do not count against the listener's own limit.
+    pub permits: Arc<Semaphore>,
+    /// How long a new connection may stay silent.
+    pub handshake_timeout: Duration,
+    /// Serves a connection.
+    pub handler: RemotingHandler,
+}
+
+impl Remoting {
+    /// Creates the settings with the default handshake timeout.
+    pub fn new(security: Security, permits: Arc<Semaphore>, handler: RemotingHandler) -> Self {
+        Self { security, permits, handshake_timeout: HANDSHAKE_TIMEOUT, handler }
+    }
+}
+
+impl std::fmt::Debug for Remoting {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Remoting").field("security", &self.security).finish_non_exhaustive()
+    }
+}
 
 /// A bound socket that does not accept connections yet.
 #[derive(Debug)]
@@ -136,6 +177,8 @@ pub struct Bound {
     socket: sockets::Listener,
     address: SocketAddr,
     port: Port,
+    remoting: Option<Remoting>,
+    permits: Option<Arc<Semaphore>>,
 }
 
 impl Bound {
@@ -144,7 +187,29 @@ impl Bound {
         let socket = admin_http::bind(setting, address).await?;
         let failed = |source| BindError { setting, address: address.to_owned(), source };
         let address = socket.local_addr().map_err(failed)?;
-        Ok(Self { socket: Sockets::new().listener(socket), address, port })
+        Ok(Self { socket: Sockets::new().listener(socket), address, port, remoting: None, permits: None })
+    }
+
+    /// Also serves remoting connections on this port.
+    #[must_use]
+    pub fn with_remoting(self, remoting: Remoting) -> Self {
+        Self { remoting: Some(remoting), ..self }
+    }
+
+    /// Takes the connection limit from `permits`, which other listeners may share, instead of from [`Limits`].
+    #[must_use]
+    pub fn with_permits(self, permits: Arc<Semaphore>) -> Self {
+        Self { permits: Some(permits), ..self }
+    }
+
+    /// Serves only remoting connections until [`Listener::stop`].
+    pub fn serve_remoting(self, remoting: Remoting) -> Listener {
+        let (limits, permits) = (Limits::new(self.port, 0), Arc::clone(&remoting.permits));
+        let handler = |_| {
+            let status = tonic::Status::unimplemented("this port serves only the remoting protocol");
+            std::future::ready(Ok(status.into_http()))
+        };
+        self.with_permits(permits).with_remoting(remoting).serve_with(limits, Security::off(), handler)
     }
 
     /// Returns the bound address, with the actual port if port 0 was requested.
@@ -164,9 +229,15 @@ impl Bound {
     }
 
     /// Passes requests to `handler` until [`Listener::stop`].
-    pub fn serve_with(self, limits: Limits, security: Security, handler: impl Handler) -> Listener {
+    pub fn serve_with(mut self, limits: Limits, security: Security, handler: impl Handler) -> Listener {
         let (abort, tasks) = (CancellationToken::new(), Tasks::new(Shutdown::new()));
-        let server = Arc::new(Server { handler, security, limits, stop: tasks.token() });
+        let server = Arc::new(Server {
+            handler,
+            security,
+            remoting: self.remoting.take(),
+            limits,
+            stop: tasks.token(),
+        });
         tasks.spawn("accept connections", OnError::Log, server.accept(self, tasks.clone(), abort.clone()));
         Listener { abort, tasks, drain_timeout: limits.drain_timeout }
     }
@@ -200,13 +271,15 @@ impl Listener {
 struct Server<H> {
     handler: H,
     security: Security,
+    remoting: Option<Remoting>,
     limits: Limits,
     stop: CancellationToken,
 }
 
 impl<H: Handler> Server<H> {
     async fn accept(self: Arc<Self>, bound: Bound, tasks: Tasks, abort: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(self.limits.connections as usize));
+        let own_permits = || Arc::new(Semaphore::new(self.limits.connections as usize));
+        let permits = bound.permits.clone().unwrap_or_else(own_permits);
         let next = || async {
             if self.limits.queue_excess {
                 // Only this task takes permits, so the one waited for is still free below.
@@ -221,22 +294,36 @@ impl<H: Handler> Server<H> {
             };
             let (server, abort, peer) =
                 (Arc::clone(&self), abort.clone(), Peer { address, port: bound.port });
-            let connection = async move {
-                let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, &server.security));
-                match server.stop.run_until_cancelled(handshake).await {
-                    Some(Ok(Some(stream))) => server.serve_connection(stream, peer).await,
-                    Some(Err(_)) => tracing::debug!(%address, "connection handshake timed out"),
-                    Some(Ok(None)) | None => {}
-                }
-            };
             tasks.spawn("connection", OnError::Log, async move {
-                abort.run_until_cancelled(connection).await;
-                drop(permit);
+                abort.run_until_cancelled(server.serve_connection(stream, peer, permit)).await;
             });
         }
     }
 
-    async fn serve_connection(&self, stream: Box<dyn Io>, peer: Peer) {
+    async fn serve_connection(&self, stream: sockets::Connection, peer: Peer, permit: OwnedSemaphorePermit) {
+        let (address, remoting) = (peer.address, self.remoting.as_ref());
+        let timeout = remoting.map_or(HANDSHAKE_TIMEOUT, |remoting| remoting.handshake_timeout);
+        let handshake = handshake(stream, &self.security, remoting.map(|remoting| &remoting.security));
+        match (self.stop.run_until_cancelled(tokio::time::timeout(timeout, handshake)).await, remoting) {
+            (Some(Ok(Some((Protocol::Http2, stream)))), _) => self.serve_http2(stream, peer).await,
+            (Some(Ok(Some((Protocol::Remoting, stream)))), Some(remoting)) => {
+                drop(permit);
+                match remoting.permits.try_acquire() {
+                    Ok(_permit) => {
+                        (remoting.handler)(RemotingConnection { stream, address, stop: self.stop.clone() })
+                            .await;
+                    }
+                    Err(_) => {
+                        tracing::debug!(%address, "rejected a connection: limits.connections_max reached")
+                    }
+                }
+            }
+            (Some(Err(_)), _) => tracing::debug!(%address, "connection handshake timed out"),
+            _ => {}
+        }
+    }
+
+    async fn serve_http2(&self, stream: Box<dyn Io>, peer: Peer) {
         // Dropped on return, which marks every `Connection` handle as closed.
         let close_requested = Arc::default();
         let connection = Connection::new(&close_requested);
@@ -272,51 +359,12 @@ impl<H: Handler> Server<H> {
     }
 }
 
-/// Detects TLS or plaintext and waits for the HTTP/2 preface. Returns `None` if the connection must be closed.
-async fn handshake(stream: sockets::Connection, security: &Security) -> Option<Box<dyn Io>> {
-    let mut first = [0];
-    stream.stream().peek(&mut first).await.ok().filter(|&len| len == 1)?;
-    match security.acceptor() {
-        Some(acceptor) if first == [TLS_HANDSHAKE] => {
-            let accepted = acceptor.accept(stream).await;
-            expect_preface(
-                accepted.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()?,
-            )
-            .await
-        }
-        _ if security.allows_plaintext() => expect_preface(stream).await,
-        _ => {
-            tracing::debug!("rejected a plaintext connection: tls.mode is `required`");
-            None
-        }
-    }
-}
-
-/// Reads the preface and returns a stream that replays it, since hyper expects to read it too.
-async fn expect_preface(stream: impl Io + 'static) -> Option<Box<dyn Io>> {
-    let (mut reader, writer) = tokio::io::split(stream);
-    let valid = read_preface(&mut reader).await;
-    valid.then(|| Box::new(tokio::io::join(HTTP2_PREFACE.as_slice().chain(reader), writer)) as Box<dyn Io>)
-}
-
-/// Consumes the HTTP/2 preface. Returns false as soon as the input differs from it.
-async fn read_preface(stream: &mut (impl AsyncRead + Unpin)) -> bool {
-    let mut buffer = [0; HTTP2_PREFACE.len()];
-    let mut len = 0;
-    while len < buffer.len() {
-        match stream.read(&mut buffer[len..]).await {
-            Ok(read @ 1..) if HTTP2_PREFACE.starts_with(&buffer[..len + read]) => len += read,
-            _ => return false,
-        }
-    }
-    true
-}
-
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
+    use super::handshake::{HTTP2_PREFACE, read_preface};
     use super::*;
     use crate::{ChannelPool, request_not_sent};
 

@@ -21,9 +21,9 @@ pub const CHANGE_INVISIBLE: u8 = 12;
 pub const CLIENT_GONE: u8 = 13;
 /// `CommitOffsetCommand`: sets a group's cursor in a queue.
 pub const COMMIT_OFFSET: u8 = 14;
-/// Reserved: an offset set by an administrator.
+/// `CommitOffsetCommand`: sets a group's cursor in a queue and fences it against running consumers.
 pub const RESET_OFFSET: u8 = 15;
-/// Reserved: the lock of a queue.
+/// `QueueLockCommand`: locks or unlocks a queue for an orderly consumer.
 pub const QUEUE_LOCK: u8 = 16;
 /// `EndTransactionCommand`: rolls back or expires a transaction (a commit is a pointer).
 pub const END_TRANSACTION: u8 = 17;
@@ -42,6 +42,12 @@ pub const PRODUCER: u8 = 22;
 pub const RETENTION: u8 = 23;
 /// A record relocated before its segment is purged ([`crate::message::relocation`]).
 pub const RELOCATE: u8 = 24;
+/// `ConsumerMemberCommand`: a remoting consumer joins or leaves its group.
+pub const CONSUMER_MEMBER: u8 = 25;
+/// `SendBackCommand`: schedules the retry or dead letter of a message that a remoting consumer failed to process.
+pub const SEND_BACK: u8 = 26;
+/// `PullCommitCommand`: stores the offset of a remoting consumer.
+pub const PULL_COMMIT: u8 = 27;
 
 /// `DigestMarkCommand`: every member computes its digests here.
 pub const DIGEST_MARK: u8 = 30;
@@ -61,6 +67,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
             MESSAGE | POINTER | DELIVER..=COMMIT_OFFSET | END_TRANSACTION..=RELOCATE | DIGEST_MARK..=TIME,
             1,
         ) => Some(feature_level::BASE),
+        (RESET_OFFSET | QUEUE_LOCK | CONSUMER_MEMBER..=PULL_COMMIT, 1) => Some(feature_level::REMOTING),
         _ => None,
     }
 }
@@ -86,6 +93,9 @@ pub fn kind_name(kind: u8) -> &'static str {
         PRODUCER => "producer",
         RETENTION => "retention",
         RELOCATE => "rescue",
+        CONSUMER_MEMBER => "consumer_member",
+        SEND_BACK => "send_back",
+        PULL_COMMIT => "pull_commit",
         DIGEST_MARK => "digest_mark",
         FEATURE_LEVEL => "feature_level",
         TIME => "time",
@@ -116,6 +126,8 @@ mod tests {
             (12, "change_invisible"),
             (13, "client_gone"),
             (14, "commit_offset"),
+            (15, "reset_offset"),
+            (16, "queue_lock"),
             (17, "end_transaction"),
             (18, "check_transaction"),
             (19, "recall"),
@@ -123,6 +135,9 @@ mod tests {
             (21, "subscription_group"),
             (22, "producer"),
             (23, "retention"),
+            (25, "consumer_member"),
+            (26, "send_back"),
+            (27, "pull_commit"),
             (30, "digest_mark"),
             (31, "feature_level"),
             (32, "time"),

@@ -18,8 +18,11 @@ pub const TOPIC_PLACEMENT: u32 = 3;
 /// An ordered delivery blocks only its message group, and postponed retries do not hold up new messages.
 pub const INDEPENDENT_DELIVERIES: u32 = 3;
 
+/// The state of remoting clients: consumer lists, queue locks, offset fences and messages that were sent back.
+pub const REMOTING: u32 = 4;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 3;
+pub const LATEST: u32 = 4;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

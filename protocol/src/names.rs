@@ -23,6 +23,8 @@ pub const CLIENT_ID_LIMIT: usize = 255;
 pub const RETRY_PREFIX: &str = "%RETRY%";
 /// Prefix of the dead letter topic of a group.
 pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
+/// The topic to which remoting clients write message traces.
+pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 /// Prefix of the consumer group that marks a broker group as retired.
 pub const RETIRED_PREFIX: &str = "%RETIRED%";
 
@@ -33,13 +35,12 @@ pub fn retired_marker(broker_group: &str) -> String {
     RETIRED_PREFIX.to_owned() + &broker_group.replace('.', "|")
 }
 
-const SYSTEM_TOPICS: [&str; 10] = [
+const SYSTEM_TOPICS: [&str; 9] = [
     "TBW102",
     "SCHEDULE_TOPIC_XXXX",
     "BenchmarkTest",
     "RMQ_SYS_TRANS_HALF_TOPIC",
     "RMQ_SYS_TRANS_OP_HALF_TOPIC",
-    "RMQ_SYS_TRACE_TOPIC",
     "TRANS_CHECK_MAX_TIME_TOPIC",
     "SELF_TEST_TOPIC",
     "OFFSET_MOVED_EVENT",

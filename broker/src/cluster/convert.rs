@@ -64,6 +64,7 @@ pub(crate) fn decode_delivery(message: v2::Message) -> Result<Delivery, BrokerEr
         overlay.push(name::DLQ_ORIGIN_MESSAGE_ID, &origin.message_id).map_err(malformed)?;
     }
     Ok(Delivery {
+        physical_offset: 0,
         record: convert::encode_record(&message, &arrival).map_err(malformed)?.into(),
         overlay: overlay.finish().into(),
         queue_id,

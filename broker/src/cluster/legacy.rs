@@ -120,7 +120,12 @@ impl Leader {
         }
         let entries = response.entries.into_iter().map(|entry| {
             let v2::SendResultEntry { status, offset, recall_handle, transaction_id, .. } = entry;
-            let sent = SendResult { queue_offset: offset.try_into().ok(), recall_handle, transaction_id };
+            let sent = SendResult {
+                physical_offset: 0,
+                queue_offset: offset.try_into().ok(),
+                recall_handle,
+                transaction_id,
+            };
             Entry { failure: failure(status), sent: Some(sent) }
         });
         Ok(ForwardResponse { entries: entries.collect(), ..Default::default() })

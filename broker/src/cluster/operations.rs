@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mq_node::request_not_sent;
 use mq_protocol::forward::forward_request::Operation as Payload;
 use mq_protocol::forward::forwarding_client::ForwardingClient;
@@ -9,7 +10,9 @@ use mq_protocol::forward::{Entry, ForwardRequest, ForwardResponse};
 
 use super::forward::{MESSAGE_BYTES_MAX, Operation, Peer};
 use super::legacy;
-use crate::model::{self, BrokerError, Delivery, Error, ErrorCode, PullResponse, Result, Route, SendResult};
+use crate::model::{
+    self, BrokerError, Delivery, Error, ErrorCode, PullResponse, Result, Route, SendResult, SessionInfo,
+};
 
 /// How often a broker that cannot watch is polled instead.
 const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -74,6 +77,10 @@ operations! {
     Terminate(TerminateRequest) -> (), "NotifyClientTermination", idempotent: false;
     CheckTransaction(CheckTransactionRequest) -> bool, "CheckTransaction", idempotent: false;
     ListProducers(ListProducersRequest) -> Vec<String>, "ListProducers", idempotent: false;
+    // The remoting front end makes its handlers idempotent.
+    Remoting(RemotingRequest) -> Bytes, "Remoting", idempotent: true;
+    Push(PushRequest) -> Option<Bytes>, "Push", idempotent: false;
+    ListSessions(ListSessionsRequest) -> Vec<SessionInfo>, "ListSessions", idempotent: false;
 }
 
 /// Asks whether a pop would return messages, without taking any.
@@ -160,6 +167,9 @@ replies! {
     bool: flag, Option::unwrap_or_default;
     Vec<Delivery>: deliveries, std::convert::identity;
     Vec<String>: client_ids, std::convert::identity;
+    Bytes: frame, Option::unwrap_or_default;
+    Option<Bytes>: frame, std::convert::identity;
+    Vec<SessionInfo>: sessions, std::convert::identity;
     Vec<Route>: routes, std::convert::identity;
 }
 

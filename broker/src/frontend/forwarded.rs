@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::context;
 use super::pending::PendingResponses;
+use super::remoting::RemotingFrontend;
 use crate::cluster::operations::{self, Reply};
 use crate::model::{ErrorCode, RequestContext, Result};
 use crate::service::BrokerService;
@@ -18,6 +19,7 @@ use crate::service::BrokerService;
 pub(super) struct ForwardedFrontend {
     pub service: Arc<BrokerService>,
     pub pending: Arc<PendingResponses>,
+    pub remoting: Arc<RemotingFrontend>,
 }
 
 #[tonic::async_trait]
@@ -89,6 +91,11 @@ impl ForwardedFrontend {
             Operation::Terminate(request) => service.terminate(cx, request).await.map(Reply::encode),
             Operation::CheckTransaction(request) => Ok(service.check_transaction(request).encode()),
             Operation::ListProducers(request) => Ok(service.producers.list(&request.topic).encode()),
+            Operation::Remoting(request) => {
+                self.remoting.execute_forwarded(cx, request).await.map(Reply::encode)
+            }
+            Operation::Push(request) => Ok(service.sessions.push(&request).await.encode()),
+            Operation::ListSessions(request) => Ok(service.sessions.list(&request.broker_group).encode()),
         }
     }
 }

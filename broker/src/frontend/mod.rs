@@ -7,6 +7,7 @@ mod forwarded;
 mod group_ids;
 mod grpc;
 mod pending;
+pub(crate) mod remoting;
 
 use std::sync::Arc;
 
@@ -25,11 +26,12 @@ use self::forwarded::ForwardedFrontend;
 use self::group_ids::WithGroupIds;
 use self::grpc::GrpcFrontend;
 use self::pending::PendingResponses;
+use self::remoting::RemotingFrontend;
 use crate::cluster::forward::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::service::AdminService;
 
 /// Returns the gRPC services of the client port and of the API port.
-pub(crate) fn routes(admin: &Arc<AdminService>) -> (Routes, Routes) {
+pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>) -> (Routes, Routes) {
     macro_rules! limited {
         ($server:expr) => {
             $server.max_decoding_message_size(REQUEST_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -45,7 +47,7 @@ pub(crate) fn routes(admin: &Arc<AdminService>) -> (Routes, Routes) {
         mq_raft::member_admin(Arc::new(move |name: &str| Some(groups.group(name).ok()?.raft.clone())));
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
-        .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending })))
+        .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(members);

@@ -8,6 +8,7 @@ pub mod consume;
 pub mod delay;
 pub mod disk;
 mod lifecycle;
+pub(crate) mod members;
 pub(crate) mod outage;
 pub mod produce;
 pub mod ready;
@@ -23,7 +24,7 @@ use mq_protocol::cluster::{
     ItemResult, SubscriptionGroupCommand, TopicCommand, item_result, subscription_group_command,
     topic_command,
 };
-use mq_protocol::command;
+use mq_protocol::{command, feature_level};
 use mq_raft::{Leadership, MemberView, RaftGroup, Role};
 use mq_store::item::EncodedItem;
 use mq_store::{StoreError, Term};
@@ -69,6 +70,9 @@ pub struct BrokerGroup {
     caught_up: AtomicBool,
     /// Tracks failures to register with the name servers.
     pub(crate) registration: Outage,
+    pub(crate) members: members::Liveness,
+    /// Whether the group has reached the feature level of the remoting protocol. Levels never fall.
+    supports_remoting: AtomicBool,
     stopped: Arc<AtomicBool>,
     lifecycle: lifecycle::Lifecycle,
     last_leader: Mutex<Option<String>>,
@@ -102,6 +106,8 @@ impl BrokerGroup {
             quorum_capacity: Arc::default(),
             caught_up: AtomicBool::new(false),
             registration: Outage::default(),
+            members: members::Liveness::default(),
+            supports_remoting: AtomicBool::new(false),
             stopped,
             last_leader: Mutex::new(None),
             next_queue: AtomicU32::new(0),
@@ -122,6 +128,23 @@ impl BrokerGroup {
     /// Returns whether this member has stopped permanently, usually because of corruption.
     pub fn has_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
+    }
+
+    /// Fails unless the group's feature level supports remoting clients.
+    pub(crate) fn require_remoting(&self) -> Result<(), BrokerError> {
+        if !self.supports_remoting.load(Ordering::Relaxed) {
+            let (name, level, needed) =
+                (&self.name, self.raft.status().feature_level, feature_level::REMOTING);
+            if level < needed {
+                let detail = format!(
+                    "the remoting protocol needs feature level {needed}, and broker group {name:?} is at {level}; \
+                     upgrade all nodes and run `mqadmin feature-level raise`"
+                );
+                return Err(BrokerError::Unsupported { detail });
+            }
+            self.supports_remoting.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Subscribes to leadership changes.

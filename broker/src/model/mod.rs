@@ -13,11 +13,13 @@ pub use error::BrokerError;
 pub(crate) use error::HANDLE_EXPIRED;
 pub use invalid::InvalidRequest;
 pub(crate) use message::{content_type, property};
+pub use mq_protocol::forward::push_request::{Command as PushCommand, Recipient};
 pub use mq_protocol::forward::{
     AckRequest, ChangeInvisibleRequest, CheckTransactionRequest, CommitOffsetRequest, DeadLetterRequest,
     Delivery, EndTransactionRequest, FilterExpression, GetOffsetRequest, HeartbeatRequest,
-    ListProducersRequest, Message, PopRequest, ProducerSequence, PullRequest, Queue, RecallRequest, Resource,
-    Route, RouteRequest, SearchOffsetRequest, SendRequest, SendResult, TerminateRequest,
+    ListProducersRequest, ListSessionsRequest, Message, OffsetsReset, PopRequest, ProducerSequence,
+    PullRequest, PushRequest, Queue, RecallRequest, RemotingRequest, RemotingSend, Resource, Route,
+    RouteRequest, SearchOffsetRequest, SendRequest, SendResult, SessionInfo, TerminateRequest,
 };
 pub use mq_protocol::{ClientType, ErrorCode, MessageType};
 pub use status::{Error, Outcome, Result};

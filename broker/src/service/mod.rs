@@ -8,12 +8,16 @@ pub mod clients;
 mod consumer_group;
 mod delivery_tracker;
 mod heartbeat;
+pub(crate) mod members;
 pub mod metrics;
 mod offsets;
 mod placement;
 mod pop;
+mod relay;
+pub(crate) mod remoting_pull;
 mod routing;
 mod send;
+pub(crate) mod sessions;
 mod settle;
 mod transaction;
 mod transaction_check;
@@ -52,6 +56,7 @@ pub struct BrokerService {
     pub(crate) cluster: Arc<ClusterView>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) producers: Arc<Producers>,
+    pub(crate) sessions: Arc<sessions::Sessions>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) deliveries: DeliveryTracker,
     pub(crate) clock: Arc<dyn Clock>,
@@ -107,6 +112,7 @@ impl BrokerService {
             cluster: Arc::new(ClusterView::new(config)),
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),
+            sessions: Arc::default(),
             metrics: Arc::new(Metrics::new(config)),
             deliveries: DeliveryTracker::new(config.consume.renewed_invisible_ms),
             clock,
@@ -121,7 +127,7 @@ impl BrokerService {
     }
 
     /// Returns how long to wait for a commit.
-    fn commit_by(&self, cx: &RequestContext) -> Instant {
+    pub(crate) fn commit_by(&self, cx: &RequestContext) -> Instant {
         cx.respond_by().min(Instant::now() + Duration::from_millis(self.config.limits.commit_wait_ms_max))
     }
 }

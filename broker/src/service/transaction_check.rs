@@ -4,7 +4,7 @@
 //! but may not know it yet. The remaining checks rotate over the topic's other producers, in case the sender has hung or
 //! has restarted under another client id.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,11 +75,7 @@ impl BrokerService {
 
     /// Asks every broker for its producers of the topic.
     async fn build_directory(&self, group: &BrokerGroup, topic: &Resource) -> Directory {
-        let status = group.raft.status();
-        let members: BTreeSet<_> = status.members.iter().map(|member| member.api_address.as_str()).collect();
-        let mut addresses = self.cluster.other_brokers.except(&members).await;
-        let peers = status.members.iter().filter(|member| member.id != status.node_id);
-        addresses.extend(peers.map(|member| member.api_address.clone()));
+        let addresses = self.other_nodes(group).await;
         let request = &ListProducersRequest { topic: topic.clone() };
         let remote = join_all(addresses.into_iter().map(|address| async move {
             let client_ids = self.cluster.forwarder.try_send(None, &address, request, NODE_TIMEOUT).await?;

@@ -46,6 +46,7 @@ mod queues;
 mod rebuild;
 mod receiving;
 mod relocation;
+mod remoting;
 mod renewal;
 mod request_fields;
 mod reset;

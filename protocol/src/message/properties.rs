@@ -46,6 +46,18 @@ pub mod name {
     pub const DLQ_ORIGIN_TOPIC: &str = "DLQ_ORIGIN_TOPIC";
     /// Origin of a dead letter: message id.
     pub const DLQ_ORIGIN_MESSAGE_ID: &str = "DLQ_ORIGIN_MESSAGE_ID";
+    /// Delay level, 1 to 18.
+    pub const DELAY_LEVEL: &str = "DELAY";
+    /// Relative delivery time, ms.
+    pub const TIMER_DELAY_MS: &str = "TIMER_DELAY_MS";
+    /// Relative delivery time, s.
+    pub const TIMER_DELAY_SEC: &str = "TIMER_DELAY_SEC";
+    /// The original topic of a message in a retry or dead-letter topic.
+    pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
+    /// The id of the first delivery of a message in a retry or dead-letter topic.
+    pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
+    /// The client that waits for the reply to a message.
+    pub const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 }
 
 /// Keys reserved for system properties, sorted.

@@ -78,7 +78,7 @@ pub struct RecordBuilder<'a> {
     pub store_host: SocketAddr,
     /// Earlier deliveries by send-back.
     pub reconsume_times: i32,
-    /// Prepared offset of a remoting transaction, otherwise 0.
+    /// The request id of a remoting send, otherwise 0. RocketMQ has the offset of a half message here.
     pub prepared_offset: i64,
     /// Body as transported.
     pub body: &'a [u8],
@@ -170,7 +170,7 @@ pub struct Record<'a> {
     pub store_host: SocketAddr,
     /// Earlier deliveries by send-back.
     pub reconsume_times: i32,
-    /// Prepared offset of a remoting transaction.
+    /// See [`RecordBuilder::prepared_offset`].
     pub prepared_offset: i64,
     /// Body as transported.
     pub body: &'a [u8],

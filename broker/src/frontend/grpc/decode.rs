@@ -76,6 +76,7 @@ fn message(message: v2::Message, limits: &MessageLimits, chooses_queue: bool) ->
             .ok_or_else(|| bad_request(format!("born timestamp {} s is not valid", time.seconds)))
     });
     Ok(model::Message {
+        remoting: None,
         body: message.body,
         properties: properties.into(),
         flag: 0,

@@ -15,6 +15,8 @@ use crate::state::{RecordReader, StateView};
 pub(crate) struct StoredMessage {
     pub record: Bytes,
     pub store_time: u64,
+    /// Physical offset of the item that was read: the message, or a pointer to it.
+    pub physical_offset: LogOffset,
     /// Physical offset of the original item's body, which a new pointer to this record must refer to.
     pub target: LogOffset,
     /// Encoded properties with which a pointer overrides those of the record. Empty if there are none.
@@ -31,6 +33,7 @@ impl StoredMessage {
             overlay: self.overlay.clone(),
             queue_id,
             queue_offset,
+            physical_offset: self.physical_offset.0,
             store_time_ms: self.store_time,
             attempt: attempt.saturating_add(self.attempts_before),
             ..Delivery::default()
@@ -144,6 +147,19 @@ pub(crate) fn read_one(
     resolve(offset, |at| records.read(at))
 }
 
+/// Like [`read_one`], for an offset from a client: returns `None` unless a visible message or a pointer is there.
+pub(crate) fn probe(records: &RecordReader, offset: LogOffset) -> Result<Option<StoredMessage>, BrokerError> {
+    let is_visible = |item: &ItemRead| match item.kind {
+        command::MESSAGE => MessageItem::parse(&item.body, item.flags)
+            .is_ok_and(|message| message.trailer.release == mq_protocol::message::Release::AtOnce),
+        kind => kind == command::POINTER,
+    };
+    resolve(
+        offset,
+        |at| if at == offset { Ok(records.probe(at)?.filter(is_visible)) } else { records.probe(at) },
+    )
+}
+
 /// Reads the message at a queue offset, or returns `None` if it was purged. Blocks on disk.
 pub(super) fn read_at(
     view: &StateView,
@@ -202,5 +218,5 @@ fn resolve(
         return Err(unexpected("consume queue unit", item.kind));
     }
     let record = MessageItem::parse(&item.body, item.flags).map_err(|error| corrupt(&error))?.record;
-    Ok(Some(StoredMessage { record, store_time, target, overlay, attempts_before }))
+    Ok(Some(StoredMessage { record, store_time, physical_offset: offset, target, overlay, attempts_before }))
 }

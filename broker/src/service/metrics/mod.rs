@@ -290,6 +290,24 @@ impl Metrics {
         };
         self.rpc_latency.get_or_create(&labels).observe(latency.as_secs_f64() * 1_000.0);
     }
+
+    /// Records a remoting request. `code` is `None` if it got no response.
+    pub(crate) fn remoting_rpc(
+        &self,
+        rpc: &'static str,
+        code: Option<i32>,
+        long_polling: bool,
+        latency: Duration,
+    ) {
+        let labels = RpcLabels {
+            protocol_type: "remoting",
+            request_code: rpc,
+            response_code: code.unwrap_or(-1),
+            is_long_polling: if long_polling { "true" } else { "false" },
+            result: if code.is_some() { "success" } else { "process_request_failed" },
+        };
+        self.rpc_latency.get_or_create(&labels).observe(latency.as_secs_f64() * 1_000.0);
+    }
 }
 
 fn message_type_label(message_type: MessageType) -> &'static str {

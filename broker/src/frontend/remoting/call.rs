@@ -1,0 +1,115 @@
+//! One remoting request and its way to the leader.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mq_remoting::{Frame, Rejection, codec, request, response};
+use mq_store::Term;
+
+use super::{Failure, Port, RemotingFrontend, Result, execute};
+use crate::group::BrokerGroup;
+use crate::model::{self, RemotingRequest, RequestContext};
+use crate::service::{AdminService, BrokerService};
+
+/// Requests carry no deadline. Producers and consumers wait for 3 s.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_700);
+/// Admin tools wait for 20 s, and some requests wait for a consumer in turn.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(12);
+/// Clients wait for 30 s.
+const SUSPEND_MAX: Duration = Duration::from_secs(25);
+
+/// A request, with everything that its handler needs.
+#[derive(Clone)]
+pub(super) struct Call {
+    pub frontend: Arc<RemotingFrontend>,
+    pub port: Arc<Port>,
+    pub request: Frame,
+    pub cx: RequestContext,
+}
+
+/// This node's role while it executes a request.
+#[derive(Clone, Copy)]
+pub(super) struct Leader<'a> {
+    pub group: &'a Arc<BrokerGroup>,
+    pub term: Term,
+}
+
+/// Returns how long a request may take.
+pub(super) fn timeout(request: &Frame) -> Duration {
+    match request.code {
+        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => {
+            let suspend = request.optional("suspendTimeoutMillis").ok().flatten().unwrap_or(0);
+            Duration::from_millis(suspend).min(SUSPEND_MAX) + CLIENT_TIMEOUT
+        }
+        request::SEND_MESSAGE
+        | request::SEND_MESSAGE_V2
+        | request::SEND_BATCH_MESSAGE
+        | request::QUERY_CONSUMER_OFFSET
+        | request::UPDATE_CONSUMER_OFFSET
+        | request::SEARCH_OFFSET_BY_TIMESTAMP..=request::GET_EARLIEST_MSG_STORETIME
+        | request::HEART_BEAT..=request::CHECK_CLIENT_CONFIG
+        | request::GET_ROUTEINFO_BY_TOPIC
+        | request::RECALL_MESSAGE
+        | request::QUERY_ASSIGNMENT => CLIENT_TIMEOUT,
+        _ => ADMIN_TIMEOUT,
+    }
+}
+
+impl Call {
+    pub(super) fn new(
+        frontend: Arc<RemotingFrontend>,
+        port: Arc<Port>,
+        request: Frame,
+        cx: RequestContext,
+    ) -> Self {
+        Self { frontend, port, request, cx }
+    }
+
+    /// Returns a new request on behalf of the same client, with a deadline of its own.
+    pub(super) fn with_request(&self, request: Frame) -> Self {
+        let cx =
+            RequestContext { deadline: std::time::Instant::now() + timeout(&request), ..self.cx.clone() };
+        Self::new(Arc::clone(&self.frontend), Arc::clone(&self.port), request, cx)
+    }
+
+    pub(super) fn service(&self) -> &Arc<BrokerService> {
+        &self.frontend.admin.broker
+    }
+
+    pub(super) fn admin(&self) -> &AdminService {
+        &self.frontend.admin
+    }
+
+    pub(super) fn broker_group(&self) -> &str {
+        &self.port.broker_group
+    }
+
+    pub(super) fn store_host(&self) -> SocketAddr {
+        self.port.store_host
+    }
+
+    /// Executes the request on the leader, waiting through an election. It may be executed more than once.
+    pub(super) async fn on_leader(&self) -> Result<Frame> {
+        let frame = codec::encode(&self.request).map_err(|error| Rejection::invalid(error.to_string()))?;
+        let response =
+            self.relay(&RemotingRequest { broker_group: self.broker_group().to_owned(), frame }).await?;
+        Ok(codec::decode(response)
+            .map_err(|error| Rejection::new(response::SYSTEM_ERROR, error.to_string()))?)
+    }
+
+    pub(super) async fn relay(&self, request: &RemotingRequest) -> model::Result<Bytes> {
+        let local = |group, term| async move {
+            let response = match Box::pin(execute(self, Leader { group: &group, term })).await {
+                Ok(response) => response,
+                Err(Failure::Rejected(rejection)) => rejection.into(),
+                Err(Failure::Broker(error)) => return Err(error),
+            };
+            let detail = |error| format!("cannot send the response: {error}");
+            Ok(codec::encode(&response)
+                .map_err(|error| model::BrokerError::Internal { detail: detail(error) })?)
+        };
+        self.service().relay(&self.cx, request, local).await
+    }
+}

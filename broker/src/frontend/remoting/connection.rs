@@ -1,0 +1,141 @@
+//! Serves one connection: keeps its session, orders the requests that depend on each other, and records metrics.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use mq_node::listener::{self, RemotingConnection};
+use mq_protocol::names;
+use mq_remoting::server::{self, Link};
+use mq_remoting::{Frame, request};
+use tokio::sync::oneshot;
+
+use super::push::LinkChannel;
+use super::{Call, Port, RemotingFrontend, Result, call, members, receive};
+use crate::model::{ClientInfo, RequestContext, SessionInfo};
+use crate::service::sessions::Session;
+
+struct Connection {
+    /// A call without a request, from which the others are made.
+    template: Call,
+    session: Arc<Session>,
+    link: Link,
+}
+
+pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, accepted: RemotingConnection) {
+    let RemotingConnection { stream, address, stop } = accepted;
+    let link = Link::new(Arc::clone(&frontend.budget));
+    // Keeps the `listener::Connection` open.
+    let open = Arc::default();
+    let client = ClientInfo {
+        id: address.to_string(),
+        address: Some(address),
+        connection: listener::Connection::new(&open),
+        ..ClientInfo::default()
+    };
+    let template = Call::new(frontend, port, Frame::request(0), RequestContext::new(client, None));
+    let channel = Box::new(LinkChannel { link: link.clone(), template: template.clone() });
+    let info = SessionInfo { address: address.to_string(), ..SessionInfo::default() };
+    let entry = template.service().sessions.open(template.broker_group(), info, channel);
+    let connection = Connection { template, session: Arc::clone(&entry.session), link };
+    let mut last_ordered = None;
+    server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut last_ordered))
+        .await;
+    drop((entry, open));
+    if !stop.is_cancelled() {
+        members::closed(&connection.call(Frame::request(request::UNREGISTER_CLIENT)), &connection.session)
+            .await;
+    }
+}
+
+impl Connection {
+    fn call(&self, request: Frame) -> Call {
+        let mut client = self.template.cx.client.clone();
+        (client.language, client.version) = (request.language.to_owned(), request.version.to_string());
+        self.session.update(|info| {
+            // Forwarding carries the id in a header.
+            if info.client_id.is_ascii() && names::client_id(&info.client_id).is_ok() {
+                client.id.clone_from(&info.client_id);
+            }
+            if request.version != 0 && (info.version, &*info.language) != (request.version, request.language)
+            {
+                (info.version, info.language) = (request.version, request.language.to_owned());
+            }
+            info.last_seen_ms = self.template.service().clock.wall_ms();
+        });
+        let cx = RequestContext::new(client, Some(call::timeout(&request)));
+        Call::new(Arc::clone(&self.template.frontend), Arc::clone(&self.template.port), request, cx)
+    }
+
+    /// Starts a request. `last_ordered` is closed when the previous ordered request has ended.
+    fn start(
+        &self,
+        request: Frame,
+        last_ordered: &mut Option<oneshot::Receiver<()>>,
+    ) -> BoxFuture<'_, Option<Frame>> {
+        let (code, started, call) = (request.code, Instant::now(), self.call(request));
+        members::observe(&call, &self.session);
+        let polls = matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE);
+        let handling: BoxFuture<'_, Result<Frame>> = if is_ordered(code) {
+            let (done, receiver) = oneshot::channel();
+            let previous = last_ordered.replace(receiver);
+            Box::pin(async move {
+                let _done = done;
+                if let Some(previous) = previous {
+                    let _ = previous.await;
+                }
+                receive(&call, &self.session).await
+            })
+        } else {
+            Box::pin(async move { receive(&call, &self.session).await })
+        };
+        async move {
+            let result = tokio::select! {
+                biased;
+                result = handling => result,
+                () = self.link.closed(), if polls => return None,
+            };
+            let response = result.map_or_else(|failure| failure.into_response(code), Some);
+            let outcome = response.as_ref().map(|response| response.code);
+            self.template.service().metrics.remoting_rpc(
+                metric_name(code),
+                outcome,
+                polls,
+                started.elapsed(),
+            );
+            response
+        }
+        .boxed()
+    }
+}
+
+/// Returns whether a request must wait for the earlier ones of this set. A consumer commits its offsets with one-way
+/// requests and then gives up its queues; the next owner must find those offsets.
+fn is_ordered(code: i32) -> bool {
+    matches!(
+        code,
+        request::UPDATE_CONSUMER_OFFSET
+            | request::QUERY_CONSUMER_OFFSET
+            | request::UNREGISTER_CLIENT
+            | request::LOCK_BATCH_MQ
+            | request::UNLOCK_BATCH_MQ
+    )
+}
+
+/// Returns a label from a fixed set, since clients choose the code.
+fn metric_name(code: i32) -> &'static str {
+    match code {
+        request::SEND_MESSAGE | request::SEND_MESSAGE_V2 => "send_message",
+        request::SEND_BATCH_MESSAGE => "send_batch_message",
+        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => "pull_message",
+        request::QUERY_CONSUMER_OFFSET => "query_consumer_offset",
+        request::UPDATE_CONSUMER_OFFSET => "update_consumer_offset",
+        request::HEART_BEAT => "heart_beat",
+        request::CONSUMER_SEND_MSG_BACK => "consumer_send_msg_back",
+        request::END_TRANSACTION => "end_transaction",
+        request::GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group",
+        request::LOCK_BATCH_MQ => "lock_batch_mq",
+        _ => "other",
+    }
+}

@@ -1,0 +1,80 @@
+//! Turns errors into responses that clients react to safely.
+
+use mq_protocol::names::Invalid;
+use mq_remoting::{Frame, Rejection, request, response};
+
+use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, Outcome};
+
+pub(super) type Result<T, E = Failure> = std::result::Result<T, E>;
+
+/// The reason why a request failed.
+#[derive(Debug, Clone)]
+pub(super) enum Failure {
+    /// The handler has chosen the response.
+    Rejected(Rejection),
+    /// The service failed. The request is retried or gets the response for the error's code.
+    Broker(Error),
+}
+
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+macro_rules! broker_errors {
+    ($($error:ty),+) => {$(
+        impl From<$error> for Failure {
+            fn from(error: $error) -> Self {
+                Self::Broker(error.into())
+            }
+        }
+    )+};
+}
+
+broker_errors!(Error, BrokerError, InvalidRequest, Invalid);
+
+impl Failure {
+    /// Returns whether the same request may succeed later.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self, Self::Broker(error) if error.code as i32 >= 50_000 || error.outcome == Outcome::Busy)
+    }
+
+    /// Returns the response to the request with this code, or `None` if it must time out instead.
+    pub(super) fn into_response(self, request: i32) -> Option<Frame> {
+        let is_silent = match request {
+            // Java 4 takes an error for "no offset" and skips to the end of the queue. Go takes it for an empty group.
+            request::QUERY_CONSUMER_OFFSET | request::GET_CONSUMER_LIST_BY_GROUP => self.is_transient(),
+            // Go 2.1.2 takes any response for success, and drops the message.
+            request::CONSUMER_SEND_MSG_BACK => matches!(self, Self::Broker(_)),
+            _ => false,
+        };
+        match self {
+            _ if is_silent => None,
+            Self::Rejected(rejection) => Some(rejection.into()),
+            Self::Broker(error) => Some(Frame::error(response_code(error.code), error.message)),
+        }
+    }
+}
+
+/// Never returns 10, 11 or 12, which producers treat as success.
+fn response_code(code: ErrorCode) -> i32 {
+    match code {
+        ErrorCode::HaNotAvailable => response::SERVICE_NOT_AVAILABLE,
+        ErrorCode::TooManyRequests => response::SYSTEM_BUSY,
+        ErrorCode::Forbidden => response::NO_PERMISSION,
+        ErrorCode::TopicNotFound => response::TOPIC_NOT_EXIST,
+        ErrorCode::ConsumerGroupNotFound => response::SUBSCRIPTION_GROUP_NOT_EXIST,
+        ErrorCode::OffsetNotFound => response::QUERY_NOT_FOUND,
+        ErrorCode::IllegalFilterExpression => response::SUBSCRIPTION_PARSE_FAILED,
+        ErrorCode::MessageBodyEmpty
+        | ErrorCode::MessageBodyTooLarge
+        | ErrorCode::MessagePropertiesTooLarge
+        | ErrorCode::PayloadTooLarge
+        | ErrorCode::IllegalDeliveryTime => response::MESSAGE_ILLEGAL,
+        ErrorCode::BadRequest | ErrorCode::IllegalTopic | ErrorCode::IllegalConsumerGroup => {
+            response::INVALID_PARAMETER
+        }
+        _ => response::SYSTEM_ERROR,
+    }
+}

@@ -1,0 +1,113 @@
+//! RocketMQ's remoting protocol.
+//!
+//! A port serves one broker group, because most requests do not name theirs. Any node accepts any request: it handles
+//! what concerns the connection in [`receive`], and the leader does the rest in [`execute`].
+
+mod admin;
+mod call;
+mod connection;
+mod failure;
+mod members;
+mod names;
+mod offsets;
+mod pull;
+mod push;
+mod record;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mq_node::listener::RemotingHandler;
+use mq_remoting::server::Budget;
+use mq_remoting::{Frame, codec, request};
+use parking_lot::RwLock;
+
+use self::call::{Call, Leader};
+use self::failure::{Failure, Result};
+use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext};
+use crate::service::AdminService;
+use crate::service::sessions::Session;
+
+/// The broker group that a port serves, and how clients reach the port.
+#[derive(Debug, Clone)]
+pub(crate) struct Port {
+    pub broker_group: String,
+    /// The `host:port` in routes.
+    pub address: String,
+    /// The same address, resolved. Message ids contain it, and admin tools connect to it.
+    pub store_host: SocketAddr,
+}
+
+pub(crate) struct RemotingFrontend {
+    admin: Arc<AdminService>,
+    budget: Arc<Budget>,
+    ports: RwLock<Vec<Arc<Port>>>,
+}
+
+impl RemotingFrontend {
+    pub(crate) fn new(admin: &Arc<AdminService>) -> Arc<Self> {
+        let budget = Budget::new(admin.broker.config.limits.unread_bytes_max);
+        Arc::new(Self { admin: Arc::clone(admin), budget, ports: RwLock::default() })
+    }
+
+    /// Returns the function that serves the connections of a port.
+    pub(crate) fn handler(self: &Arc<Self>, port: Port) -> RemotingHandler {
+        let (frontend, port) = (Arc::clone(self), Arc::new(port));
+        self.ports.write().push(Arc::clone(&port));
+        Arc::new(move |accepted| {
+            Box::pin(connection::serve(Arc::clone(&frontend), Arc::clone(&port), accepted))
+        })
+    }
+
+    /// Returns this node's port for a broker group.
+    fn port(&self, broker_group: &str) -> Option<Arc<Port>> {
+        self.ports.read().iter().find(|port| port.broker_group == broker_group).cloned()
+    }
+
+    /// Executes a request that another node has received.
+    pub(super) async fn execute_forwarded(
+        self: &Arc<Self>,
+        cx: &RequestContext,
+        request: RemotingRequest,
+    ) -> model::Result<Bytes> {
+        let frame = codec::decode(request.frame.clone());
+        let frame = frame.map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
+        // A leader without a port for the group has no address to put into message ids.
+        let port = self.port(&request.broker_group).unwrap_or_else(|| {
+            let (broker_group, store_host) = (request.broker_group.clone(), SocketAddr::from(([0; 4], 0)));
+            Arc::new(Port { broker_group, address: store_host.to_string(), store_host })
+        });
+        Call::new(Arc::clone(self), port, frame, cx.clone()).relay(&request).await
+    }
+}
+
+/// Handles a request on the node that has its connection.
+async fn receive(call: &Call, session: &Session) -> Result<Frame> {
+    match call.request.code {
+        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => pull::receive(call, session).await,
+        request::HEART_BEAT | request::UNREGISTER_CLIENT => members::receive(call, session).await,
+        code if names::serves(code) => names::receive(call, session).await,
+        _ => admin::receive(call).await,
+    }
+}
+
+/// Handles a request on the leader of its broker group.
+async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    match call.request.code {
+        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => pull::execute(call, leader).await,
+        request::QUERY_CONSUMER_OFFSET
+        | request::UPDATE_CONSUMER_OFFSET
+        | request::SEARCH_OFFSET_BY_TIMESTAMP..=request::GET_EARLIEST_MSG_STORETIME
+        | request::INVOKE_BROKER_TO_RESET_OFFSET => offsets::execute(call, leader).await,
+        request::HEART_BEAT
+        | request::UNREGISTER_CLIENT
+        | request::GET_CONSUMER_LIST_BY_GROUP
+        | request::LOCK_BATCH_MQ
+        | request::UNLOCK_BATCH_MQ
+        | request::CHECK_CLIENT_CONFIG
+        | request::QUERY_ASSIGNMENT
+        | request::SET_MESSAGE_REQUEST_MODE => members::execute(call, leader).await,
+        _ => admin::execute(call, leader).await,
+    }
+}

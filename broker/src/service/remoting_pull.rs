@@ -1,0 +1,1 @@
+//! Pulls and offsets of remoting consumers.

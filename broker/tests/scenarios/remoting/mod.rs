@@ -1,0 +1,14 @@
+//! The remoting protocol, through a raw client.
+
+mod admin;
+mod gateway;
+mod locks;
+mod members;
+mod offsets;
+mod pulling;
+mod retries;
+mod routes;
+mod sending;
+mod support;
+mod transactions;
+mod transport;

@@ -1,0 +1,1 @@
+//! Remoting: offsets.

@@ -1,0 +1,93 @@
+//! A minimal client that exchanges raw frames.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::{Frame, codec};
+
+/// One connection to a server. It is meant for tests, and keeps every frame until it is asked for.
+#[derive(Debug)]
+pub struct Client {
+    stream: TcpStream,
+    input: BytesMut,
+    unclaimed: VecDeque<Frame>,
+    last_opaque: i32,
+    /// How long an operation may take before it fails with [`io::ErrorKind::TimedOut`].
+    pub timeout: Duration,
+}
+
+impl Client {
+    /// Connects to `host:port`.
+    pub async fn connect(address: &str) -> io::Result<Self> {
+        let limit = Duration::from_secs(30);
+        let stream = timeout(limit, TcpStream::connect(address)).await??;
+        stream.set_nodelay(true)?;
+        Ok(Self {
+            stream,
+            input: BytesMut::new(),
+            unclaimed: VecDeque::new(),
+            last_opaque: 0,
+            timeout: limit,
+        })
+    }
+
+    /// Sends a request and returns its response.
+    pub async fn call(&mut self, request: Frame) -> io::Result<Frame> {
+        let opaque = self.send(request).await?;
+        self.response(opaque).await
+    }
+
+    /// Sends a frame without waiting, and returns its opaque. A response keeps the one that it has.
+    pub async fn send(&mut self, mut frame: Frame) -> io::Result<i32> {
+        if !frame.is_response {
+            self.last_opaque += 1;
+            frame.opaque = self.last_opaque;
+        }
+        self.send_bytes(&codec::encode(&frame).map_err(io::Error::other)?).await?;
+        Ok(frame.opaque)
+    }
+
+    /// Writes bytes that need not be a valid frame.
+    pub async fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        timeout(self.timeout, self.stream.write_all(bytes)).await?
+    }
+
+    /// Waits for the response to an earlier request.
+    pub async fn response(&mut self, opaque: i32) -> io::Result<Frame> {
+        self.find(|frame| frame.is_response && frame.opaque == opaque).await
+    }
+
+    /// Waits for a request from the server.
+    pub async fn server_request(&mut self, code: i32) -> io::Result<Frame> {
+        self.find(|frame| !frame.is_response && frame.code == code).await
+    }
+
+    async fn find(&mut self, wanted: impl Fn(&Frame) -> bool) -> io::Result<Frame> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            if let Some(frame) =
+                self.unclaimed.iter().position(&wanted).and_then(|at| self.unclaimed.remove(at))
+            {
+                return Ok(frame);
+            }
+            let len = self.input.first_chunk().map(|prefix| codec::frame_len(*prefix));
+            if let Some(len) =
+                len.transpose().map_err(io::Error::other)?.filter(|len| *len <= self.input.len())
+            {
+                self.unclaimed
+                    .push_back(codec::decode(self.input.split_to(len).freeze()).map_err(io::Error::other)?);
+            } else {
+                self.input.reserve(64 << 10);
+                if timeout_at(deadline, self.stream.read_buf(&mut self.input)).await?? == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+            }
+        }
+    }
+}

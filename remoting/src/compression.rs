@@ -1,0 +1,1 @@
+//! Compressed message bodies.

@@ -1,0 +1,1 @@
+//! The bodies of route and cluster responses.

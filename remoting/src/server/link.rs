@@ -1,0 +1,165 @@
+//! The outgoing side of a connection: responses, and the server's own requests to the client.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{Budget, STALL_TIMEOUT};
+use crate::{Frame, codec};
+
+/// An exhausted budget spares a client with fewer unwritten bytes, so that slow clients cannot starve the others.
+const FREE_BYTES: usize = 64 << 10;
+/// The server sends no request of its own to a client with more unwritten bytes.
+const REQUEST_BACKLOG_MAX: usize = 8 << 20;
+/// Maximum number of the server's requests that await a response.
+const PENDING_MAX: usize = 1_024;
+/// Every part of a write gets the stall timeout anew.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// A handle to a connection. Clones refer to the same one.
+#[derive(Debug, Clone)]
+pub struct Link(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    budget: Arc<Budget>,
+    state: Mutex<State>,
+    enqueued: Notify,
+    /// The bytes that are queued or being written.
+    backlog: watch::Sender<usize>,
+    /// No further request will be read.
+    closed: CancellationToken,
+    /// Nothing further will be written.
+    aborted: CancellationToken,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    queue: Vec<(Bytes, Option<OwnedSemaphorePermit>)>,
+    last_opaque: i32,
+    pending: HashMap<i32, oneshot::Sender<Frame>>,
+}
+
+impl Link {
+    /// Creates the handle for a new connection.
+    pub fn new(budget: Arc<Budget>) -> Self {
+        let aborted = CancellationToken::new();
+        let (closed, backlog) = (aborted.child_token(), watch::Sender::new(0));
+        Self(Arc::new(Shared {
+            budget,
+            state: Mutex::default(),
+            enqueued: Notify::new(),
+            backlog,
+            closed,
+            aborted,
+        }))
+    }
+
+    /// Queues a one-way request. Returns false if the client is gone or is not reading.
+    pub fn notify(&self, request: Frame) -> bool {
+        self.send(request.into_one_way(), None)
+    }
+
+    /// Sends a request and returns the client's response, or `None` if none arrives within `limit`.
+    pub async fn request(&self, request: Frame, limit: Duration) -> Option<Frame> {
+        let (sender, receiver) = oneshot::channel();
+        self.send(request, Some(sender)).then_some(())?;
+        timeout(limit, receiver).await.ok()?.ok()
+    }
+
+    /// Completes when the server has stopped reading from the connection.
+    pub async fn closed(&self) {
+        self.0.closed.cancelled().await;
+    }
+
+    fn send(&self, mut request: Frame, response: Option<oneshot::Sender<Frame>>) -> bool {
+        let mut state = self.0.state.lock();
+        state.pending.retain(|_, sender| !sender.is_closed());
+        let is_behind = *self.0.backlog.borrow() > REQUEST_BACKLOG_MAX || state.pending.len() >= PENDING_MAX;
+        if is_behind || self.0.closed.is_cancelled() {
+            return false;
+        }
+        state.last_opaque = state.last_opaque.wrapping_add(1);
+        request.opaque = state.last_opaque;
+        state.pending.extend(response.map(|sender| (request.opaque, sender)));
+        drop(state);
+        codec::encode(&request).is_ok_and(|bytes| self.enqueue(bytes))
+    }
+
+    pub(super) fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+
+    /// Passes the client's response to the request that awaits it.
+    pub(super) fn complete(&self, response: Frame) {
+        if let Some(sender) = self.0.state.lock().pending.remove(&response.opaque) {
+            let _ = sender.send(response);
+        }
+    }
+
+    /// Queues an encoded frame. Aborts the connection if it has a backlog and the budget is exhausted.
+    pub(super) fn enqueue(&self, bytes: Bytes) -> bool {
+        let permit = Arc::clone(&self.0.budget.responses).try_acquire_many_owned(bytes.len() as u32).ok();
+        if permit.is_none() && *self.0.backlog.borrow() > FREE_BYTES && !self.0.aborted.is_cancelled() {
+            tracing::warn!("disconnected a remoting client that does not read its responses");
+            self.abort();
+        }
+        let mut state = self.0.state.lock();
+        if self.0.aborted.is_cancelled() {
+            return false;
+        }
+        self.0.backlog.send_modify(|backlog| *backlog += bytes.len());
+        state.queue.push((bytes, permit));
+        self.0.enqueued.notify_one();
+        true
+    }
+
+    pub(super) async fn backlog_below(&self, limit: usize) {
+        let _ = self.0.backlog.subscribe().wait_for(|backlog| *backlog < limit).await;
+    }
+
+    pub(super) fn close(&self) {
+        self.0.closed.cancel();
+        self.0.state.lock().pending.clear();
+    }
+
+    pub(super) fn abort(&self) {
+        self.0.aborted.cancel();
+        *self.0.state.lock() = State::default();
+    }
+
+    /// Writes the queued frames until `finished` is cancelled and none is left.
+    pub(super) async fn write_to(
+        &self,
+        output: impl AsyncWrite + Unpin,
+        finished: &CancellationToken,
+    ) -> io::Result<()> {
+        let mut output = BufWriter::new(output);
+        let writing = async {
+            loop {
+                let is_last = finished.is_cancelled();
+                let queue = std::mem::take(&mut self.0.state.lock().queue);
+                for (bytes, _permit) in queue {
+                    for part in bytes.chunks(WRITE_BYTES) {
+                        timeout(STALL_TIMEOUT, output.write_all(part)).await??;
+                    }
+                    self.0.backlog.send_modify(|backlog| *backlog -= bytes.len());
+                }
+                timeout(STALL_TIMEOUT, output.flush()).await??;
+                if is_last {
+                    return Ok(());
+                }
+                finished.run_until_cancelled(self.0.enqueued.notified()).await;
+            }
+        };
+        self.0.aborted.run_until_cancelled(writing).await.unwrap_or(Ok(()))
+    }
+}
