@@ -228,7 +228,11 @@ final class Case {
         // A bare offset store reads the group's offsets without joining the group.
         var store = new RemoteBrokerOffsetStore(MQClientManager.getInstance().getOrCreateMQClientInstance(reader()), group);
         Check.await(() -> "the committed offsets " + ends.values() + "; they are " + committed.values(), Check.WAIT_SECONDS, () -> {
-            for (MessageQueue queue : ends.keySet()) committed.put(queue, store.readOffset(queue, ReadOffsetType.READ_FROM_STORE));
+            for (MessageQueue queue : ends.keySet()) {
+                long offset = store.readOffset(queue, ReadOffsetType.READ_FROM_STORE);
+                // -1 means no offset, which is all that an empty queue needs.
+                committed.put(queue, offset == -1 ? 0 : offset);
+            }
             return committed.equals(ends);
         });
     }

@@ -11,7 +11,7 @@ import org.apache.rocketmq.tools.admin.DefaultMQAdminExt;
 
 /** Administers the cluster under test through RocketMQ's admin API. */
 final class Cluster {
-    private static final int TOPIC_NOT_EXIST = 17;
+    static final int TOPIC_NOT_EXIST = 17;
 
     final String namesrv;
     final DefaultMQAdminExt admin = new DefaultMQAdminExt(Case.REQUEST_MS);

@@ -9,6 +9,7 @@ import org.apache.rocketmq.client.consumer.DefaultLitePullConsumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.consumer.PullResult;
 import org.apache.rocketmq.client.consumer.PullStatus;
+import org.apache.rocketmq.client.exception.MQBrokerException;
 import org.apache.rocketmq.client.exception.MQClientException;
 import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.client.impl.consumer.PullAPIWrapper;
@@ -21,6 +22,8 @@ import org.apache.rocketmq.common.message.MessageQueue;
 /** DefaultLitePullConsumer and DefaultMQPullConsumer. */
 @SuppressWarnings("deprecation") // DefaultMQPullConsumer, commitSync
 final class PullCases {
+    private static final int SUBSCRIPTION_GROUP_NOT_EXIST = 26;
+
     private PullCases() {}
 
     private static List<String> poll(DefaultLitePullConsumer consumer, int count) throws Exception {
@@ -125,6 +128,16 @@ final class PullCases {
         return "returned " + millis + " ms after the send";
     }
 
+    /** A slave may lag, with messages and also with topics and groups. */
+    private static boolean caughtUp(DefaultMQPullConsumer consumer, MessageQueue queue, long end) throws Exception {
+        try {
+            return consumer.pull(queue, "*", 0, 32).getNextBeginOffset() == end;
+        } catch (MQBrokerException e) {
+            if (e.getResponseCode() == Cluster.TOPIC_NOT_EXIST || e.getResponseCode() == SUBSCRIPTION_GROUP_NOT_EXIST) return false;
+            throw e;
+        }
+    }
+
     static String slaveRead(Case c) throws Exception {
         String topic = c.topic();
         List<MessageQueue> queues = c.cluster.queues(topic);
@@ -145,8 +158,7 @@ final class PullCases {
             for (long id : addresses.keySet()) {
                 pulls.setDefaultBrokerId(id);
                 Check.equal("address of broker id " + id, addresses.get(id), client.findBrokerAddressInSubscribe(queue.getBrokerName(), id, false).getBrokerAddr());
-                // A slave may lag.
-                Check.await("the messages of " + queue + " from broker id " + id, () -> consumer.pull(queue, "*", 0, 32).getNextBeginOffset() == expected.size());
+                Check.await("the messages of " + queue + " from broker id " + id, () -> caughtUp(consumer, queue, expected.size()));
                 checkPull("a pull from broker id " + id, consumer.pull(queue, "*", 0, 32), PullStatus.FOUND, expected.size(), expected);
                 reads++;
             }

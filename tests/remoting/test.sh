@@ -1,0 +1,130 @@
+#!/usr/bin/env bash
+# Runs RocketMQ's remoting clients and tools against a new cluster with three broker groups and host names.
+#   test.sh BIN_DIR [quick|full] [PEER...]   default: quick, all peers
+#   test.sh --install [PEER...]              only installs the peers
+# PEER is a directory (java), a directory and a version (java-4.9.8), or dev: Java 4.9.8 against `mqbroker dev`.
+# Environment: MATRIX=FILE        with `full` and all peers: rewrites the result tables in FILE
+#              REMOTING_PEER_JOBS number of peers that run at the same time (default: 4 for quick, 2 for full)
+# Exit status: 0 every case passed, 1 a case failed or was skipped, 2 invalid usage.
+set -euo pipefail
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+readonly PEERS=(java-5.5.0 java-4.9.8 spring-2.3.6 go-2.1.2 go-master tools-5.5.0 tools-4.9.8 java-4.9.4 dev)
+readonly PEER_SECONDS_MAX=1200
+readonly CLUSTER=$here/../../deploy/cluster.sh
+
+usage() { echo "error: $*" >&2; sed -n '2,8s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+
+# select_peers PEER...: sets `peers`
+select_peers() {
+  local wanted peer
+  for wanted in "$@"; do
+    [[ " ${PEERS[*]} ${PEERS[*]%%-*} " == *" $wanted "* ]] || usage "no peer '$wanted'; available: ${PEERS[*]}"
+  done
+  peers=()
+  for peer in "${PEERS[@]}"; do
+    if [[ $# -eq 0 || " $* " == *" $peer "* || " $* " == *" ${peer%%-*} "* ]]; then peers+=("$peer"); fi
+  done
+}
+
+install_peers() {
+  local peer
+  for peer in "${peers[@]/#dev/java-4.9.8}"; do "$here/${peer%%-*}/run.sh" "${peer#*-}" --install >/dev/null; done
+}
+
+finish() {
+  local status=$? running
+  running=$(jobs -pr)
+  # shellcheck disable=SC2086 # a list of process ids
+  if [ -n "$running" ]; then kill $running 2>/dev/null || true; fi
+  if [ -n "$dev_pid" ]; then kill -KILL "$dev_pid" 2>/dev/null || true; fi
+  # On SIGTERM a broker would keep serving any client that is still connected.
+  "$CLUSTER" kill all --dir "$work/cluster" >/dev/null 2>&1 || true
+  "$CLUSTER" down --dir "$work/cluster" >/dev/null 2>&1 || true
+  if [ $status -eq 0 ]; then rm -rf "$work"; else echo "kept: $work" >&2; fi
+}
+
+start_cluster() {
+  local endpoints
+  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers test \
+    --set auto_create_topics=true --set remoting.vip_channel=true --set remoting.trace_topic=true \
+    --set limits.transaction_check_after_ms=2000 --set limits.transaction_check_interval_ms=3000 \
+    --set limits.transaction_checks_max=100 >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
+  endpoints=$("$CLUSTER" endpoints --dir "$work/cluster")
+  namesrv=$(sed -n 's/^NAMES=//p' <<<"$endpoints" | tr , ';')
+  grpc=$(sed -n 's/^CLIENTS=\([^,]*\).*/\1/p' <<<"$endpoints")
+}
+
+# Its name server port is taken from the end of the cluster's range, which belongs to a sixth node that is never started.
+start_dev() {
+  local end=$((SECONDS + 60))
+  dev_namesrv=127.0.0.1:$((${grpc##*:} + 110))
+  "$bin/mqbroker" dev --data "$work/dev-data" --namesrv-listen "$dev_namesrv" \
+    --{client,api,raft,metrics,admin}-listen=127.0.0.1:0 >"$work/dev-broker.log" 2>&1 &
+  dev_pid=$!
+  # It is no job, so that `wait` waits for the peers only.
+  disown
+  until grep -qs '^data  ' "$work/dev-broker.log"; do
+    if [ $SECONDS -ge $end ] || ! kill -0 $dev_pid 2>/dev/null; then
+      echo "error: mqbroker dev did not start:" >&2
+      tail -n 15 "$work/dev-broker.log" >&2
+      exit 1
+    fi
+    sleep 0.1
+  done
+}
+
+# run_peer PEER: leaves PEER.jsonl, PEER.log and PEER.status, which holds the exit status and the seconds
+run_peer() {
+  local peer=$1 start=$SECONDS status=0 command=("$here/${1%%-*}/run.sh" "${1#*-}" "$namesrv")
+  if [ "$peer" = dev ]; then
+    command=("$here/java/run.sh" 4.9.8 "$dev_namesrv" send_sync push auto_create_topic)
+  elif [ "$mode" = quick ]; then
+    command+=(quick)
+  fi
+  mkdir "$work/$peer"
+  GRPC_ENDPOINT=$grpc MQ_BIN=$bin TMPDIR=$work/$peer timeout --kill-after 10 $PEER_SECONDS_MAX "${command[@]}" \
+    >"$work/$peer.jsonl" 2>"$work/$peer.log" &
+  trap 'kill $!' TERM
+  wait $! || status=$?
+  echo "$status $((SECONDS - start))" >"$work/$peer.status"
+}
+
+[ $# -ge 1 ] || usage "BIN_DIR is missing"
+if [ "$1" = --install ]; then
+  select_peers "${@:2}"
+  install_peers
+  exit 0
+fi
+[ -x "$1/mqbroker" ] || usage "no mqbroker in '$1'"
+bin=$(cd "$1" && pwd) mode=quick
+shift
+case ${1:-} in quick | full) mode=$1; shift ;; esac
+select_peers "$@"
+if [ $mode = quick ]; then jobs_max=${REMOTING_PEER_JOBS:-4}; else jobs_max=${REMOTING_PEER_JOBS:-2}; fi
+[[ $jobs_max =~ ^[1-9][0-9]?$ ]] || usage "REMOTING_PEER_JOBS must be a number from 1 to 99, not '$jobs_max'"
+if [ -n "${MATRIX:-}" ]; then
+  [[ $mode == full && ${#peers[@]} -eq ${#PEERS[@]} ]] || usage "MATRIX needs a full run of all peers"
+  [ -w "$MATRIX" ] || usage "MATRIX: cannot write '$MATRIX'"
+fi
+
+install_peers
+work=$(mktemp -d -t remoting.XXXXXX) dev_pid=""
+trap finish EXIT
+start_cluster
+if [[ " ${peers[*]} " == *" dev "* ]]; then start_dev; fi
+for peer in "${peers[@]}"; do
+  while [ "$(jobs -pr | wc -l)" -ge "$jobs_max" ]; do wait -n; done
+  run_peer "$peer" &
+done
+wait
+
+status=0
+python3 "$here/report.py" "$work" "${peers[@]}" ${MATRIX:+--write "$MATRIX"} || status=1
+# Clients retry on other nodes, which could hide a server that crashed.
+if ! "$CLUSTER" status --dir "$work/cluster" >"$work/status.log" 2>&1; then
+  echo "not passed: the cluster is unhealthy after the run:"
+  cat "$work/status.log"
+  status=1
+fi
+if grep -a 'panicked at' "$work"/cluster/*/log ${dev_pid:+"$work/dev-broker.log"}; then status=1; fi
+exit $status
