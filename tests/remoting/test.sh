@@ -100,7 +100,7 @@ bin=$(cd "$1" && pwd) mode=quick
 shift
 case ${1:-} in quick | full) mode=$1; shift ;; esac
 select_peers "$@"
-if [ $mode = quick ]; then jobs_max=${REMOTING_PEER_JOBS:-4}; else jobs_max=${REMOTING_PEER_JOBS:-2}; fi
+if [ "$mode" = quick ]; then jobs_max=${REMOTING_PEER_JOBS:-4}; else jobs_max=${REMOTING_PEER_JOBS:-2}; fi
 [[ $jobs_max =~ ^[1-9][0-9]?$ ]] || usage "REMOTING_PEER_JOBS must be a number from 1 to 99, not '$jobs_max'"
 if [ -n "${MATRIX:-}" ]; then
   [[ $mode == full && ${#peers[@]} -eq ${#PEERS[@]} ]] || usage "MATRIX needs a full run of all peers"
@@ -127,4 +127,4 @@ if ! "$CLUSTER" status --dir "$work/cluster" >"$work/status.log" 2>&1; then
   status=1
 fi
 if grep -a 'panicked at' "$work"/cluster/*/log ${dev_pid:+"$work/dev-broker.log"}; then status=1; fi
-exit $status
+[ $status -eq 0 ]
