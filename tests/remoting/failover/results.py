@@ -1,0 +1,124 @@
+"""Turns the events of a trial into figures, checks them against the targets and prints the tables."""
+
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from clients import Delivery, Workload
+
+GAP_MAX_S = 1.0
+# Where a plain Java send survives the leader's death.
+TRANSPARENT_LAYOUTS = ("three-groups", "stable-address", "gateway")
+RESTARTED = "restarted consumer"
+
+
+@dataclass
+class Row:
+    client: str
+    workload: str
+    messages: int
+    lost: int
+    duplicates: int
+    failed: int | None = None
+    last_failure_s: float | None = None
+    gap_s: float | None = None
+    first_error: str = ""
+    violations: list[str] = field(default_factory=list)
+
+
+def longest_gap(times: Iterable[float], fault_time: float) -> float:
+    """Return the longest interval between two events that ends after the fault."""
+    return max((later - earlier for earlier, later in pairwise(sorted(times)) if later >= fault_time), default=float("inf"))
+
+
+def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: float) -> Row:
+    """`stored` has the broker group and the key of every message in the producer's topic."""
+    acked = {(ack.broker_group, ack.key) for ack in producer.acks}
+    # A client that is starting can time out on a loaded machine.
+    failures = [failure for failure in producer.failures if failure.time >= fault_time]
+    row = Row(producer.client.name, f"{producer.mode} send", len(acked), lost=len(acked - set(stored)),
+              duplicates=len(stored) - len({key for _, key in stored}), failed=len(failures),
+              gap_s=longest_gap((ack.time for ack in producer.acks), fault_time))
+    if failures:
+        row.last_failure_s, row.first_error = max(failure.time for failure in failures) - fault_time, failures[0].error
+    if repeated := [message for message, copies in Counter(stored).items() if copies > 1]:
+        row.violations.append(f"{len(repeated)} stored twice in one broker group, such as {repeated[0]}")
+    return row
+
+
+def of_consumers(members: list[Workload], fed: list[str], fault_time: float) -> Row:
+    """`fed` has the acknowledged keys, those of one queue in the order of their sends."""
+    deliveries = sorted(((delivery, member.id) for member in members for delivery in list(member.deliveries)), key=lambda pair: pair[0].time)
+    received = {delivery.key for delivery, _ in deliveries}
+    times: dict[str, list[float]] = defaultdict(list)
+    queues: dict[tuple[str, int], list[tuple[Delivery, str]]] = defaultdict(list)
+    for delivery, member in deliveries:
+        times[delivery.broker_group].append(delivery.time)
+        queues[delivery.broker_group, delivery.queue].append((delivery, member))
+    row = Row(members[0].client.name, f"{members[0].mode} consumer", len(fed), lost=len(set(fed) - received), duplicates=len(deliveries) - len(received),
+              gap_s=max((longest_gap(of_group, fault_time) for of_group in times.values()), default=float("inf")))
+    if members[0].mode == "orderly":
+        positions = {key: position for position, key in enumerate(fed)}
+        row.violations += [f"queue {queue}: {problem}" for queue, history in queues.items() if (problem := order_problem(history, positions))]
+    return row
+
+
+def order_problem(history: list[tuple[Delivery, str]], positions: dict[str, int]) -> str | None:
+    """Check the deliveries of one queue. No consumer gives up a queue, so a change of the holder is an error too."""
+    if len(holders := {member for _, member in history}) > 1:
+        return f"two holders: {sorted(holders)}"
+    next_offset, last_position = 0, -1
+    for delivery, _ in history:
+        if delivery.offset > next_offset:
+            return f"offset {delivery.offset} was delivered before {next_offset}"
+        if delivery.offset == next_offset:
+            next_offset += 1
+            if positions.get(delivery.key, last_position) < last_position:
+                return f"{delivery.key} was delivered after a message that was sent later"
+            last_position = positions.get(delivery.key, last_position)
+    return None
+
+
+def of_restarted(consumer: Workload, markers: set[str], backlog: int) -> Row:
+    return Row(consumer.client.name, RESTARTED, backlog, lost=len(markers - consumer.received), duplicates=len(consumer.received - markers))
+
+
+def missed_targets(row: Row, layout: str, fault: str, check_gap: bool) -> Iterable[str]:
+    yield from row.violations
+    if row.lost:
+        yield f"{row.lost} acknowledged messages were lost or skipped"
+    if row.workload == RESTARTED and row.duplicates:
+        yield f"{row.duplicates} of {row.messages} committed messages were redelivered"
+    transparent = fault == "kill" and layout in TRANSPARENT_LAYOUTS and row.workload == "sync send" and not row.client.startswith("go")
+    if row.failed and (transparent or fault == "stop"):
+        yield f"{row.failed} sends failed, the first with: {row.first_error[:400]}"
+    if transparent and check_gap and row.gap_s is not None and row.gap_s > GAP_MAX_S:
+        yield f"a gap of {row.gap_s:.2f} s; the limit is {GAP_MAX_S} s"
+
+
+def median_and_maximum(values: Sequence[float | None], decimals: int) -> str:
+    if all(value is None for value in values):
+        return ""
+    known = [value or 0 for value in values]
+    median, maximum = f"{statistics.median(known):,.{decimals}f}", f"{max(known):,.{decimals}f}"
+    return median if median == maximum else f"{median} ({maximum})"
+
+
+def table(trials: list[list[Row]]) -> str:
+    lines = ["| Workload | Client | Messages | Lost | Duplicates | Failed sends | Last failure (s) | Longest gap (s) |", "|---|---|--:|--:|--:|--:|--:|--:|"]
+    order = ["sync send", "selector send", "async send", "push consumer", "orderly consumer", "retry consumer", RESTARTED]
+    for rows in sorted(zip(*trials, strict=True), key=lambda rows: order.index(rows[0].workload)):
+        cells = [
+            rows[0].workload,
+            rows[0].client,
+            f"{statistics.median(row.messages for row in rows):,.0f}",
+            median_and_maximum([row.lost for row in rows], 0),
+            median_and_maximum([row.duplicates for row in rows], 0),
+            median_and_maximum([row.failed for row in rows], 0),
+            median_and_maximum([row.last_failure_s for row in rows], 1),
+            median_and_maximum([row.gap_s for row in rows], 2),
+        ]
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)

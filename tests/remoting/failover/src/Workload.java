@@ -1,0 +1,93 @@
+package workload;
+
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.nio.charset.StandardCharsets;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.apache.rocketmq.client.producer.SendResult;
+import org.apache.rocketmq.client.producer.SendStatus;
+import org.apache.rocketmq.common.message.MessageExt;
+
+/** Runs the commands of the failover driver; clients.py describes them and the events. */
+abstract class Workload {
+    interface Sender {
+        SendResult send(int key, String body) throws Exception;
+    }
+
+    interface Stoppable {
+        void stop() throws Exception;
+    }
+
+    private final Map<String, Stoppable> running = new ConcurrentHashMap<>();
+
+    abstract Sender startProducer(String group, String mode, String topic) throws Exception;
+
+    abstract Stoppable startConsumer(String id, String mode, String topic, String group) throws Exception;
+
+    void serve() throws IOException {
+        emit("ready", "-", "");
+        BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
+        input.lines().forEach(line -> new Thread(() -> execute(line.split(" "))).start());
+        Runtime.getRuntime().halt(0);
+    }
+
+    private void execute(String[] words) {
+        String id = words[1];
+        try {
+            switch (words[0]) {
+                case "produce" -> running.put(id, produce(id, startProducer(id, words[2], words[3]), Integer.parseInt(words[4])));
+                case "consume" -> running.put(id, startConsumer(id, words[2], words[3], words[4]));
+                case "stop" -> running.remove(id).stop();
+                default -> throw new IllegalArgumentException("unknown command " + words[0]);
+            }
+            emit(words[0].equals("stop") ? "stopped" : "started", id, "");
+        } catch (Exception e) {
+            e.printStackTrace();
+            Runtime.getRuntime().halt(1);
+        }
+    }
+
+    /** Sends at a fixed rate, however long the sends take. */
+    private static Stoppable produce(String id, Sender sender, int rate) {
+        ScheduledExecutorService clock = Executors.newSingleThreadScheduledExecutor();
+        ExecutorService senders = Executors.newCachedThreadPool();
+        AtomicInteger keys = new AtomicInteger();
+        clock.scheduleAtFixedRate(() -> senders.execute(() -> send(id, sender, keys.getAndIncrement())), 0, 1_000_000 / rate, TimeUnit.MICROSECONDS);
+        return () -> {
+            for (ExecutorService executor : new ExecutorService[] {clock, senders}) {
+                executor.shutdown();
+                if (!executor.awaitTermination(60, TimeUnit.SECONDS)) {
+                    throw new IllegalStateException("a send of " + id + " has not returned within 60 s");
+                }
+            }
+        };
+    }
+
+    private static void send(String id, Sender sender, int key) {
+        try {
+            SendResult result = sender.send(key, String.format("%-1024d", key));
+            if (result.getSendStatus() != SendStatus.SEND_OK) {
+                throw new IllegalStateException(result.getSendStatus().name());
+            }
+            emit("acked", id, key + " " + result.getMessageQueue().getBrokerName());
+        } catch (Exception e) {
+            emit("failed", id, key + " " + (e + ", cause: " + e.getCause()).replaceAll("\\s+", " "));
+        }
+    }
+
+    static void received(String id, MessageExt message) {
+        String key = new String(message.getBody(), StandardCharsets.UTF_8).trim();
+        emit("received", id, key + " " + message.getBrokerName() + " " + message.getQueueId() + " " + message.getQueueOffset());
+    }
+
+    private static void emit(String kind, String id, String values) {
+        System.out.println(System.currentTimeMillis() + " " + kind + " " + id + " " + values);
+    }
+}

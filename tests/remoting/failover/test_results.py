@@ -1,0 +1,80 @@
+"""Shows that the checks of a trial detect what they look for."""
+
+import unittest
+from unittest.mock import Mock
+
+import results
+from clients import Ack, Delivery, Failure, Workload
+
+FAULT_TIME = 10.0
+
+
+def workload(mode: str, client: str = "java-5.5.0") -> Workload:
+    program = Mock()
+    program.name = client
+    return Workload(program, mode, mode)
+
+
+def producer(*ack_times: float, client: str = "java-5.5.0") -> Workload:
+    made = workload("sync", client)
+    made.acks = [Ack(time, str(key), "a") for key, time in enumerate(ack_times)]
+    return made
+
+
+def consumer(name: str, *offsets: int) -> Workload:
+    made = workload("orderly")
+    made.id = name
+    for step, offset in enumerate(offsets):
+        made.record(FAULT_TIME + step, "received", [str(offset), "a", "0", str(offset)])
+    return made
+
+
+def missed(row: results.Row, layout: str = "gateway", fault: str = "kill") -> str:
+    return "; ".join(results.missed_targets(row, layout, fault, check_gap=True))
+
+
+class Producers(unittest.TestCase):
+    STORED = (("a", "0"), ("a", "1"))
+
+    def test_only_gaps_after_the_fault_count(self) -> None:
+        self.assertEqual(results.longest_gap([1, 9.5, 10.25, 10.5], FAULT_TIME), 0.75)
+
+    def test_long_gap(self) -> None:
+        row = results.of_producer(producer(9.5, 11), [*self.STORED], FAULT_TIME)
+        self.assertIn("a gap of 1.50 s", missed(row))
+        self.assertEqual(missed(row, layout="one-group"), "")
+
+    def test_loss(self) -> None:
+        self.assertIn("1 acknowledged", missed(results.of_producer(producer(10, 10.5), [("a", "0")], FAULT_TIME)))
+
+    def test_duplicates_are_allowed_only_across_broker_groups(self) -> None:
+        across = results.of_producer(producer(10, 10.5), [*self.STORED, ("b", "1")], FAULT_TIME)
+        self.assertEqual((across.duplicates, missed(across)), (1, ""))
+        self.assertIn("stored twice", missed(results.of_producer(producer(10, 10.5), [*self.STORED, ("a", "1")], FAULT_TIME)))
+
+    def test_failed_sends(self) -> None:
+        for client, fault, expected in [("java-4.9.8", "kill", True), ("go-master", "kill", False), ("go-master", "stop", True)]:
+            failing = producer(10, 10.5, client=client)
+            failing.failures = [Failure(12, "timeout")]
+            self.assertEqual("1 sends failed" in missed(results.of_producer(failing, [*self.STORED], FAULT_TIME), fault=fault), expected)
+
+
+class Consumers(unittest.TestCase):
+    def check(self, *members: Workload, fed: str = "012") -> str:
+        return missed(results.of_consumers(list(members), list(fed), FAULT_TIME))
+
+    def test_redelivery_in_order_is_allowed(self) -> None:
+        self.assertEqual(self.check(consumer("first", 0, 1, 0, 1, 2), consumer("second")), "")
+
+    def test_skip(self) -> None:
+        self.assertIn("1 acknowledged", self.check(consumer("first", 0, 1)))
+
+    def test_order(self) -> None:
+        self.assertIn("offset 2 was delivered before 1", self.check(consumer("first", 0, 2, 1)))
+        self.assertIn("sent later", self.check(consumer("first", 0, 1, 2), fed="021"))
+
+    def test_two_holders(self) -> None:
+        self.assertIn("two holders", self.check(consumer("first", 0, 1, 2), consumer("second", 2)))
+
+    def test_redelivery_after_a_restart(self) -> None:
+        self.assertIn("2 of 100 committed", missed(results.of_restarted(consumer("first", 0, 1, 2), {"2"}, 100)))
