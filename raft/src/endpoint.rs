@@ -51,6 +51,8 @@ pub(crate) struct Endpoint {
     pub capacity: OnceLock<Arc<dyn CapacityCheck>>,
     /// Set by the watchdog.
     disk_hung: AtomicBool,
+    /// Set once the process is about to stop.
+    pub leaving: AtomicBool,
     closing: watch::Sender<bool>,
 }
 
@@ -88,6 +90,7 @@ impl Endpoint {
             offers,
             owner: OnceLock::new(),
             capacity: OnceLock::new(),
+            leaving: AtomicBool::new(false),
             raft: RwLock::new(None),
             disk_hung: AtomicBool::new(false),
             closing: watch::channel(false).0,
@@ -178,10 +181,13 @@ impl Endpoint {
         !self.corruption.present() && !self.vote_guard.is_active()
     }
 
-    /// Returns whether this node must not receive leadership, because its log is not intact or it could not
-    /// propose.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.log_is_intact() && !self.leaving.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this node must not receive leadership, because it may not campaign or could not propose.
     pub(crate) fn is_ineligible(&self) -> bool {
-        !self.log_is_intact() || self.capacity.get().is_some_and(|capacity| capacity.propose().is_err())
+        !self.may_campaign() || self.capacity.get().is_some_and(|capacity| capacity.propose().is_err())
     }
 
     pub(crate) fn set_disk_hung(&self, hung: bool) {

@@ -90,8 +90,8 @@ async fn try_campaign(endpoint: &Arc<Endpoint>, raft: &Raft, gone: NodeId) -> Re
     if !voters.contains(&me) {
         return Err("this node is not a voter");
     }
-    if !endpoint.log_is_intact() {
-        return Err("the local log is corrupt or incomplete");
+    if !endpoint.may_campaign() {
+        return Err("the local log is corrupt or incomplete, or this node is stopping");
     }
     let last = endpoint.last();
     let others = members.nodes().filter(|(id, _)| voters.contains(id) && **id != me && **id != gone);

@@ -80,7 +80,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let me = inner.cx.endpoint.local.me();
     inner.cx.endpoint.vote_guard.load(inner.cx.files.meta().and_then(|meta| meta.lost_tail));
     let config = Config {
-        enable_elect: inner.cx.endpoint.log_is_intact(),
+        enable_elect: inner.cx.endpoint.may_campaign(),
         ..raft_config(&inner.cx.config, inner.leader_restore)
     };
     let config = Arc::new(config.validate().map_err(raft_error)?);

@@ -18,6 +18,20 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 impl RaftGroup {
     /// Transfers leadership, then stops Raft, the state (with a final checkpoint) and the log writer.
     pub async fn shutdown(&self) {
+        self.give_up_leadership().await;
+        self.stop(true).await;
+    }
+
+    /// Transfers leadership and never campaigns or accepts it again. The member keeps following and voting.
+    pub async fn step_aside(&self) {
+        self.inner.cx.endpoint.leaving.store(true, Ordering::Release);
+        if let Some(running) = self.inner.cx.running() {
+            running.raft.runtime_config().elect(false);
+        }
+        self.give_up_leadership().await;
+    }
+
+    async fn give_up_leadership(&self) {
         let voters = self.inner.cx.running().map_or(0, |running| running.raft.voter_ids().count());
         if self.inner.cx.leadership.borrow().me && voters > 1 {
             let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
@@ -25,7 +39,6 @@ impl RaftGroup {
                 tracing::warn!(group = %self.inner.cx.config.group, %error, "failed to transfer leadership");
             }
         }
-        self.stop(true).await;
     }
 
     /// Simulates a process kill: stops without a leadership transfer or a final checkpoint.

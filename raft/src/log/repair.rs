@@ -34,7 +34,7 @@ pub(crate) async fn run(cx: &Context, raft: Option<Raft>) {
         let repairing = ranges > 0 && !alone;
         let before = corruption.present.swap(repairing, Ordering::AcqRel);
         if let Some(raft) = &raft {
-            raft.runtime_config().elect(cx.endpoint.log_is_intact());
+            raft.runtime_config().elect(cx.endpoint.may_campaign());
         }
         if !repairing {
             corruption.set_waiting_for(None);

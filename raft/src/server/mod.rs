@@ -226,7 +226,7 @@ impl RaftControl for Handlers {
         let request = convert::transfer_from_wire(request).map_err(malformed)?;
         if *request.to_node_id() == endpoint.local.me() && endpoint.is_ineligible() {
             return Err(Status::failed_precondition(
-                "this member cannot lead: its log is not intact or it is out of capacity",
+                "this member cannot lead: its log is not intact, or it is out of capacity or stopping",
             ));
         }
         let outcome = raft.handle_transfer_leader(request).await.map_err(stopped)?;
