@@ -1,6 +1,7 @@
 //! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
 
 mod consume;
+mod remoting;
 mod validate;
 mod warnings;
 
@@ -10,6 +11,7 @@ pub use mq_raft::{TimerProfile, TimersSection};
 use serde::{Deserialize, Serialize};
 
 pub use self::consume::ConsumeSection;
+pub use self::remoting::{PortSection, RemotingSection};
 
 use crate::tls::TlsSection;
 
@@ -30,7 +32,7 @@ pub struct Config {
     pub advertise: Option<String>,
     /// Listen address for gRPC clients. Default 0.0.0.0:8081.
     pub client_listen: String,
-    /// Listen address for gRPC requests from other nodes and `mqadmin`. Default 0.0.0.0:10911.
+    /// Listen address for other nodes, `mqadmin` and the remoting clients of one broker group. Default 0.0.0.0:10911.
     pub api_listen: String,
     /// Listen address for Raft replication between brokers. Default 0.0.0.0:10912.
     pub raft_listen: String,
@@ -62,20 +64,12 @@ pub struct Config {
     pub disk: DiskSection,
     /// Message retention.
     pub retention: RetentionSection,
-    /// TLS on the client port.
+    /// TLS on the client port and for remoting clients.
     pub tls: TlsSection,
     /// Automatic renewal of invisible durations.
     pub consume: ConsumeSection,
     /// RocketMQ's remoting protocol.
     pub remoting: RemotingSection,
-}
-
-/// `[remoting]`: RocketMQ's remoting protocol.
-#[derive(Debug, Clone, Default, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RemotingSection {
-    /// Create the topic `RMQ_SYS_TRACE_TOPIC`, to which clients write message traces. Default false.
-    pub trace_topic: bool,
 }
 
 /// `[retention]`: when CommitLog segments are deleted. Each group's leader decides and replicates the
@@ -178,7 +172,7 @@ fn address_lists<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct BrokerSection {
-    /// One `[[broker.group]]` table per broker group. At least one is required.
+    /// One `[[broker.group]]` table per broker group. At least one is required, except on a gateway.
     pub group: Vec<GroupSection>,
 }
 
@@ -275,8 +269,8 @@ pub struct Limits {
     /// Maximum bytes of receive and pull responses that clients have not read yet, per process. Above it
     /// further receives and pulls are rejected. Default 256 MiB; range 32 MiB to 64 GiB.
     pub unread_bytes_max: u64,
-    /// Maximum number of connections to the client port. The API port accepts a quarter as many, but at least
-    /// 16. Default 10,000; range 1 to 1,000,000.
+    /// Maximum number of client connections, over gRPC and remoting together. The API port accepts a quarter as
+    /// many gRPC connections, but at least 16. Default 10,000; range 1 to 1,000,000.
     pub connections_max: u32,
     /// Maximum number of clients tracked in memory. Default 20,000; range 1 to 1,000,000.
     pub clients_max: u32,

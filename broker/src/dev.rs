@@ -7,11 +7,16 @@ use std::time::Duration;
 use clap::Args;
 use mq_broker::config::{GroupSection, MemberSection};
 use mq_broker::{Broker, Config};
+use mq_node::listener::{Bound, Port};
+use mq_runtime::admin_http::BindError;
 use mq_runtime::config_file::ENVIRONMENT_PREFIX;
 use mq_runtime::host_port::NAME_SERVER_VARIABLE;
 use mq_runtime::telemetry::FILTER_VARIABLE;
 
 use crate::NotStarted;
+
+const DEFAULT_API_LISTEN: &str = "127.0.0.1:10911";
+const DEFAULT_NAMESRV_LISTEN: &str = "127.0.0.1:9876";
 
 /// Options of `mqbroker dev`.
 #[derive(Debug, Args)]
@@ -28,9 +33,13 @@ pub struct Dev {
     /// Listen address for gRPC clients. Here and in the other listen addresses, port 0 picks a free port.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8081")]
     client_listen: String,
-    /// Listen address for `mqadmin` and other nodes.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:10911")]
+    /// Listen address for remoting clients, `mqadmin` and other nodes.
+    #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_API_LISTEN)]
     api_listen: String,
+    /// Listen address for the route queries of remoting clients (`namesrvAddr`), which the API port answers too.
+    /// Default: 127.0.0.1:9876 if it is free and `--api-listen` has its default.
+    #[arg(long, value_name = "HOST:PORT")]
+    namesrv_listen: Option<String>,
     /// Listen address for Raft replication.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:10912")]
     raft_listen: String,
@@ -60,8 +69,21 @@ impl Dev {
         Ok(self.memory.then(create).transpose()?.inspect(|directory| self.data = directory.path().to_owned()))
     }
 
+    /// Binds the port for route queries, if there is to be one.
+    pub async fn bind_routes_port(&self) -> Result<Option<Bound>, BindError> {
+        let bind = |address| Bound::bind("--namesrv-listen", address, Port::Client);
+        match &self.namesrv_listen {
+            Some(address) => bind(address.as_str()).await.map(Some),
+            None if self.api_listen == DEFAULT_API_LISTEN => {
+                let warn = |error: &BindError| tracing::warn!("{error}; use the API port as namesrvAddr");
+                Ok(bind(DEFAULT_NAMESRV_LISTEN).await.inspect_err(warn).ok())
+            }
+            None => Ok(None),
+        }
+    }
+
     /// Builds the broker's settings.
-    pub fn into_config(self) -> Config {
+    pub fn to_config(&self) -> Config {
         let advertised = |listen: &str| {
             let port = listen.rsplit_once(':').map_or("0", |(_, port)| port);
             format!("{}:{port}", self.advertise)
@@ -75,12 +97,12 @@ impl Dev {
         let mut config = Config {
             cluster: "dev".into(),
             node: "dev".into(),
-            data: self.data,
-            client_listen: self.client_listen,
-            api_listen: self.api_listen,
-            raft_listen: self.raft_listen,
-            metrics_listen: self.metrics_listen,
-            admin_listen: self.admin_listen,
+            data: self.data.clone(),
+            client_listen: self.client_listen.clone(),
+            api_listen: self.api_listen.clone(),
+            raft_listen: self.raft_listen.clone(),
+            metrics_listen: self.metrics_listen.clone(),
+            admin_listen: self.admin_listen.clone(),
             auto_create_topics: true,
             auto_create_groups: true,
             ..Config::default()
@@ -92,16 +114,27 @@ impl Dev {
 }
 
 /// Waits until the broker serves requests, then prints its addresses.
-pub async fn announce(broker: &Broker, data: &Path, probes: SocketAddr, metrics: SocketAddr) {
+pub async fn announce(
+    broker: &Broker,
+    data: &Path,
+    routes: SocketAddr,
+    probes: SocketAddr,
+    metrics: SocketAddr,
+) {
     let readiness = broker.readiness();
     while !readiness().ready || !broker.groups().iter().all(|group| group.leads()) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let endpoint = broker.client_address();
-    println!(
-        "endpoint   {endpoint}    (gRPC, RocketMQ 5 clients; topics and groups are created on first use)"
-    );
-    println!("admin      {}    (mqadmin --broker)", broker.api_address());
-    println!("probes     http://{probes}/readyz    metrics http://{metrics}/metrics");
-    println!("data       {}", data.display());
+    let lines = [
+        format!(
+            "endpoint   {endpoint}    (gRPC, RocketMQ 5 clients; topics and groups are created on first use)"
+        ),
+        format!("admin      {}    (mqadmin --broker)", broker.api_address()),
+        format!("probes     http://{probes}/readyz    metrics http://{metrics}/metrics"),
+        format!("data       {}", data.display()),
+        format!("namesrv    {routes}    (namesrvAddr of remoting clients, such as DefaultMQProducer)"),
+    ];
+    // One write, because a reader may close the pipe after the line that it wants.
+    print!("{}", lines.join("\n") + "\n");
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Config, Deps, StartError};
+use mq_node::listener::Bound;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::admin_http::{self, Readiness};
 use mq_runtime::exit::Exit;
@@ -21,10 +22,10 @@ use mq_store::{rollback, seeded};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Time limit for a graceful shutdown.
+/// Time limit for a graceful shutdown, after the grace time for remoting clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// RaftMQ broker: stores and replicates messages for RocketMQ 5 clients.
+/// RaftMQ broker: stores and replicates messages for RocketMQ clients.
 #[derive(Debug, Parser)]
 #[command(name = "mqbroker", version, args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -87,15 +88,15 @@ fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {
     let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
     warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
     startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
-    block_on(serve(&loaded.settings, false))
+    block_on(serve(&loaded.settings, None))
 }
 
 fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     let _temporary = dev.create_temporary_directory()?;
-    let config = dev.into_config();
+    let config = dev.to_config();
     let warnings = [dev::environment_warnings(), config.warnings("")].concat();
     startup::init_logging(&mq_raft::log_filter("warn"), &warnings)?;
-    block_on(serve(&config, true))
+    block_on(serve(&config, Some(&dev)))
 }
 
 fn block_on(server: impl Future<Output = Result<Exit, NotStarted>>) -> Result<Exit, NotStarted> {
@@ -103,11 +104,15 @@ fn block_on(server: impl Future<Output = Result<Exit, NotStarted>>) -> Result<Ex
     startup::block_on(tokio::runtime::Builder::new_multi_thread().thread_name("client"), server)
 }
 
-/// Runs the broker until it is shut down. With `announce`, prints its addresses once it is ready.
-async fn serve(config: &Config, announce: bool) -> Result<Exit, NotStarted> {
+/// Runs the broker until it is shut down. In dev mode, prints its addresses once it is ready.
+async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStarted> {
     let mut lifecycle = Lifecycle::new()?;
     let metrics_port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
     let admin_port = admin_http::bind("admin_listen", &config.admin_listen).await?;
+    let routes_port = match dev {
+        Some(dev) => dev.bind_routes_port().await?,
+        None => None,
+    };
     let failed = |source| NotStarted::System { what: "failed to read a bound address", source };
     let metrics_address = metrics_port.local_addr().map_err(failed)?;
     let probes_address = admin_port.local_addr().map_err(failed)?;
@@ -126,7 +131,7 @@ async fn serve(config: &Config, announce: bool) -> Result<Exit, NotStarted> {
     };
     admin_http::serve(&lifecycle.tasks, "probes", admin_port, admin_http::probe_routes(Arc::new(probe)));
     let start = Broker::start(config.clone(), Deps::system(), lifecycle.shutdown.clone());
-    let broker = start.await.map_err(NotStarted::Start)?;
+    let mut broker = start.await.map_err(NotStarted::Start)?;
     for warning in config.membership_warnings(&broker) {
         tracing::warn!("{warning}");
     }
@@ -134,11 +139,17 @@ async fn serve(config: &Config, announce: bool) -> Result<Exit, NotStarted> {
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
     admin_http::serve(&lifecycle.tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
-    if announce {
+    if dev.is_some() {
+        // The API port answers route queries, too.
+        let routes = routes_port.as_ref().map_or(broker.api_address(), Bound::address);
+        if let Some(port) = routes_port {
+            broker.serve_routes(port);
+        }
         tokio::select! {
-            () = dev::announce(&broker, &config.data, probes_address, metrics_address) => {}
+            () = dev::announce(&broker, &config.data, routes, probes_address, metrics_address) => {}
             () = lifecycle.shutdown_requested() => {}
         }
     }
+    lifecycle.prepare_shutdown(broker.hand_over()).await;
     Ok(lifecycle.run(STOP_TIMEOUT, broker.stop()).await)
 }

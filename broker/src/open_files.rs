@@ -15,7 +15,7 @@ const API_CONNECTIONS_MIN: u32 = 16;
 /// Connection limits of the listeners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connections {
-    /// Limit of the client port.
+    /// Limit of the client port and all remoting connections together.
     pub client: u32,
     /// Limit of the API port.
     pub api: u32,
@@ -36,7 +36,8 @@ impl Connections {
             + u64::from(limits.queue_files_max)
             + u64::from(limits.segment_files_max)
             + u64::from(STATE_FILES);
-        let reserved = RESERVED_PER_PROCESS + per_group * config.broker.group.len() as u64;
+        let listeners = config.remoting.port.len() as u64 * 2;
+        let reserved = RESERVED_PER_PROCESS + listeners + per_group * config.broker.group.len() as u64;
         let wanted = limits.connections_max + api(limits.connections_max);
         let settings = "limits.queue_files_max and limits.segment_files_max";
         let available = open_files::connections(files, reserved, wanted.into(), settings);

@@ -1,6 +1,8 @@
 //! Starts a broker's layers bottom-up and stops them top-down. The [`Broker`] owns every task.
 
 mod addresses;
+mod hand_over;
+mod ports;
 mod start;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mq_node::Deps;
-use mq_node::listener::{Bound, Listener, Port, Remoting};
+use mq_node::listener::{Bound, Listener};
 use mq_raft::{Transport, exit_of_store};
 use mq_runtime::admin_http::BindError;
 use mq_runtime::exit::Exit;
@@ -18,14 +20,14 @@ use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
 use mq_store::{DataLock, StoreError};
 use prometheus_client::registry::Registry;
+use tokio_util::sync::CancellationToken;
 
+use self::ports::{Listeners, Ports};
 use crate::cluster::{admin, registration};
 use crate::config::{Config, ConfigError};
-use crate::frontend;
-use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
-use crate::group::ready::{Readiness, readiness};
+use crate::group::ready::{Readiness, gateway_readiness, readiness};
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
@@ -71,7 +73,9 @@ pub struct Broker {
     api_address: SocketAddr,
     admin: Arc<AdminService>,
     transport: Arc<Transport>,
-    listeners: [Listener; 2],
+    listeners: Listeners,
+    /// Cancelled when a planned stop begins.
+    leaving: CancellationToken,
     tasks: Tasks,
     _lock: DataLock,
 }
@@ -91,11 +95,13 @@ impl Broker {
         deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
         let security = Security::new(&config.tls, &*deps.fs, &config.data, &own_hosts(&config))?;
-        let client = Bound::bind("client_listen", &config.client_listen, Port::Client).await?;
-        let api = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
+        let ports = Ports::bind(&config).await?;
         let transport = Transport::bind(&config.raft_listen).await?;
-        let bound =
-            BoundAddresses { client: client.address(), api: api.address(), raft: transport.local_addr() };
+        let bound = BoundAddresses {
+            client: ports.client.address(),
+            api: ports.api.address(),
+            raft: transport.local_addr(),
+        };
         bound.replace_zero_ports(&mut config);
 
         let tasks = Tasks::new(shutdown);
@@ -106,37 +112,29 @@ impl Broker {
         let run = Arc::clone(&disk).run(config.data.clone(), tasks.token());
         tasks.spawn("disk usage", OnError::StopProcess, run);
         let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone()));
+        services.service.metrics.open_files_max(connections.files);
+        services.spawn_routing_tasks();
+        ports.publish(&services.service);
+        let started = CancellationToken::new();
+        let listeners = ports.serve(&services.admin, connections, &security, &started);
         if let Err(error) = start::start_groups(&config, &deps, &transport, &services).await {
             // Release the files and ports of the groups that did start.
             tasks.shutdown().stop();
+            listeners.all.iter().for_each(Listener::abort);
+            join_all(listeners.all.iter().map(Listener::stop)).await;
             join_all(services.service.cluster.groups.iter().map(|group| group.raft.shutdown())).await;
             transport.stop().await;
             return Err(error);
         }
         services.spawn_background_tasks();
-        services.service.metrics.open_files_max(connections.files);
-        let remoting = RemotingFrontend::new(&services.admin);
-        let (client_routes, api_routes) = frontend::routes(&services.admin, Arc::clone(&remoting));
-        let permits = Arc::new(tokio::sync::Semaphore::new(connections.client as usize));
-        let address = format!("{}:{}", store_host(&own_client_address(&config)).ip(), bound.api.port());
-        let port = remoting::Port {
-            broker_group: config.broker.group[0].name.clone(),
-            store_host: store_host(&address),
-            address,
-        };
-        let handler = remoting.handler(port);
-        let api = api.with_remoting(Remoting::new(security.clone(), Arc::clone(&permits), handler));
-        let client = client.with_permits(permits);
-        let listeners = [
-            frontend::serve(client, client_routes, connections.client, security),
-            frontend::serve(api, api_routes, connections.api, Security::off()),
-        ];
+        started.cancel();
         Ok(Self {
             client_address: bound.client,
             api_address: bound.api,
             admin: Arc::clone(&services.admin),
             transport,
             listeners,
+            leaving: tasks.token().child_token(),
             tasks,
             _lock: lock,
         })
@@ -150,6 +148,11 @@ impl Broker {
     /// Returns the address of the API port, which serves other nodes and administrators.
     pub fn api_address(&self) -> SocketAddr {
         self.api_address
+    }
+
+    /// Answers the route queries of remoting clients on another port, as a name server would.
+    pub fn serve_routes(&mut self, port: Bound) {
+        self.listeners.all.push(port.serve_remoting(self.listeners.routes.clone()));
     }
 
     /// Returns the broker groups of this process.
@@ -174,8 +177,18 @@ impl Broker {
 
     /// Returns a closure that computes the `/readyz` response.
     pub fn readiness(&self) -> impl Fn() -> Readiness + Send + Sync + Clone + 'static {
-        let (groups, stopping) = (Arc::clone(self.groups()), self.tasks.token());
-        move || readiness(&groups, stopping.is_cancelled())
+        let (cluster, leaving) = (Arc::clone(&self.service().cluster), self.leaving.clone());
+        let config = &self.service().config;
+        let remote: Option<Vec<_>> =
+            config.is_gateway().then(|| config.remoting.port.iter().map(|port| port.group.clone()).collect());
+        move || match &remote {
+            Some(names) => {
+                let leader =
+                    |name: &str| Some(cluster.routes.leadership(name)?.borrow().leader.clone()?.node);
+                gateway_readiness(names, leader, leaving.is_cancelled())
+            }
+            None => readiness(&cluster.groups, leaving.is_cancelled()),
+        }
     }
 
     /// Shuts down gracefully: rejects new requests, ends long polls and streams, drains open requests,
@@ -183,8 +196,7 @@ impl Broker {
     /// directory.
     pub async fn stop(self) {
         self.tasks.shutdown().stop();
-        let [client, api] = &self.listeners;
-        tokio::join!(client.stop(), api.stop());
+        join_all(self.listeners.all.iter().map(Listener::stop)).await;
         join_all(self.groups().iter().map(|group| group.raft.shutdown())).await;
         self.transport.stop().await;
         if !self.tasks.wait(TASK_SHUTDOWN_TIMEOUT).await {
@@ -202,12 +214,10 @@ impl Broker {
     #[cfg(feature = "testkit")]
     pub async fn kill(self) {
         self.tasks.shutdown().stop();
-        let [client, api] = &self.listeners;
-        client.abort();
-        api.abort();
+        self.listeners.all.iter().for_each(Listener::abort);
         join_all(self.groups().iter().map(|group| group.raft.kill())).await;
         // The ports are free only when the aborted tasks have ended.
-        tokio::join!(client.stop(), api.stop(), self.transport.stop());
+        tokio::join!(join_all(self.listeners.all.iter().map(Listener::stop)), self.transport.stop());
     }
 }
 
@@ -286,6 +296,12 @@ impl Services {
         tasks.spawn("transaction checks", OnError::StopProcess, checks.run(tasks.token()));
     }
 
+    /// Spawns what forwarding needs before any group has started.
+    fn spawn_routing_tasks(&self) {
+        let BrokerService { cluster, tasks, .. } = &*self.service;
+        tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
+    }
+
     fn spawn_background_tasks(&self) {
         let BrokerService { config, cluster, tasks, .. } = &*self.service;
         let forwarder = Arc::clone(&cluster.forwarder);
@@ -300,7 +316,6 @@ impl Services {
         tasks.spawn("member disk usage", OnError::StopProcess, run);
         let run = Arc::clone(&cluster.availability).run(tasks.token());
         tasks.spawn("broker group availability", OnError::StopProcess, run);
-        tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
         let run = Arc::clone(&self.service).confirm_deliveries();
         tasks.spawn("delivery confirmations", OnError::StopProcess, run);
         let (service, stop) = (Arc::clone(&self.service), tasks.token());
@@ -331,7 +346,10 @@ fn own_client_address(config: &Config) -> String {
 
 /// Returns the host names that clients use for this node.
 fn own_hosts(config: &Config) -> Vec<String> {
-    let hosts = own_addresses(config).filter_map(|address| Some(address.rsplit_once(':')?.0.to_owned()));
+    let mapped = config.remoting.port.iter().filter_map(|port| port.advertise.as_ref());
+    let hosts = own_addresses(config)
+        .chain(mapped)
+        .filter_map(|address| Some(address.rsplit_once(':')?.0.to_owned()));
     hosts.chain(config.advertise.clone()).collect()
 }
 

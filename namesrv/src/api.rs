@@ -1,10 +1,11 @@
-//! The name server's gRPC services: the registry, the key-value store and RocketMQ route queries.
+//! The name server's API: the registry, the key-value store and RocketMQ's route queries over gRPC and remoting.
 
 pub mod context;
 mod kv;
 mod kv_watch;
 mod registry;
 mod registry_admin;
+mod remoting;
 mod report;
 mod response;
 mod rocketmq;
@@ -13,17 +14,20 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_node::listener::{Bound, Limits, Listener};
+use mq_node::listener::{Bound, Limits, Listener, Remoting};
 use mq_node::tls::Security;
 use mq_protocol::cluster::kv_server::KvServer;
 use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
 use mq_protocol::headers::{self, parse_timeout};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use mq_remoting::server::IDLE_TIMEOUT;
 use tokio::sync::Semaphore;
 use tonic::codegen::{Service as _, http};
 use tonic::service::Routes;
 
+use self::remoting::RemotingApi;
+use crate::config::Config;
 use crate::node::Node;
 
 /// Maximum request size, which fits one part of a full report.
@@ -35,7 +39,13 @@ pub(crate) fn watchers() -> Arc<Semaphore> {
 }
 
 /// Serves the API on `bound`. A request that outlives its `grpc-timeout` is cancelled.
-pub(crate) fn serve(bound: Bound, node: &Arc<Node>, connections_max: u32) -> Listener {
+pub(crate) fn serve(
+    bound: Bound,
+    node: &Arc<Node>,
+    config: &Config,
+    connections_max: u32,
+    security: Security,
+) -> Listener {
     let limits = Limits {
         queue_excess: true,
         streams: 1_024,
@@ -45,6 +55,11 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, connections_max: u32) -> Lis
         ..Limits::new(bound.port(), connections_max)
     };
     let routes = routes(node).prepare();
+    let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
+    let permits = Arc::new(Semaphore::new(connections_max as usize));
+    // The Java 5 client connects to every name server and stays silent on all but one.
+    let remoting = Remoting { handshake_timeout: IDLE_TIMEOUT, ..Remoting::new(security, permits, handler) };
+    let bound = bound.with_remoting(remoting);
     bound.serve_with(limits, Security::off(), move |request: http::Request<_>| {
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mq_node::tls::TlsSection;
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
 pub use mq_raft::{TimerProfile, TimersSection};
 use mq_runtime::config_file::in_range;
@@ -21,7 +22,7 @@ pub struct Config {
     pub node: String,
     /// Data directory, locked by one process at a time. Required.
     pub data: PathBuf,
-    /// Listen address for gRPC requests from brokers, clients and `mqadmin`. Default 0.0.0.0:9876.
+    /// Listen address for brokers, clients and `mqadmin`, over gRPC or remoting. Default 0.0.0.0:9876.
     pub api_listen: String,
     /// Listen address for Raft replication between name servers. Default 0.0.0.0:9878.
     pub raft_listen: String,
@@ -38,6 +39,8 @@ pub struct Config {
     pub limits: Limits,
     /// The Raft log. Its layout is fixed when the group is created.
     pub log: LogSection,
+    /// TLS for remoting clients. gRPC on the API port is always plaintext.
+    pub tls: TlsSection,
 }
 
 /// `[name]`: the members of the name servers' Raft group.
@@ -71,7 +74,7 @@ pub struct Limits {
     /// Time without contact with the leader and a quorum after which this node rejects route queries, in
     /// milliseconds. Default 30,000; range 1,000 to 600,000.
     pub route_age_ms_max: u64,
-    /// Maximum number of connections to the API port, reduced if the open-file limit is too low. Default
+    /// Maximum number of gRPC connections, and separately of remoting connections, reduced if the open-file limit is too low. Default
     /// 10,000; range 1 to 100,000.
     pub connections_max: u32,
     /// Maximum time a request waits for a leader before it fails with a retryable error, in milliseconds.
@@ -136,6 +139,7 @@ impl Default for Config {
             timers: TimersSection::default(),
             limits: Limits::default(),
             log: LogSection::default(),
+            tls: TlsSection::default(),
         }
     }
 }
@@ -169,6 +173,7 @@ impl Config {
             timers: _,
             limits,
             log,
+            tls,
         } = self;
         for (key, value) in [("cluster", cluster), ("node", node)] {
             if value.is_empty() || value.len() > 64 || !value.chars().all(is_name_char) {
@@ -186,6 +191,7 @@ impl Config {
         }
         name.validate(node)?;
         limits.validate()?;
+        tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
     }
 

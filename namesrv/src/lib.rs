@@ -24,6 +24,7 @@ mod route_changes;
 pub mod route_table;
 mod server;
 pub mod state_machine;
+mod sweep;
 
 #[expect(deprecated, reason = "re-exports a deprecated alias")]
 pub use compat::Unusable;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_node::listener::{Bound, Listener, Port};
+use mq_node::tls::{Security, TlsError};
 use mq_node::{ChannelPool, Deps};
 use mq_raft::{
     ApplyDeps, Deps as RaftDeps, Fatal, LeaderInfo, RaftGroup, StartError as RaftStartError, Transport,
@@ -28,7 +29,7 @@ use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 use crate::node::Node;
-use crate::{background, state_machine};
+use crate::{background, state_machine, sweep};
 
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -50,6 +51,9 @@ pub enum StartError {
     /// The open-file limit is too low.
     #[error(transparent)]
     Files(#[from] FileLimitError),
+    /// The TLS certificate could not be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 impl StartFailure for StartError {
@@ -57,20 +61,20 @@ impl StartFailure for StartError {
         match self {
             Self::Store(error) => exit_of_store(error),
             Self::Raft(error) => error.exit(),
-            Self::Bind(_) | Self::Files(_) => Exit::Config,
+            Self::Bind(_) | Self::Files(_) | Self::Tls(_) => Exit::Config,
             Self::Socket(_) => Exit::Failed,
         }
     }
 }
 
-/// Returns the API's connection limit: the configured one, reduced to fit the open-file limit.
+/// Returns the connection limit of gRPC and that of remoting: the configured one, reduced to fit the open-file limit.
 fn connections(config: &Config) -> Result<u32, FileLimitError> {
     // Descriptors for Raft connections, metrics, probes, the identity file, checkpoints and snapshots in
     // transit.
     const RESERVED: u64 = 576;
     let (allowed, wanted) = (open_files::raise(), config.limits.connections_max);
     let reserved = RESERVED + u64::from(STATE_FILES) + config.log.bytes_max / config.log.segment_size;
-    let available = open_files::connections(allowed, reserved, wanted.into(), "log.bytes_max")?;
+    let available = open_files::connections(allowed, reserved, 2 * u64::from(wanted), "log.bytes_max")? / 2;
     let available = u32::try_from(available).unwrap_or(wanted);
     if available < wanted {
         tracing::warn!(
@@ -104,6 +108,9 @@ impl NameServer {
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
+        let own = config.name.members.iter().find(|member| member.node == config.node);
+        let host = own.and_then(|own| Some(own.api.rsplit_once(':')?.0.to_owned()));
+        let security = Security::new(&config.tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind(&config.raft_listen).await?;
         let (state, metrics) = (NameState::default(), NameMetrics::default());
@@ -114,7 +121,6 @@ impl NameServer {
                 return Err(error.into());
             }
         };
-        let own = config.name.members.iter().find(|member| member.node == config.node);
         if let Some(warning) =
             own.and_then(|own| raft.status().address_warning(&own.node, [&own.raft, &own.api, ""]))
         {
@@ -137,11 +143,12 @@ impl NameServer {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
+        tasks.spawn("sweep", OnError::Log, sweep::run(node.clone(), tasks.token()));
         let space = Arc::new(DiskSpace::new(config.limits.free_bytes_min));
         node.raft.set_capacity_check(space.clone());
         tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
-        let api = api::serve(bound, &node, connections);
+        let api = api::serve(bound, &node, config, connections, security);
         Ok(Self { node, transport, api, api_address, tasks, _lock: lock })
     }
 

@@ -110,6 +110,22 @@ impl Lifecycle {
         self.shutdown.wait(&mut self.signals).await;
     }
 
+    /// Like [`Self::shutdown_requested`], but a signal first runs `prepare` while the server still serves. Another
+    /// signal cuts it short.
+    pub async fn prepare_shutdown(&mut self, prepare: impl Future<Output = ()>) {
+        let signalled = async {
+            let name = self.signals.next().await;
+            tracing::info!("{name} received, stopping");
+            tokio::select! {
+                biased;
+                () = prepare => {}
+                name = self.signals.next() => tracing::info!("{name} received, stopping now"),
+            }
+        };
+        self.shutdown.token().run_until_cancelled(signalled).await;
+        self.shutdown.stop();
+    }
+
     /// Waits for a shutdown request, then runs `stop` for at most `timeout`; exiting before it completes loses no
     /// data. After a disk failure, exits the process at once instead.
     pub async fn run(mut self, timeout: Duration, stop: impl Future<Output = ()>) -> Exit {

@@ -1,4 +1,4 @@
-//! TLS settings and certificates for the client port.
+//! TLS settings and certificates for client connections.
 //!
 //! A self-signed certificate is stored in `<data>/tls/private/generated.pem`:
 //!
@@ -34,7 +34,7 @@ const KEY_HEADER: &str = "-----BEGIN PRIVATE KEY-----";
 /// Maximum length of a certificate chain.
 const CHAIN_MAX: usize = 16;
 
-/// `[tls]`: encryption on the client port.
+/// `[tls]`: encryption of remoting connections and of a broker's client port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsSection {
@@ -42,13 +42,30 @@ pub struct TlsSection {
     /// first byte. `required`: TLS only; needs `certificate` and `key`. `off`: plaintext only.
     pub mode: TlsMode,
     /// Path of a PEM file with the server certificate, followed by its intermediates. If unset in
-    /// `permissive` mode, the broker generates a self-signed certificate in `<data>/tls`.
+    /// `permissive` mode, the server generates a self-signed certificate in `<data>/tls`.
     pub certificate: Option<PathBuf>,
     /// Path of a PEM file with the private key. Must be set together with `certificate`.
     pub key: Option<PathBuf>,
 }
 
-/// The connections that the client port accepts.
+impl TlsSection {
+    /// Checks that the settings fit together. The error is a key and its problem.
+    pub fn validate(&self) -> Result<(), (&'static str, &'static str)> {
+        Err(match (self.mode, &self.certificate, &self.key) {
+            (_, Some(_), None) => ("tls.key", "is not set, but `tls.certificate` is; set both or neither"),
+            (_, None, Some(_)) => ("tls.certificate", "is not set, but `tls.key` is; set both or neither"),
+            (TlsMode::Required, None, None) => {
+                ("tls.certificate", "is not set; `tls.mode = \"required\"` needs it and `tls.key`")
+            }
+            (TlsMode::Off, Some(_), Some(_)) => {
+                ("tls.certificate", "is set, but `tls.mode = \"off\"` uses no certificate")
+            }
+            _ => return Ok(()),
+        })
+    }
+}
+
+/// The connections that clients may open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {

@@ -1,6 +1,6 @@
 //! Syntax of the `host:port` addresses in flags and settings.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 /// RocketMQ's environment variable for the list of name servers.
 pub const NAME_SERVER_VARIABLE: &str = "NAMESRV_ADDR";
@@ -33,6 +33,23 @@ pub fn check(address: &str) -> Result<(), String> {
         Some(_) => return Ok(()),
     };
     Err(format!("`{}` is not host:port: {reason}", address.escape_debug()))
+}
+
+/// Checks that `address` is a `host:port` that another machine could connect to.
+pub fn check_destination(address: &str) -> Result<(), String> {
+    check(address)?;
+    match address.rsplit_once(':') {
+        Some((host, port)) if !is_wildcard(host) && port.parse() != Ok(0_u16) => Ok(()),
+        _ => {
+            Err(format!("`{address}` is a listen address; expected a host and a port that clients can reach"))
+        }
+    }
+}
+
+/// Returns whether `host` stands for all interfaces.
+#[must_use]
+pub fn is_wildcard(host: &str) -> bool {
+    host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
 }
 
 #[cfg(test)]

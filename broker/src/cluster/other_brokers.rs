@@ -1,4 +1,4 @@
-//! Finds the brokers outside a group, because producers of the group's topics may be connected to them.
+//! Finds the gateways and the brokers outside a group, because clients of the group's topics may be connected to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::cluster::published;
 use crate::cluster::routes::NameServers;
 
 const CACHE_TTL: Duration = Duration::from_secs(5);
@@ -32,13 +33,20 @@ impl OtherBrokers {
         let all = match cached {
             Some((fetched, all)) if fetched.elapsed() < CACHE_TTL => all,
             cached => {
-                let all = match self.servers.get_cluster(LOOKUP_TIMEOUT).await {
-                    Ok(cluster) => {
-                        let members = cluster.groups.into_iter().flat_map(|group| group.members);
-                        Vec::from_iter(members.map(|member| member.api_address).collect::<BTreeSet<_>>())
-                    }
-                    Err(_) => cached.map(|(_, all)| all).unwrap_or_default(),
-                };
+                let gateways = published::gateways(&self.servers, Instant::now() + LOOKUP_TIMEOUT);
+                let known = || cached.iter().flat_map(|(_, all)| all.clone()).collect();
+                let (cluster, gateways) = tokio::join!(self.servers.get_cluster(LOOKUP_TIMEOUT), gateways);
+                let members = cluster.map(|cluster| {
+                    cluster
+                        .groups
+                        .into_iter()
+                        .flat_map(|group| group.members)
+                        .map(|member| member.api_address)
+                        .collect()
+                });
+                let found: [Vec<_>; 2] =
+                    [members.unwrap_or_else(|_| known()), gateways.unwrap_or_else(known)];
+                let all = Vec::from_iter(found.into_iter().flatten().collect::<BTreeSet<_>>());
                 *self.cached.lock() = Some((Instant::now(), all.clone()));
                 all
             }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    AdminResult, BrokerGroupInfo, GetClusterRequest, GetClusterResponse, GetTopicRouteRequest,
-    GetTopicRouteResponse, ListTopicRoutesRequest, ListTopicRoutesResponse, MemberStatus, ReportResponse,
-    TopicInfo, TopicRoute, TopicRouteGroup,
+    AdminResult, BrokerGroupInfo, ChangeKvResponse, GetClusterRequest, GetClusterResponse, GetKvResponse,
+    GetTopicRouteRequest, GetTopicRouteResponse, ListKvResponse, ListTopicRoutesRequest,
+    ListTopicRoutesResponse, MemberStatus, ReportResponse, TopicInfo, TopicRoute, TopicRouteGroup,
 };
 use mq_raft::{LeaderInfo, Leadership};
 use mq_runtime::addresses::Addresses;
@@ -79,6 +79,9 @@ impl_registry_response! {
     GetClusterResponse, name_servers;
     GetTopicRouteResponse;
     ListTopicRoutesResponse;
+    ChangeKvResponse;
+    GetKvResponse;
+    ListKvResponse;
 }
 
 /// A name server client that fails over in order, starting with the server that responded last. The
@@ -113,21 +116,20 @@ impl NameServers {
         T: RegistryResponse,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.try_request(deadline, send).await.ok()
+        self.try_request(deadline, |channel| send(registry(channel))).await.ok()
     }
 
     /// Fetches the cluster's broker groups. The error lists the failure at each address.
     pub(crate) async fn get_cluster(&self, timeout: Duration) -> Result<GetClusterResponse, String> {
-        let send = |mut client: RegistryClient<Channel>| async move {
-            client.get_cluster(GetClusterRequest {}).await
-        };
+        let send = |channel| async move { registry(channel).get_cluster(GetClusterRequest {}).await };
         self.try_request(Instant::now() + timeout, send).await
     }
 
-    async fn try_request<T, F>(
+    /// Like [`Self::request`], for any service. The error lists the failure at each address.
+    pub(super) async fn try_request<T, F>(
         &self,
         deadline: Instant,
-        send: impl Fn(RegistryClient<Channel>) -> F,
+        send: impl Fn(Channel) -> F,
     ) -> Result<T, String>
     where
         T: RegistryResponse,
@@ -143,10 +145,8 @@ impl NameServers {
                 errors.push(format!("{address} (invalid address)"));
                 continue;
             };
-            let client = RegistryClient::new(channel)
-                .max_decoding_message_size(crate::cluster::forward::MESSAGE_BYTES_MAX);
             let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-            let error = match tokio::time::timeout_at(attempt_deadline.into(), send(client)).await {
+            let error = match tokio::time::timeout_at(attempt_deadline.into(), send(channel)).await {
                 Ok(Ok(response)) if response.get_ref().has_no_quorum() => "no quorum".to_owned(),
                 Ok(Ok(response)) => {
                     *self.preferred.lock() = index;
@@ -166,6 +166,10 @@ impl NameServers {
         }
         Err(errors.join(", "))
     }
+}
+
+fn registry(channel: Channel) -> RegistryClient<Channel> {
+    RegistryClient::new(channel).max_decoding_message_size(crate::cluster::forward::MESSAGE_BYTES_MAX)
 }
 
 /// Returns whether a broker group has a running, caught-up member in this process.
@@ -332,11 +336,13 @@ impl Routes {
         let leaders = self.leaders.lock();
         let Some(known) = leaders.get(group) else { return };
         known.leadership.send_if_modified(|current| {
-            let changed =
-                current.leader.as_ref().is_none_or(|leader| leader.api_address != member.api_address);
+            // A deposed leader claims its old term until it hears of the new one.
+            let changed = term >= current.term
+                && current.leader.as_ref().is_none_or(|leader| leader.api_address != member.api_address);
             if changed {
                 *current = remote_leadership(term, Some(member));
             }
+            current.term = current.term.max(term);
             changed
         });
     }

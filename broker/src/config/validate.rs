@@ -7,9 +7,8 @@ use mq_runtime::host_port;
 use super::{
     Config, ConfigError, ConsumeSection, DiskSection, Limits, LogSection, RetentionSection, WhenFull,
 };
-use crate::tls::{TlsMode, TlsSection};
 
-fn invalid(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
+pub(super) fn invalid(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
     ConfigError { key: key.into(), problem: problem.into() }
 }
 
@@ -39,7 +38,8 @@ impl Config {
         self.disk.validate()?;
         self.retention.validate(self.log.segment_size)?;
         validate_consume(&self.consume)?;
-        validate_tls(&self.tls)?;
+        self.tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
+        self.validate_remoting()?;
         self.limits.validate()
     }
 
@@ -56,8 +56,10 @@ impl Config {
     }
 
     fn validate_groups(&self) -> Result<(), ConfigError> {
-        if self.broker.group.is_empty() {
-            return Err(invalid("broker.group", "is empty; a broker must belong to at least one group"));
+        if self.broker.group.is_empty() && !self.is_gateway() {
+            let problem =
+                "is empty; a broker must belong to at least one group, or be a gateway with `remoting.port`";
+            return Err(invalid("broker.group", problem));
         }
         for (index, group) in self.broker.group.iter().enumerate() {
             let key = format!("broker.group[{index}]");
@@ -109,21 +111,6 @@ impl LogSection {
         }
         Ok(())
     }
-}
-
-fn validate_tls(tls: &TlsSection) -> Result<(), ConfigError> {
-    let (key, problem) = match (tls.mode, &tls.certificate, &tls.key) {
-        (_, Some(_), None) => ("tls.key", "is not set, but `tls.certificate` is; set both or neither"),
-        (_, None, Some(_)) => ("tls.certificate", "is not set, but `tls.key` is; set both or neither"),
-        (TlsMode::Required, None, None) => {
-            ("tls.certificate", "is not set; `tls.mode = \"required\"` needs it and `tls.key`")
-        }
-        (TlsMode::Off, Some(_), Some(_)) => {
-            ("tls.certificate", "is set, but `tls.mode = \"off\"` uses no certificate")
-        }
-        _ => return Ok(()),
-    };
-    Err(invalid(key, problem))
 }
 
 impl DiskSection {
@@ -215,12 +202,12 @@ impl Limits {
     }
 }
 
-fn in_range(key: &str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+pub(super) fn in_range(key: &str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
     mq_runtime::config_file::in_range(value, min, max).map_err(|problem| invalid(key, problem))
 }
 
 /// Checks a cluster, node or broker group name. These are used in directory names and tokens.
-fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
+pub(super) fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
     if name.is_empty() {
         return Err(invalid(key, "is not set"));
     }
@@ -236,7 +223,7 @@ fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
     host_port::check(address).map_err(|problem| invalid(key, problem))
 }
 
-fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {
+pub(super) fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {
     match address.to_socket_addrs().ok().and_then(|mut found| found.next()) {
         Some(_) => Ok(()),
         None => Err(invalid(key, format!("`{address}` cannot be resolved as a listen address (host:port)"))),
@@ -247,6 +234,7 @@ fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {
 mod tests {
     use super::*;
     use crate::config::{BrokerSection, GroupSection, MemberSection};
+    use crate::tls::{TlsMode, TlsSection};
 
     fn valid_config() -> Config {
         let member = |n: u16| MemberSection {

@@ -28,6 +28,7 @@ impl Config {
             ));
         }
         warnings.extend(self.broker.group.iter().flat_map(|group| self.group_warnings(group)));
+        warnings.extend(self.remoting_warning());
         warnings
     }
 

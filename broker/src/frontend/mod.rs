@@ -15,8 +15,9 @@ use mq_node::listener::{Bound, Limits, Listener};
 use mq_node::tls::Security;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
 use mq_protocol::cluster::placement_admin_server::PlacementAdminServer;
-use mq_protocol::forward::forwarding_server::ForwardingServer;
+use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
@@ -54,12 +55,27 @@ pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>)
     (Routes::new(messaging), api)
 }
 
-/// Serves `routes`, limiting the number of protobuf fields in each request before it is decoded.
-pub(crate) fn serve(bound: Bound, routes: Routes, connections_max: u32, security: Security) -> Listener {
+/// Serves `routes`, limiting the number of protobuf fields in each request before it is decoded. Requests wait for
+/// `started`, except those of other brokers, which must reach this node's remoting clients meanwhile.
+pub(crate) fn serve(
+    bound: Bound,
+    routes: Routes,
+    connections_max: u32,
+    security: Security,
+    started: CancellationToken,
+) -> Listener {
     let (limits, routes) = (Limits::new(bound.port(), connections_max), routes.prepare());
     bound.serve_with(limits, security, move |request: http::Request<_>| {
         let (head, body) = request.into_parts();
         let body = FieldLimitedBody::new(head.uri.path(), body);
-        routes.clone().call(http::Request::from_parts(head, body))
+        let is_forwarded = head.uri.path().split('/').nth(1) == Some(forwarding_server::SERVICE_NAME);
+        let (mut routes, started) =
+            (routes.clone(), (!is_forwarded && !started.is_cancelled()).then(|| started.clone()));
+        async move {
+            if let Some(started) = started {
+                started.cancelled().await;
+            }
+            routes.call(http::Request::from_parts(head, body)).await
+        }
     })
 }

@@ -22,7 +22,7 @@ pub struct Readiness {
 pub struct GroupReadiness {
     /// RocketMQ's `brokerName`.
     pub group: String,
-    /// `waiting`, `follower`, `candidate`, `leader` or `stopped`.
+    /// `waiting`, `follower`, `candidate`, `leader` or `stopped`; on a gateway, `remote`.
     pub state: &'static str,
     /// The leader's node name, if known.
     pub leader: Option<String>,
@@ -38,6 +38,23 @@ pub(crate) fn absent(groups: &Groups) -> impl Iterator<Item = GroupReadiness> {
         leader: None,
         waiting_for: reason.unwrap_or("log recovery, or repair from other members").to_owned(),
     })
+}
+
+/// A gateway is ready once it knows a leader of each group. It stays so during an outage of the name servers or of a
+/// group, which replacing the gateway would not end.
+pub(crate) fn gateway_readiness(
+    names: &[String],
+    leader: impl Fn(&str) -> Option<String>,
+    stopping: bool,
+) -> Readiness {
+    let group = |name: &String| {
+        let leader = leader(name);
+        let waiting_for =
+            if leader.is_some() { "" } else { "the name servers to list this group" }.to_owned();
+        GroupReadiness { group: name.clone(), state: "remote", leader, waiting_for }
+    };
+    let groups: Vec<_> = names.iter().map(group).collect();
+    Readiness { ready: !stopping && groups.iter().all(|group| group.leader.is_some()), groups }
 }
 
 pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {

@@ -23,6 +23,11 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Creates the context of a request that was not forwarded.
+    pub fn with_timeout(timeout: Duration) -> Self {
+        Self { deadline: Instant::now() + timeout, forwarded: false }
+    }
+
     /// Parses the headers. Fails if the timeout is malformed or has already expired.
     pub fn from_metadata(headers: &MetadataMap) -> Result<Self, NameError> {
         let timeout = headers.get(headers::TIMEOUT).map(|value| value.to_str().ok().and_then(parse_timeout));

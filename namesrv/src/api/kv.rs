@@ -11,6 +11,8 @@ use mq_protocol::cluster::{
     ChangeKvResponse, DeleteKvRequest, GetKvRequest, GetKvResponse, KvEntry, ListKvRequest, ListKvResponse,
     NameKv, NameKvResult, PutKvRequest, WatchKvRequest, WatchKvResponse,
 };
+use mq_remoting::routes;
+use mq_runtime::host_port;
 use tonic::{Request, Response, Status};
 
 use super::context::RequestContext;
@@ -56,6 +58,17 @@ pub(super) fn check_namespace(namespace: &str) -> Result<(), NameError> {
     Ok(())
 }
 
+/// Validates the values that become part of remoting routes, where a malformed one would break every client.
+fn check_value(namespace: &str, value: &[u8]) -> Result<(), NameError> {
+    let check = match namespace {
+        routes::STABLE_ADDRESSES => host_port::check_destination,
+        routes::ORDER_TOPICS => routes::check_order_config,
+        _ => return Ok(()),
+    };
+    let checked = check(&String::from_utf8_lossy(value));
+    checked.map_err(|problem| NameError::BadRequest(format!("invalid value in {namespace}: {problem}")))
+}
+
 pub(super) fn entry_to_wire(name: &Name, entry: &Entry) -> KvEntry {
     let Entry { value, revision, created } = entry.clone();
     KvEntry { namespace: name.0.clone(), key: name.1.clone(), value, revision, created }
@@ -77,6 +90,7 @@ impl KvApi {
         if size > VALUE_MAX {
             return Err(NameError::TooLarge { value: size as u64, limit: VALUE_MAX as u64 });
         }
+        command.value.iter().try_for_each(|value| check_value(&command.namespace, value))?;
         match self.node.leader(context).await? {
             Leader::Remote(channel) => await_forwarded(context, forward(KvClient::new(channel))).await,
             Leader::Local(term) => {
@@ -88,16 +102,22 @@ impl KvApi {
         }
     }
 
-    async fn put(&self, request: Request<PutKvRequest>) -> Result<ChangeKvResponse, NameError> {
-        let (context, request) = (RequestContext::from_metadata(request.metadata())?, request.into_inner());
+    pub(super) async fn put(
+        &self,
+        context: RequestContext,
+        request: PutKvRequest,
+    ) -> Result<ChangeKvResponse, NameError> {
         let PutKvRequest { namespace, key, value, expected } = request.clone();
         let command = NameKv { namespace, key, value: Some(value), expected };
         let to_leader = forwarded(&self.node, &context, request);
         self.change(&context, command, |mut client| async move { client.put_kv(to_leader).await }).await
     }
 
-    async fn delete(&self, request: Request<DeleteKvRequest>) -> Result<ChangeKvResponse, NameError> {
-        let (context, request) = (RequestContext::from_metadata(request.metadata())?, request.into_inner());
+    pub(super) async fn delete(
+        &self,
+        context: RequestContext,
+        request: DeleteKvRequest,
+    ) -> Result<ChangeKvResponse, NameError> {
         let DeleteKvRequest { namespace, key, expected } = request.clone();
         let command = NameKv { namespace, key, value: None, expected };
         let to_leader = forwarded(&self.node, &context, request);
@@ -161,14 +181,16 @@ fn change_response(
 #[tonic::async_trait]
 impl KvService for KvApi {
     async fn put_kv(&self, request: Request<PutKvRequest>) -> Result<Response<ChangeKvResponse>, Status> {
-        respond(self.put(request).await)
+        let context = RequestContext::from_metadata(request.metadata());
+        respond(async { self.put(context?, request.into_inner()).await }.await)
     }
 
     async fn delete_kv(
         &self,
         request: Request<DeleteKvRequest>,
     ) -> Result<Response<ChangeKvResponse>, Status> {
-        respond(self.delete(request).await)
+        let context = RequestContext::from_metadata(request.metadata());
+        respond(async { self.delete(context?, request.into_inner()).await }.await)
     }
 
     async fn get_kv(&self, request: Request<GetKvRequest>) -> Result<Response<GetKvResponse>, Status> {

@@ -96,6 +96,12 @@ impl KvTable {
         self.entries.get(name)
     }
 
+    /// Returns the keys and entries of a namespace, in key order.
+    pub fn namespace<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a str, &'a Entry)> {
+        let entries = self.entries.range((namespace.to_owned(), String::new())..);
+        entries.take_while(move |(name, _)| name.0 == namespace).map(|(name, entry)| (name.1.as_str(), entry))
+    }
+
     /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {

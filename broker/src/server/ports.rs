@@ -1,0 +1,138 @@
+//! Binds the broker's listeners and starts serving on them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use mq_node::listener::{Bound, Listener, Port, Remoting, RemotingHandler};
+use mq_remoting::routes::MemberPort;
+use mq_runtime::tasks::OnError;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::{StartError, own_client_address, store_host};
+use crate::cluster::{leader_watch, published};
+use crate::config::{Config, ConfigError};
+use crate::frontend;
+use crate::frontend::remoting::{self, RemotingFrontend};
+use crate::open_files::Connections;
+use crate::service::{AdminService, BrokerService};
+use crate::tls::Security;
+
+/// Clients with `vipChannelEnabled` subtract this from the port in a route.
+const VIP_OFFSET: u16 = 2;
+
+/// The sockets of a broker, except Raft's.
+pub(super) struct Ports {
+    pub client: Bound,
+    pub api: Bound,
+    groups: Vec<GroupPort>,
+}
+
+/// The remoting sockets of one broker group.
+struct GroupPort {
+    port: remoting::Port,
+    shares_api_port: bool,
+    sockets: Vec<Bound>,
+}
+
+/// The running listeners.
+pub(super) struct Listeners {
+    pub all: Vec<Listener>,
+    /// Serves a port that belongs to no broker group.
+    pub routes: Remoting,
+}
+
+impl Ports {
+    pub(super) async fn bind(config: &Config) -> Result<Self, StartError> {
+        let client = Bound::bind("client_listen", &config.client_listen, Port::Client).await?;
+        let api = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
+        let own = own_client_address(config);
+        let own_host = own.rsplit_once(':').map_or(own.as_str(), |(host, _)| host);
+        let host = if config.is_gateway() { config.gateway_host() } else { own_host };
+        let mut groups = Vec::new();
+        for section in config.remoting_ports() {
+            let (shares_api_port, mut sockets) = (config.is_api_port(&section), Vec::new());
+            if !shares_api_port {
+                sockets.push(Bound::bind("remoting.port", &section.listen, Port::Client).await?);
+            }
+            let bound = sockets.first().unwrap_or(&api).address();
+            if config.remoting.vip_channel {
+                let vip = vip_address(bound)?.to_string();
+                sockets.push(Bound::bind("remoting.vip_channel", &vip, Port::Client).await?);
+            }
+            let address = section.advertise.unwrap_or_else(|| format!("{host}:{}", bound.port()));
+            let port =
+                remoting::Port { broker_group: section.group, store_host: store_host(&address), address };
+            groups.push(GroupPort { port, shares_api_port, sockets });
+        }
+        Ok(Self { client, api, groups })
+    }
+
+    /// Spawns the tasks that make the remoting ports known and find the leaders behind them.
+    pub(super) fn publish(&self, service: &BrokerService) {
+        let BrokerService { config, cluster, tasks, .. } = service;
+        if !cluster.routes.has_name_servers() {
+            return;
+        }
+        let (servers, groups) = (|| Arc::clone(&cluster.name_servers), || Arc::clone(&cluster.groups));
+        for group in &config.broker.group {
+            let own = self.groups.iter().find(|own| own.port.broker_group == group.name);
+            let auto_create_topics = config.auto_create_topics;
+            let port = own.map(|own| MemberPort { address: own.port.address.clone(), auto_create_topics });
+            let member = (group.name.clone(), config.node.clone());
+            let run = published::run_member(servers(), groups(), member, port, tasks.token());
+            tasks.spawn("remoting address", OnError::StopProcess, run);
+        }
+        if config.is_gateway() {
+            let address = format!("{}:{}", config.gateway_host(), self.api.address().port());
+            let run = published::run_gateway(servers(), config.node.clone(), address, tasks.token());
+            tasks.spawn("gateway address", OnError::StopProcess, run);
+        }
+        let names = self.groups.iter().map(|own| own.port.broker_group.clone()).collect();
+        let (routes, forwarder) = (Arc::clone(&cluster.routes), Arc::clone(&cluster.forwarder));
+        let run = leader_watch::run(names, groups(), routes, forwarder, tasks.token());
+        tasks.spawn("remote leaders", OnError::StopProcess, run);
+    }
+
+    /// Serves remoting clients at once, since they can be forwarded. gRPC requests wait for `started`.
+    pub(super) fn serve(
+        self,
+        admin: &Arc<AdminService>,
+        connections: Connections,
+        security: &Security,
+        started: &CancellationToken,
+    ) -> Listeners {
+        let frontend = RemotingFrontend::new(admin);
+        let permits = Arc::new(Semaphore::new(connections.client as usize));
+        let remoting =
+            |handler: RemotingHandler| Remoting::new(security.clone(), Arc::clone(&permits), handler);
+        let routes = remoting(frontend.routes_handler());
+        let (mut on_api_port, mut all) = (routes.clone(), Vec::new());
+        for GroupPort { port, shares_api_port, sockets } in self.groups {
+            let serving = remoting(frontend.handler(port));
+            all.extend(sockets.into_iter().map(|socket| socket.serve_remoting(serving.clone())));
+            if shares_api_port {
+                on_api_port = serving;
+            }
+        }
+        let (client_routes, api_routes) = frontend::routes(admin, frontend);
+        let (client, api) = (self.client.with_permits(permits), self.api.with_remoting(on_api_port));
+        all.push(frontend::serve(
+            client,
+            client_routes,
+            connections.client,
+            security.clone(),
+            started.clone(),
+        ));
+        all.push(frontend::serve(api, api_routes, connections.api, Security::off(), started.clone()));
+        Listeners { all, routes }
+    }
+}
+
+fn vip_address(bound: SocketAddr) -> Result<SocketAddr, ConfigError> {
+    let port = bound.port().checked_sub(VIP_OFFSET).filter(|port| *port > 0).ok_or_else(|| ConfigError {
+        key: "remoting.vip_channel".to_owned(),
+        problem: format!("there is no port {VIP_OFFSET} below {bound}"),
+    })?;
+    Ok(SocketAddr::new(bound.ip(), port))
+}
