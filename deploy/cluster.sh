@@ -14,6 +14,7 @@
 #                                               comes back with an empty data directory and a new id
 #   deploy/cluster.sh add-group NAME            add a broker group to every broker, with a rolling restart
 #   deploy/cluster.sh remove-group NAME         remove a group after `mqadmin broker-group retire`, with a rolling restart
+#   deploy/cluster.sh add-gateway NODE          start a gateway (b4 ...) and route all remoting clients through it
 #   deploy/cluster.sh logs [NODE] [-f]          last lines of the logs
 #   deploy/cluster.sh endpoints                 addresses for clients, brokers' APIs and name servers, as NAME=value
 #   deploy/cluster.sh demo [FILE] [--hold]      the demonstration (make demo FILE=...); --hold: leave it running
@@ -39,7 +40,9 @@ set -euo pipefail
 readonly CLUSTER=local
 BROKER_GROUPS=broker-a
 # The nodes, kept in the directory: some may come and go. The first ones of a group are its members at its birth.
-NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3"
+NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3" GATEWAY_NODES=""
+# Every broker group that the cluster ever had. Its position here decides its remoting port, which is never reused.
+PORT_GROUPS=""
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 # Entries that a member in sync may lack under load.
 readonly LAG_MAX=64
@@ -50,7 +53,7 @@ json=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,36s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,37s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -103,6 +106,34 @@ port_of() {
     printf '%s' $((PORT_BASE + 20 * i + offset))
   fi
 }
+
+# remoting_port NODE GROUP: 0, for any free port, once the node's range is used up
+remoting_port() {
+  local slot=0 group offsets=(2 7 8 15 9 14 5 6 13)
+  for group in ${PORT_GROUPS//,/ }; do
+    if [ "$group" = "$2" ]; then break; fi
+    slot=$((slot + 1))
+  done
+  if [ -z "$PORT_BASE" ]; then printf '%s' $(($(port_of "$1" api) + 10 * slot)); return 0; fi
+  # The VIP channel needs each port minus 2 as well, which for the API port is the client port.
+  if [[ " ${BROKER_SETS[*]:-} " == *" remoting.vip_channel=true "* ]]; then offsets=(7 8 15); fi
+  printf '%s' $((slot < ${#offsets[@]} ? $(port_of "$1" client) + offsets[slot] : 0))
+}
+
+# Prints the value of `remoting.port` for a broker, or nothing if the default will do or its settings file has one.
+remoting_ports() {
+  local group names ports=""
+  if grep -qF '[[remoting.port]]' "$dir/$1/config.toml"; then return 0; fi
+  names=$(sed -n '/^\[\[broker\.group\]\]$/{n;s/^name = "\(.*\)"$/\1/p}' "$dir/$1/config.toml")
+  if [[ $names =~ ^[^[:space:]]+$ ]] && [ "$(remoting_port "$1" "$names")" = "$(port_of "$1" api)" ]; then return 0; fi
+  for group in ${names:-${BROKER_GROUPS//,/ }}; do
+    ports+="${ports:+, }{ group = \"$group\", listen = \"$(listen_ip "$1"):$(remoting_port "$1" "$group")\" }"
+  done
+  printf '[%s]' "$ports"
+}
+
+# Releases without the remoting protocol reject its settings.
+speaks_remoting() { [[ $("$1/mqbroker" dev --help 2>/dev/null) == *--namesrv-listen* ]]; }
 
 listen_ip() { if [ -n "${NETWORK:-}" ]; then printf '%s.%s' "$NETWORK" "$(number_of "$1")"; else printf '127.0.0.1'; fi; }
 host() { if [ -n "${HOSTS:-}" ]; then printf '%s' "${HOSTS//%/$(number_of "$1")}"; else listen_ip "$1"; fi; }
@@ -175,7 +206,7 @@ broker_settings() {
   # shellcheck disable=SC2086 # the lists of nodes are words
   printf '[name]\nmembers = ["%s"]\n\n' "$(joined '", "' api $NAME_NODES)"
   # shellcheck disable=SC2086 # a list of words
-  for group in $(live_groups); do group_settings "$group" $listed; done
+  for group in $(live_groups); do [[ " $GATEWAY_NODES " == *" $1 "* ]] || group_settings "$group" $listed; done
   printf '[timers]\nprofile = "%s"\n' "$TIMERS"
 }
 
@@ -217,6 +248,7 @@ create() {
 keep() {
   {
     printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\nHOSTS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS" "${HOSTS:-}"
+    printf 'GATEWAY_NODES=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$PORT_GROUPS"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -236,6 +268,7 @@ load() {
   dir=$(cd "$dir" && pwd)
   # shellcheck source=/dev/null
   . "$dir/cluster.env"
+  PORT_GROUPS=${PORT_GROUPS:-$BROKER_GROUPS}
   local pair
   [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
   require_unchanged --timers "$timers" "$TIMERS"
@@ -251,16 +284,17 @@ load() {
 
 # Prints the nodes that NODE means.
 resolve() {
-  case " $NAME_NODES $BROKER_NODES all " in
-    *" ${1:-none} "*) if [ "$1" = all ]; then printf '%s' "$NAME_NODES $BROKER_NODES"; else printf '%s' "$1"; fi ;;
-    *) fail $NOT_FOUND "no node '${1:-}'; there are: $NAME_NODES $BROKER_NODES" ;;
+  local all="$NAME_NODES $BROKER_NODES${GATEWAY_NODES:+ $GATEWAY_NODES}"
+  case " $all all " in
+    *" ${1:-none} "*) if [ "$1" = all ]; then printf '%s' "$all"; else printf '%s' "$1"; fi ;;
+    *) fail $NOT_FOUND "no node '${1:-}'; there are: $all" ;;
   esac
 }
 
 # ---- start, stop -----------------------------------------------------------------------------------------
 
 launch() {
-  local node=$1 program=mqbroker pid started pair arguments=() enter=()
+  local node=$1 program=mqbroker pid started pair ports arguments=() enter=()
   if alive "$node"; then return 0; fi
   case $node in
     n*) program=mqnamesrv ;;
@@ -270,6 +304,9 @@ launch() {
   printf -- '---- %s: start\n' "$(date -u +%FT%TZ)" >>"$dir/$node/log"
   if [ -n "${ENTER:-}" ]; then enter=("$ENTER" "$node"); fi
   if [ -n "$bin" ] || [ ! -f "$dir/$node/bin" ]; then printf '%s\n' "$BIN" >"$dir/$node/bin"; fi
+  if [ $program = mqbroker ] && ports=$(remoting_ports "$node") && [ -n "$ports" ] && speaks_remoting "$(<"$dir/$node/bin")"; then
+    arguments=(--set "remoting.port=$ports" ${arguments[@]+"${arguments[@]}"})
+  fi
   setsid nohup ${enter[@]+"${enter[@]}"} "$(<"$dir/$node/bin")/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
     </dev/null >>"$dir/$node/log" 2>&1 &
   pid=$!
@@ -350,16 +387,17 @@ signal_node() {
   kill -s "$2" "$pid" 2>/dev/null || ! alive "$1"
 }
 
-# Asks the named nodes to end, wakes stopped ones, and kills what is still there after 15 s.
+# Asks the named nodes to end, wakes stopped ones, and kills what is still there after 50 s: a broker keeps serving
+# its remoting clients for 35 s.
 stop_nodes() {
-  local node end=$((SECONDS + 15)) left
+  local node end=$((SECONDS + 50)) left
   for node in "$@"; do signal_node "$node" TERM; signal_node "$node" CONT; done
   while :; do
     left=""
     for node in "$@"; do if alive "$node"; then left+=" $node"; fi; done
     if [ -z "$left" ]; then break; fi
     if [ $SECONDS -ge $end ]; then
-      say "killing$left: still there 15 s after SIGTERM"
+      say "killing$left: still there 50 s after SIGTERM"
       for node in $left; do signal_node "$node" KILL; done
       end=$((SECONDS + 15))
     fi
@@ -378,7 +416,7 @@ command_prepare() {
 command_up() {
   local node
   if [ -f "$dir/cluster.env" ]; then load; else create; load; fi
-  for node in $NAME_NODES $BROKER_NODES; do launch "$node" || exit $FAILED; done
+  for node in $NAME_NODES $BROKER_NODES $GATEWAY_NODES; do launch "$node" || exit $FAILED; done
   # shellcheck disable=SC2086 # the lists of nodes are words
   await_leaders $NAME_NODES $BROKER_NODES
   if [ "$wait_s" -gt 0 ]; then show; fi
@@ -387,7 +425,7 @@ command_up() {
 show() {
   local node pid state
   printf '%-5s %-8s %-8s %s\n' node pid state address
-  for node in $NAME_NODES $BROKER_NODES; do
+  for node in $NAME_NODES $BROKER_NODES $GATEWAY_NODES; do
     state=dead pid=-
     if pid=$(pid_of "$node"); then
       state=running
@@ -400,6 +438,8 @@ show() {
       b*) printf '%-5s %-8s %-8s clients %s  api %s\n' "$node" "$pid" "$state" "$(address "$node" client)" "$(address "$node" api)" ;;
     esac
   done
+  # shellcheck disable=SC2086 # a list of words
+  say "remoting clients: namesrvAddr=$(joined ';' api $NAME_NODES)"
   if mqadmin status; then return 0; else return $?; fi
 }
 
@@ -407,7 +447,7 @@ show_json() {
   local node pid separator="" status=0 cluster
   cluster=$(mqadmin status --json 2>/dev/null) || status=$?
   printf '{"nodes":['
-  for node in $NAME_NODES $BROKER_NODES; do
+  for node in $NAME_NODES $BROKER_NODES $GATEWAY_NODES; do
     if pid=$(pid_of "$node"); then
       printf '%s{"node":"%s","pid":%s,"state":"%s"}' "$separator" "$node" "$pid" \
         "$(if [ "$(process_state "$pid")" = T ]; then printf stopped; else printf running; fi)"
@@ -424,7 +464,7 @@ command_status() {
   local node status=0
   load
   if $json; then show_json || status=$?; else show || status=$?; fi
-  for node in $NAME_NODES $BROKER_NODES; do
+  for node in $NAME_NODES $BROKER_NODES $GATEWAY_NODES; do
     if ! alive "$node" && [ $status -eq 0 ]; then status=$UNHEALTHY; fi
   done
   case $status in 0 | $UNAVAILABLE | $UNHEALTHY) return $status ;; *) return $FAILED ;; esac
@@ -520,7 +560,7 @@ new_node() {
     [nb][4-6]) ;;
     *) fail $USAGE "a further node is called n4 to n6 or b4 to b6, not '$1'" ;;
   esac
-  case " $NAME_NODES $BROKER_NODES " in *" $1 "*) fail $FAILED "$1 is there already" ;; esac
+  case " $NAME_NODES $BROKER_NODES $GATEWAY_NODES " in *" $1 "*) fail $FAILED "$1 is there already" ;; esac
   if [ -d "$dir/$1/data" ] && [ -n "$(ls -A "$dir/$1/data")" ]; then
     fail $FAILED "$dir/$1/data is not empty: remove it, or name another node"
   fi
@@ -559,7 +599,7 @@ command_add_node() {
 # The brokers learn of other name servers while they run; this is for their next start.
 name_servers_changed() {
   local b
-  for b in $BROKER_NODES; do
+  for b in $BROKER_NODES $GATEWAY_NODES; do
     # shellcheck disable=SC2086 # the lists of nodes are words
     sed -i 's/^members = \["[^{]*$/members = ["'"$(joined '", "' api $NAME_NODES)"'"]/' "$dir/$b/config.toml"
   done
@@ -576,6 +616,7 @@ command_replace_node() {
   load
   nodes=$(resolve "$old")
   [ "$nodes" = "$old" ] || fail $USAGE "replace-node takes one node, not '$old'"
+  [ "$old" != "$GATEWAY_NODES" ] || fail $USAGE "$old is a gateway and has no data: use 'restart $old'"
   if [ "$new" != "$old" ]; then
     [ "${new:0:1}" = "${old:0:1}" ] || fail $USAGE "$new is of another kind than $old"
     new_node "$new"
@@ -637,6 +678,7 @@ command_add_group() {
   local b joiners=()
   load
   if has_group "$1"; then fail $FAILED "$1 is there already"; fi
+  [[ ",$PORT_GROUPS," == *",$1,"* ]] || PORT_GROUPS+=,$1
   for b in $BROKER_NODES; do
     if ! grep -qxF "name = \"$1\"" "$dir/$b/config.toml"; then
       if [ -e "$dir/$b/data/$1" ]; then fail $FAILED "$dir/$b/data/$1 exists: remove it, or choose another name"; fi
@@ -646,12 +688,14 @@ command_add_group() {
     # With `join`, a node would wait to be added instead of founding the group.
     if grep -qx 'join = true' "$dir/$b/config.toml"; then joiners+=("$dir/$b/config.toml"); fi
   done
+  keep
   for b in ${joiners[@]+"${joiners[@]}"}; do sed -i 's/^join = true$/join = false/' "$b"; done
   rolling_restart b "$BROKER_NODES"
   for b in ${joiners[@]+"${joiners[@]}"}; do sed -i 's/^join = false$/join = true/' "$b"; done
   BROKER_GROUPS+=,$1
   keep
   await_sync "${BROKER_NODES%% *}"
+  if [ -n "$GATEWAY_NODES" ]; then start_gateway; fi
   say "$1 has no topics yet: mqadmin broker-group extend $1"
 }
 
@@ -675,6 +719,37 @@ command_remove_group() {
   keep
 }
 
+# Starts the gateway with a port for every broker group, and makes it their stable address.
+start_gateway() {
+  local group port end
+  stop_nodes "$GATEWAY_NODES"
+  launch "$GATEWAY_NODES" || exit $FAILED
+  end=$((SECONDS + wait_s))
+  until mqadmin kv get --namespace REMOTING_GATEWAY --key "$GATEWAY_NODES" >/dev/null 2>&1; do
+    report_dead "$GATEWAY_NODES" || exit $FAILED
+    if [ $SECONDS -ge $end ]; then fail $UNAVAILABLE "$GATEWAY_NODES has not registered within $wait_s s"; fi
+    sleep 0.1
+  done
+  for group in ${BROKER_GROUPS//,/ }; do
+    port=$(remoting_port "$GATEWAY_NODES" "$group")
+    [ "$port" -ne 0 ] || fail $FAILED "--port-base leaves the gateway no fixed port for $group"
+    admin_until kv put --namespace CLASSIC_ADDRESS --key "$group" --value "$(host "$GATEWAY_NODES"):$port" >/dev/null
+    say "$group: remoting clients use $(host "$GATEWAY_NODES"):$port"
+  done
+}
+
+command_add_gateway() {
+  load
+  [ -z "$GATEWAY_NODES" ] || fail $FAILED "$GATEWAY_NODES is the gateway already"
+  [[ $1 == b[4-6] ]] || fail $USAGE "a gateway is called b4 to b6, not '$1'"
+  new_node "$1"
+  GATEWAY_NODES=$1
+  mkdir -p "$dir/$1"
+  broker_settings "$1" >"$dir/$1/config.toml"
+  keep
+  start_gateway
+}
+
 command_logs() {
   local nodes node files=()
   load
@@ -689,13 +764,15 @@ command_endpoints() {
   # shellcheck disable=SC2086 # the lists of nodes are words
   printf 'CLIENTS=%s\nBROKERS=%s\nNAMES=%s\nBIN=%s\n' \
     "$(joined , client $BROKER_NODES)" "$(joined , api $BROKER_NODES)" "$(joined , api $NAME_NODES)" "$BIN"
+  # shellcheck disable=SC2086 # a list of words
+  printf "NAMESRV_ADDR='%s'\n" "$(joined ';' api $NAME_NODES)"
 }
 
 command_down() {
   if [ ! -d "$dir" ]; then say "no cluster in $dir" >&2; return 0; fi
   load
   # shellcheck disable=SC2086 # the lists of nodes are words
-  stop_nodes $NAME_NODES $BROKER_NODES
+  stop_nodes $NAME_NODES $BROKER_NODES $GATEWAY_NODES
   if $purge; then rm -rf "$dir"; fi
 }
 
@@ -791,6 +868,7 @@ done
 
 case $command in
   kill | start | restart | add-node | replace-node) if [ -z "$node" ]; then fail $USAGE "$command needs a node: $NAME_NODES $BROKER_NODES"; fi ;;
+  add-gateway) [ "$wait_s" -gt 0 ] || fail $USAGE "$command cannot do without waiting" ;;
   add-group | remove-group)
     [[ $node =~ ^[A-Za-z0-9_-]{1,64}$ ]] || fail $USAGE "$command needs a name of 1 to 64 letters, digits, - and _, not '$node'"
     [ "$wait_s" -gt 0 ] || fail $USAGE "$command cannot do without waiting"
@@ -812,6 +890,7 @@ case $command in
   replace-node) command_replace_node "$node" "$second" ;;
   add-group) command_add_group "$node" ;;
   remove-group) command_remove_group "$node" ;;
+  add-gateway) command_add_gateway "$node" ;;
   logs) command_logs "$node" ;;
   endpoints) command_endpoints ;;
   demo) command_demo ;;
