@@ -160,7 +160,7 @@ impl ClusterView {
     }
 
     /// Returns the names of the broker groups, and false if some may be missing because no name server has ever responded.
-    async fn broker_group_names(&self, timeout: Duration) -> (BTreeSet<String>, bool) {
+    pub(super) async fn broker_group_names(&self, timeout: Duration) -> (BTreeSet<String>, bool) {
         let mut names: BTreeSet<_> = self.groups.serving().map(|group| group.name.clone()).collect();
         if self.name_servers.is_empty() {
             names.extend(

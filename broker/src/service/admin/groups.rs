@@ -29,20 +29,31 @@ impl AdminService {
         request: &PutSubscriptionGroupRequest,
     ) -> Result<AdminResult> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            let (mut request, name) = (request.clone(), resource(&request.namespace, &request.name));
-            validate::group(&name)?;
-            if request.max_attempts == Some(0) {
-                return Err(BadRequest("max_attempts must be at least 1, got 0".into()).into());
-            }
-            if !group.has_subscription_group(&name, deadline).await?
-                && let Some(copy) = self.broker.cluster.search(&name, &group.name, true, deadline).await.found
-            {
-                request.inherit(&copy);
-            }
-            let command = consumer_group::command(request);
-            admin_result(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
+            self.upsert_consumer_group(&group, request.clone(), term, deadline).await
         });
         result.await
+    }
+
+    /// Like [`Self::put_subscription_group`], on the leader.
+    pub(crate) async fn upsert_consumer_group(
+        &self,
+        group: &BrokerGroup,
+        mut request: PutSubscriptionGroupRequest,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<AdminResult> {
+        let name = resource(&request.namespace, &request.name);
+        validate::group(&name)?;
+        if request.max_attempts == Some(0) {
+            return Err(BadRequest("max_attempts must be at least 1, got 0".into()).into());
+        }
+        if !group.has_subscription_group(&name, deadline).await?
+            && let Some(copy) = self.broker.cluster.search(&name, &group.name, true, deadline).await.found
+        {
+            request.inherit(&copy);
+        }
+        let command = consumer_group::command(request);
+        admin_result(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
     }
 
     /// Deletes a consumer group with its progress.

@@ -9,15 +9,15 @@ use std::time::Instant;
 use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{FindMessagesRequest, FindMessagesResponse, FoundMessage};
 use mq_protocol::command;
-use mq_protocol::message::properties::{Properties, name};
+use mq_protocol::message::properties::{self, Properties, name};
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
 use super::queues::queue_record;
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
-use crate::group::consume::read::read_one;
-use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
+use crate::group::consume::read::{StoredMessage, read_one};
+use crate::model::{BrokerError, Delivery, InvalidRequest, RequestContext, Result};
 use crate::state::{Shared, Topic};
 
 const DEFAULT_PAGE_SIZE: usize = 32;
@@ -36,6 +36,38 @@ impl AdminService {
         let read = |group: Arc<BrokerGroup>, deadline| async move { find(&group, request, deadline).await };
         self.read(cx, &request.group, request.local, request, read).await
     }
+
+    /// On the leader, finds messages by key or message id, newest first. Reduces `request.max` to its limit.
+    pub(crate) async fn search_messages(
+        &self,
+        group: &BrokerGroup,
+        mut request: FindMessagesRequest,
+        deadline: Instant,
+    ) -> Result<Vec<Hit>> {
+        request.max = request.max.min(MAX_PAGE_SIZE as u32);
+        group.read_barrier(deadline).await?;
+        Ok(search(group, &request, deadline).await?.hits)
+    }
+
+    /// On the leader, returns the message at an untrusted physical offset. The offset of a delayed or transactional
+    /// message, which its send returned, resolves once a pointer has put the message in its queue.
+    pub(crate) async fn message_at(
+        &self,
+        group: &BrokerGroup,
+        offset: u64,
+        deadline: Instant,
+    ) -> Result<Option<Hit>> {
+        let request = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..Default::default() };
+        if let Some(hit) = self.search_messages(group, request, deadline).await?.pop() {
+            return Ok(Some(hit));
+        }
+        let (shared, offset) = (group.open()?.view.shared(), LogOffset(offset));
+        let query = tokio::task::spawn_blocking(move || query_for_record(&shared, offset)).await;
+        let Some(query) = query.map_err(BrokerError::from)?.map_err(BrokerError::from)? else {
+            return Ok(None);
+        };
+        Ok(search(group, &query, deadline).await?.hits.into_iter().find(|hit| hit.stored.target == offset))
+    }
 }
 
 async fn find(
@@ -43,21 +75,63 @@ async fn find(
     request: &FindMessagesRequest,
     deadline: Instant,
 ) -> Result<FindMessagesResponse> {
-    let view = group.open()?.view.clone();
-    let applied_index = view.applied().index.0;
-    let shared = view.shared();
+    let applied_index = group.open()?.view.applied().index.0;
+    let Found { hits, more, .. } = search(group, request, deadline).await?;
+    let message = |hit: Hit| {
+        Ok(FoundMessage {
+            namespace: hit.topic.namespace.clone(),
+            topic: hit.topic.name.clone(),
+            queue: hit.queue,
+            record: Some(queue_record(&hit.stored, hit.stored.physical_offset, hit.queue_offset, false)?),
+        })
+    };
+    let messages = hits.into_iter().map(message).collect::<Result<_>>()?;
+    let node_id = group.raft.node_id();
+    Ok(FindMessagesResponse { result: Some(ok(false)), node_id, applied_index, messages, more })
+}
+
+async fn search(group: &BrokerGroup, request: &FindMessagesRequest, deadline: Instant) -> Result<Found> {
+    let shared = group.open()?.view.shared();
     let query = Query::new(&shared, request)?;
     let reading = tokio::task::spawn_blocking(move || query.run(&shared, deadline)).await;
     let found = reading.map_err(BrokerError::from)?;
-    let Found { messages, more, .. } = found.map_err(|error| match error {
+    Ok(found.map_err(|error| match error {
         BrokerError::Storage(StoreError::NotIndexed { from, to, .. }) => {
             let value = to.0.saturating_sub(from.0);
             BrokerError::Busy { what: "message index lag in bytes", value, limit: 0 }
         }
         other => other,
-    })?;
-    let node_id = group.raft.node_id();
-    Ok(FindMessagesResponse { result: Some(ok(false)), node_id, applied_index, messages, more })
+    })?)
+}
+
+/// Returns a query for the message id in the record at an untrusted offset. Blocks on disk I/O.
+fn query_for_record(shared: &Shared, offset: LogOffset) -> Result<Option<FindMessagesRequest>, StoreError> {
+    let item = if offset < shared.index.applied() { shared.records.probe(offset)? } else { None };
+    Ok(item.filter(|item| item.kind == command::MESSAGE).and_then(|item| {
+        let message = MessageItem::parse(&item.body, item.flags).ok()?;
+        let id = properties::find(Record::parse(&message.record).ok()?.properties, name::UNIQ_KEY)?;
+        let topic = shared.catalog.read().topic_by_id(message.trailer.topic_id)?;
+        Some(FindMessagesRequest {
+            namespace: topic.namespace.clone(),
+            topic: topic.name.clone(),
+            by: Some(By::MessageId(id.to_owned())),
+            ..FindMessagesRequest::default()
+        })
+    }))
+}
+
+/// A message and its place in a queue.
+pub(crate) struct Hit {
+    pub topic: Arc<Topic>,
+    stored: StoredMessage,
+    queue: u32,
+    queue_offset: u64,
+}
+
+impl Hit {
+    pub(crate) fn delivery(&self) -> Delivery {
+        self.stored.delivery(self.queue, self.queue_offset, 1)
+    }
 }
 
 struct Query {
@@ -70,7 +144,7 @@ struct Query {
 
 #[derive(Default)]
 struct Found {
-    messages: Vec<FoundMessage>,
+    hits: Vec<Hit>,
     bytes: usize,
     more: bool,
 }
@@ -159,6 +233,8 @@ impl Query {
             }
             _ => return Ok(true),
         };
+        // A message body can imitate an item. Following such a pointer would report the log as corrupt.
+        let Some(QueueOffset(queue_offset)) = shared.queues.find(queue, offset)? else { return Ok(true) };
         let Some(stored) = read_one(&shared.records, offset)? else { return Ok(true) };
         let encoded = stored.properties()?;
         let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;
@@ -175,20 +251,13 @@ impl Query {
         };
         let in_range = (self.begin_ms..=self.end_ms).contains(&item.store_time);
         let Some(topic) = topic.filter(|_| matches && in_range) else { return Ok(true) };
-        let Some(QueueOffset(queue_offset)) = shared.queues.find(queue, offset)? else { return Ok(true) };
-        if found.messages.len() >= self.max
-            || (found.bytes > 0 && found.bytes + stored.record.len() > BYTES_MAX)
+        if found.hits.len() >= self.max || (found.bytes > 0 && found.bytes + stored.record.len() > BYTES_MAX)
         {
             found.more = true;
             return Ok(false);
         }
         found.bytes += stored.record.len();
-        found.messages.push(FoundMessage {
-            namespace: topic.namespace.clone(),
-            topic: topic.name.clone(),
-            queue: queue.queue,
-            record: Some(queue_record(&stored, offset, queue_offset, false)?),
-        });
+        found.hits.push(Hit { topic, stored, queue: queue.queue, queue_offset });
         Ok(true)
     }
 }

@@ -5,10 +5,13 @@
 
 mod backlog;
 mod clients;
+mod copies;
 mod groups;
 mod lookup;
 mod maintenance;
+mod progress;
 mod queues;
+mod storage;
 mod topics;
 mod transactions;
 
@@ -19,6 +22,9 @@ use mq_protocol::cluster::{AdminResult, ItemResult, item_result};
 use mq_runtime::random::Random;
 use mq_store::Term;
 
+pub(crate) use self::copies::TopicSettings;
+pub(crate) use self::progress::{QueueProgress, Selection, TopicProgress};
+pub(crate) use self::storage::Storage;
 use super::routing::Target;
 use super::{BrokerService, traced};
 use crate::cluster::forward::Operation;

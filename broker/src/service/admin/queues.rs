@@ -76,7 +76,10 @@ async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<R
 }
 
 /// Returns each queue's offset range and the store time of its last message.
-async fn queue_offsets(group: &BrokerGroup, request: &QueueOffsetsRequest) -> Result<QueueOffsetsResponse> {
+pub(super) async fn queue_offsets(
+    group: &BrokerGroup,
+    request: &QueueOffsetsRequest,
+) -> Result<QueueOffsetsResponse> {
     let view = &group.open()?.view;
     let topic = find_topic(view, &request.namespace, &request.topic)?;
     let applied_index = view.applied().index.0;

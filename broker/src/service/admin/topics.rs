@@ -195,7 +195,7 @@ fn default_placement(
 }
 
 /// Validates the names in a placement and sorts them.
-fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRequest> {
+pub(super) fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRequest> {
     let bytes: usize = names.iter().map(|name| name.len() + 1).sum();
     if bytes > PLACEMENT_BYTES_MAX {
         return Err(BadRequest(format!(
@@ -211,6 +211,11 @@ fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRequest> {
 
 fn build_topic_command(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
     validate::writable_topic(&resource(&request.namespace, &request.name))?;
+    settings_command(request)
+}
+
+/// Validates the settings in a request, but not the name, and converts it to a command.
+pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
     if let Some(queues) = request.queues.filter(|queues| !(1..=MAX_QUEUES).contains(queues)) {
         return Err(BadRequest(format!("queues must be 1 to {MAX_QUEUES}, got {queues}")));
     }

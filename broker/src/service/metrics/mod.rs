@@ -5,6 +5,7 @@
 mod health;
 mod lag;
 mod refresh;
+mod traffic;
 
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use rustc_hash::FxHashSet;
+use rustc_hash::FxHashMap;
 
+pub(crate) use self::traffic::{Flow, History};
+use self::traffic::{Traffic, Volume};
 use crate::config::Config;
 use crate::model::{Delivery, Message, MessageType, content_type};
 use crate::state::Topic;
@@ -140,6 +143,8 @@ define_metrics! {
         lag_series: Mutex<Vec<OutLabels>>,
         last_terms: Mutex<Vec<(String, u64)>>,
         series: Mutex<ActiveSeries>,
+        /// By broker group.
+        traffic: Mutex<FxHashMap<String, Traffic>>,
     }
     fn register_traffic {
         consumer_lag: Family<OutLabels, Gauge> = "rocketmq_consumer_lag_messages",
@@ -162,6 +167,8 @@ define_metrics! {
     }
     fn register_raftmq {
         duplicates: Family<BrokerGroupLabel, Counter> = "raftmq_repeats", "Duplicate sends not stored again",
+        inflate_failures: Counter = "raftmq_inflate_failures",
+            "Compressed bodies delivered as stored because they did not inflate",
         in_flight_messages: GroupGauge = "raftmq_in_flight_messages", "Unacknowledged deliveries",
         delayed: GroupGauge = "raftmq_delayed_messages", "Delayed messages that are not yet due",
         half_messages: GroupGauge = "raftmq_half_messages", "Half messages awaiting commit or rollback",
@@ -204,11 +211,12 @@ define_metrics! {
     }
 }
 
-/// The label sets in use, tracked so that the series of deleted topics can be removed.
+/// The label sets in use, tracked so that the series of deleted topics can be removed. Each has its volume since the
+/// last refresh.
 #[derive(Debug, Default)]
 struct ActiveSeries {
-    incoming: FxHashSet<InLabels>,
-    outgoing: FxHashSet<OutLabels>,
+    incoming: FxHashMap<InLabels, Volume>,
+    outgoing: FxHashMap<OutLabels, Volume>,
 }
 
 impl Metrics {
@@ -254,10 +262,7 @@ impl Metrics {
         self.bytes_in.get_or_create(&labels).inc_by(bytes);
         #[expect(clippy::cast_precision_loss, reason = "bodies are small")]
         self.message_size.get_or_create(&labels).observe(bytes as f64);
-        let mut series = self.series.lock();
-        if !series.incoming.contains(&labels) {
-            series.incoming.insert(labels);
-        }
+        *self.series.lock().incoming.entry(labels).or_default() += Volume { messages: 1, bytes };
     }
 
     /// Records a delivered message.
@@ -270,13 +275,24 @@ impl Metrics {
             is_retry: if delivery.attempt > 1 { "true" } else { "false" },
         };
         self.messages_out.get_or_create(&labels).inc();
-        self.bytes_out
-            .get_or_create(&labels)
-            .inc_by(Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64));
-        let mut series = self.series.lock();
-        if !series.outgoing.contains(&labels) {
-            series.outgoing.insert(labels);
-        }
+        let bytes = Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64);
+        self.bytes_out.get_or_create(&labels).inc_by(bytes);
+        *self.series.lock().outgoing.entry(labels).or_default() += Volume { messages: 1, bytes };
+    }
+
+    /// Records a compressed body that did not inflate.
+    pub fn inflate_failed(&self) {
+        self.inflate_failures.inc();
+    }
+
+    /// Returns the history of a flow on this node as of the last refresh, or `None` if it has had no message.
+    pub(crate) fn history(&self, broker_group: &str, flow: &Flow) -> Option<History> {
+        self.traffic.lock().get(broker_group)?.flows.get(flow).cloned()
+    }
+
+    /// Returns the numbers of messages stored and delivered up to the last two midnights (UTC), the earlier one first.
+    pub(crate) fn totals_at_midnight(&self, broker_group: &str) -> [(u64, u64); 2] {
+        self.traffic.lock().get(broker_group).map(|traffic| traffic.midnights).unwrap_or_default()
     }
 
     /// Records a completed request. `code` is 0 if it failed without a protocol status.

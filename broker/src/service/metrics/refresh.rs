@@ -1,11 +1,14 @@
 //! Gauges that are sampled periodically rather than updated on each event.
 
+use std::time::Instant;
+
 use mq_protocol::names::resource_key;
+use mq_runtime::clock::SystemClock;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
-    BrokerGroupLabel, Connection, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel, TransferLabel,
-    UNKNOWN_GROUP, label_value, signed,
+    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel,
+    TransferLabel, UNKNOWN_GROUP, label_value, signed,
 };
 use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
@@ -65,6 +68,7 @@ impl Metrics {
         }
         self.topics.set(signed(topics.len() as u64));
         self.subscription_groups.set(signed(group_names.len() as u64));
+        self.refresh_traffic(&existing);
         self.remove_deleted(&existing);
         self.refresh_lag(groups);
         self.refresh_clients(clients, &group_names);
@@ -118,10 +122,40 @@ impl Metrics {
         }
     }
 
+    /// Moves the volumes since the last refresh to the histories, and samples those.
+    fn refresh_traffic(&self, existing: &FxHashMap<&str, Names>) {
+        let mut traffic = self.traffic.lock();
+        let mut series = self.series.lock();
+        for (labels, volume) in series.incoming.iter_mut().filter(|(_, volume)| volume.messages > 0) {
+            let group = traffic.entry(labels.node_id.clone()).or_default();
+            group.add(Flow::StoredIn { topic: labels.topic.clone() }, *volume);
+            group.add(Flow::Stored, std::mem::take(volume));
+        }
+        for (labels, volume) in series.outgoing.iter_mut().filter(|(_, volume)| volume.messages > 0) {
+            let group = traffic.entry(labels.node_id.clone()).or_default();
+            let (topic, consumer_group) = (labels.topic.clone(), labels.consumer_group.clone());
+            group.add(Flow::DeliveredTo { topic, consumer_group }, *volume);
+            group.add(Flow::Delivered, std::mem::take(volume));
+        }
+        drop(series);
+        let (now, wall_ms, none) = (Instant::now(), SystemClock::wall_now_ms(), Names::default());
+        for (name, group) in traffic.iter_mut() {
+            let Names { topics, consumer_groups } = existing.get(name.as_str()).unwrap_or(&none);
+            group.flows.retain(|flow, _| match flow {
+                Flow::Stored | Flow::Delivered => true,
+                Flow::StoredIn { topic } => topics.contains(topic),
+                Flow::DeliveredTo { topic, consumer_group } => {
+                    topics.contains(topic) && consumer_groups.contains(consumer_group)
+                }
+            });
+            group.sample(now, wall_ms);
+        }
+    }
+
     /// Removes the series of topics and consumer groups that their broker group no longer has.
     fn remove_deleted(&self, existing: &FxHashMap<&str, Names>) {
         let mut series = self.series.lock();
-        series.incoming.retain(|labels| {
+        series.incoming.retain(|labels, _| {
             let names = existing.get(labels.node_id.as_str());
             let keep = names.is_some_and(|names| names.topics.contains(&labels.topic));
             if !keep {
@@ -131,7 +165,7 @@ impl Metrics {
             }
             keep
         });
-        series.outgoing.retain(|labels| {
+        series.outgoing.retain(|labels, _| {
             let keep = existing.get(labels.node_id.as_str()).is_some_and(|names| {
                 names.topics.contains(&labels.topic) && names.consumer_groups.contains(&labels.consumer_group)
             });

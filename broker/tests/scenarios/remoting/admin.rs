@@ -1,1 +1,138 @@
-//! Remoting: admin.
+//! The requests of RocketMQ's admin tools.
+
+use mq_protocol::cluster::{ListTopicsRequest, PutSubscriptionGroupRequest};
+use mq_remoting::{Client, Frame, request, response};
+use serde_json::{Value, json};
+
+use super::support::{connect, ok};
+use crate::support::{self, OK, admin, code, leader, message, receive, started, stop, wait_until};
+
+fn put_topic(name: &str, read: i64, write: i64, attributes: &str) -> Frame {
+    Frame::request(request::UPDATE_AND_CREATE_TOPIC)
+        .with("topic", name)
+        .with("readQueueNums", read)
+        .with("writeQueueNums", write)
+        .with("perm", 6)
+        .with("attributes", attributes)
+}
+
+fn put_group(config: &Value) -> Frame {
+    Frame::request(request::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP).with_json(config)
+}
+
+async fn get(client: &mut Client, request: Frame) -> Value {
+    ok(client, request).await.json().expect("JSON")
+}
+
+async fn text(client: &mut Client, request: Frame) -> String {
+    String::from_utf8(ok(client, request).await.body.to_vec()).expect("UTF-8")
+}
+
+async fn topic(client: &mut Client, name: &str) -> Value {
+    get(client, Frame::request(request::GET_TOPIC_CONFIG).with("topic", name)).await
+}
+
+async fn group(client: &mut Client, name: &str) -> Value {
+    get(client, Frame::request(request::GET_SUBSCRIPTIONGROUP_CONFIG).with("group", name)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_serves_changes_progress_and_rates() {
+    let (_env, configs, brokers) = started(3).await;
+    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
+    let (client, grpc) = (&mut connect(follower).await, support::Client::for_node(follower));
+    ok(client, put_topic("t", 1, 1, "")).await;
+    assert_eq!(topic(client, "t").await["attributes"], json!({ "message.type": "NORMAL" }));
+    ok(client, put_group(&json!({ "groupName": "g" }))).await;
+    for body in ["a", "b", "c"] {
+        grpc.store(message("t", body)).await;
+    }
+    let (_, received) = grpc.receive(receive("g", "t", 5_000)).await;
+    assert_eq!(received.len(), 3);
+    // The acknowledgement of the third message must not hide that the second is unconsumed.
+    for message in [&received[0], &received[2]] {
+        assert_eq!(code(&grpc.ack("g", message).await.status), OK);
+    }
+    grpc.store(message("t", "d")).await;
+    let stats = text(client, Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g")).await;
+    let row = r#"{{"brokerName":"broker-a","queueId":0,"topic":"t"}:{"brokerOffset":4,"consumerOffset":1,"#;
+    assert!(stats.contains(row) && stats.contains(r#""pullOffset":3"#), "{stats}");
+
+    // A group that starts at the latest message does not lag by what was stored before it.
+    let late =
+        PutSubscriptionGroupRequest { name: "late".into(), from_latest: Some(true), ..Default::default() };
+    admin(follower).put_subscription_group(late).await.expect("a response");
+    grpc.store(message("t", "e")).await;
+    let request = Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "late").with("topic", "t");
+    assert!(text(client, request).await.contains(r#""brokerOffset":5,"consumerOffset":4,"#));
+
+    let rates = Frame::request(request::VIEW_BROKER_STATS_DATA)
+        .with("statsName", "TOPIC_PUT_NUMS")
+        .with("statsKey", "t");
+    wait_until("the leader has counted the messages", async || {
+        let response = client.call(rates.clone()).await.expect("a response");
+        response.json::<Value>().is_ok_and(|stats| stats["statsDay"]["sum"] == 5)
+    })
+    .await;
+    let status = get(client, Frame::request(request::GET_BROKER_RUNTIME_INFO)).await;
+    assert_eq!([&status["table"]["brokerActive"], &status["table"]["msgPutTotalTodayNow"]], ["false", "0"]);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, put_topic("t", 4, 4, "+message.type=FIFO,+queue.type=SimpleCQ,-reserve.time")).await;
+    ok(client, put_group(&json!({ "groupName": "g", "consumeMessageOrderly": true, "retryMaxTimes": 2 })))
+        .await;
+    let before = (topic(client, "t").await, group(client, "g").await);
+    let with =
+        |key: &str, value: Value| put_group(&json!({ "groupName": "g", "retryMaxTimes": 9, key: value }));
+    let list = |list: Value| {
+        Frame::request(request::UPDATE_AND_CREATE_TOPIC_LIST).with_json(&json!({ "topicConfigList": list }))
+    };
+    let requests = [
+        (put_topic("t", 2, 2, ""), "queues are never removed"),
+        (put_topic("t", 8, 8, ""), "from 4 to 8 write queues"),
+        (put_topic("new", 2, 3, ""), "1 to the 2 read queues, got 3"),
+        (put_topic("new", 2, 0, ""), "got 0"),
+        (put_topic("new", 1_025, 1, ""), "1 to 1024, got 1025"),
+        (put_topic("new", -1, 1, ""), "readQueueNums"),
+        (put_topic("a b", 1, 1, ""), "not allowed"),
+        (put_topic("TBW102", 1, 1, ""), "reserved"),
+        (put_topic("new", 1, 1, "").with("perm", 7), "got 7"),
+        (put_topic("new", 1, 1, "+message.type=LITE"), "got \"LITE\""),
+        (put_topic("new", 1, 1, "+reserve.time=5"), "reserve.time=5"),
+        (put_topic("new", 1, 1, "+colour=red"), "\"colour\""),
+        (put_topic("%DLQ%g", 1, 1, "+message.type=FIFO"), "are NORMAL"),
+        (list(json!([{ "topicName": "new" }, { "topicName": "a b" }])), "not allowed"),
+        (list(json!(vec![json!({ "topicName": "new" }); 1_001])), "1001 entries"),
+        (with("retryQueueNums", json!(2)), "retryQueueNums=2"),
+        (with("brokerId", json!(1)), "brokerId=1"),
+        (with("notifyConsumerIdsChangedEnable", json!(false)), "must be true"),
+        (with("attributes", json!({ "+lite.bind.topic": "t" })), "lite.bind.topic"),
+        (
+            with("groupRetryPolicy", json!({ "customizedRetryPolicy": { "next": [86_400_001] } })),
+            "86400001 ms",
+        ),
+        (put_group(&json!({ "groupName": "g", "retryMaxTimes": -1 })), "got -1"),
+        (put_group(&json!([])), "invalid JSON body"),
+    ];
+    for (request, remark) in requests {
+        let response = client.call(request).await.expect("a response");
+        assert_eq!(response.code, response::INVALID_PARAMETER, "{remark}: {}", response.remark);
+        assert!(response.remark.contains(remark), "{remark}: {}", response.remark);
+    }
+    // What an older tool does not send keeps its value.
+    ok(client, put_topic("t", 4, 4, "")).await;
+    ok(client, put_group(&json!({ "groupName": "g", "retryMaxTimes": 2 }))).await;
+    assert_eq!((topic(client, "t").await, group(client, "g").await), before);
+    let all = get(client, Frame::request(request::GET_ALL_TOPIC_CONFIG)).await;
+    assert_eq!(all["topicConfigTable"], json!({ "t": before.0 }));
+    for (code, remark) in [(request::UPDATE_BROKER_CONFIG, "settings file"), (-7, "code -7")] {
+        let response = client.call(Frame::request(code)).await.expect("a response");
+        assert!(response.code == response::REQUEST_CODE_NOT_SUPPORTED && response.remark.contains(remark));
+    }
+    stop(brokers).await;
+}

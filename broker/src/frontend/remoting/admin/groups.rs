@@ -1,0 +1,201 @@
+//! Creates, updates, deletes and lists consumer groups.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, ExponentialPolicy, PutSubscriptionGroupRequest};
+use mq_protocol::names;
+use mq_remoting::{Frame, Rejection};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::{
+    Call, LIST_CONCURRENCY, Leader, Result, check_list_length, current, data_version, deleted, group_name,
+    require, require_default_attribute,
+};
+use crate::model::{BrokerError, resource};
+use crate::state::{DEFAULT_BACKOFF_MS, Exponential, MAX_BACKOFF_STEPS, SubscriptionGroup};
+
+const DEFAULT_ATTRIBUTES: [(&str, &str); 1] = [("priority.factor", "100")];
+
+/// RocketMQ's `SubscriptionGroupConfig`. An absent setting, which older tools do not know, keeps its value. It omits
+/// `consumeFromMinEnable` and `consumeTimeoutMinute`, which RocketMQ's broker does not use either.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GroupConfig {
+    group_name: String,
+    consume_enable: Option<bool>,
+    consume_broadcast_enable: Option<bool>,
+    consume_message_orderly: Option<bool>,
+    retry_max_times: Option<i32>,
+    group_retry_policy: Option<RetryPolicy>,
+    retry_queue_nums: Option<i32>,
+    broker_id: Option<i64>,
+    which_broker_when_consume_slowly: Option<i64>,
+    notify_consumer_ids_changed_enable: Option<bool>,
+    group_sys_flag: Option<i32>,
+    subscription_data_set: Option<Vec<IgnoredAny>>,
+    attributes: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RetryPolicy {
+    r#type: Option<PolicyType>,
+    exponential_retry_policy: Option<ExponentialBackoff>,
+    customized_retry_policy: Option<BackoffList>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+enum PolicyType {
+    Customized,
+    Exponential,
+}
+
+#[derive(Deserialize)]
+struct ExponentialBackoff {
+    initial: u64,
+    max: u64,
+    multiplier: u32,
+}
+
+#[derive(Deserialize)]
+struct BackoffList {
+    next: Vec<u64>,
+}
+
+impl GroupConfig {
+    fn into_request(self) -> Result<PutSubscriptionGroupRequest, Rejection> {
+        names::group(&self.group_name).map_err(|error| Rejection::invalid(error.to_string()))?;
+        require("retryQueueNums", self.retry_queue_nums, 1)?;
+        require("brokerId", self.broker_id, 0)?;
+        // Slow consumers stay with the leader, which 0 asks for.
+        require(
+            "whichBrokerWhenConsumeSlowly",
+            self.which_broker_when_consume_slowly.filter(|id| *id != 0),
+            1,
+        )?;
+        require("notifyConsumerIdsChangedEnable", self.notify_consumer_ids_changed_enable, true)?;
+        require("groupSysFlag", self.group_sys_flag, 0)?;
+        if self.subscription_data_set.is_some_and(|set| !set.is_empty()) {
+            return Err(Rejection::invalid(
+                "subscriptionDataSet is not supported; consumers register their own",
+            ));
+        }
+        for (key, value) in self.attributes.iter().flatten() {
+            require_default_attribute(key, value, &DEFAULT_ATTRIBUTES)?;
+        }
+        let attempts = |retries: i32| match u32::try_from(retries) {
+            Ok(retries) => Ok(retries + 1),
+            Err(_) => Err(Rejection::invalid(format!("retryMaxTimes must not be negative, got {retries}"))),
+        };
+        let (retry_pauses_ms, exponential) =
+            self.group_retry_policy.map(backoff).transpose()?.unwrap_or_default();
+        Ok(PutSubscriptionGroupRequest {
+            name: self.group_name,
+            ordered: self.consume_message_orderly,
+            max_attempts: self.retry_max_times.map(attempts).transpose()?,
+            consume_enabled: self.consume_enable,
+            broadcast_enabled: self.consume_broadcast_enable,
+            retry_pauses_ms,
+            exponential,
+            ..PutSubscriptionGroupRequest::default()
+        })
+    }
+}
+
+/// Converts a policy. As in RocketMQ, one without the parameters of its type is the default list.
+fn backoff(policy: RetryPolicy) -> Result<(Vec<u64>, Option<ExponentialPolicy>), Rejection> {
+    match (policy.r#type, policy.exponential_retry_policy, policy.customized_retry_policy) {
+        (Some(PolicyType::Exponential), Some(ExponentialBackoff { initial, max, multiplier }), _) => {
+            let multiplier_percent = multiplier.saturating_mul(100);
+            Ok((Vec::new(), Some(ExponentialPolicy { initial_ms: initial, max_ms: max, multiplier_percent })))
+        }
+        (Some(PolicyType::Customized) | None, _, Some(BackoffList { next })) => match next.is_empty() {
+            true => Err(Rejection::invalid("customizedRetryPolicy.next must not be empty")),
+            false => Ok((next, None)),
+        },
+        _ => Ok((DEFAULT_BACKOFF_MS.to_vec(), None)),
+    }
+}
+
+pub(super) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    put_all(call, leader, vec![call.request.json()?]).await
+}
+
+pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Body {
+        group_config_list: Vec<GroupConfig>,
+    }
+    put_all(call, leader, call.request.json::<Body>()?.group_config_list).await
+}
+
+async fn put_all(call: &Call, leader: Leader<'_>, list: Vec<GroupConfig>) -> Result<Frame> {
+    check_list_length(list.len())?;
+    let requests = list.into_iter().map(GroupConfig::into_request).collect::<Result<Vec<_>, _>>()?;
+    let deadline = call.cx.respond_by();
+    let put = |request| call.admin().upsert_consumer_group(leader.group, request, leader.term, deadline);
+    stream::iter(requests).map(put).buffer_unordered(LIST_CONCURRENCY).try_collect::<Vec<_>>().await?;
+    Ok(Frame::ok())
+}
+
+/// Deletes a consumer group. Its offsets cannot outlive it, whatever `cleanOffset` says.
+pub(super) async fn delete(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (group, name) = (leader.group.name.clone(), group_name(call, "groupName")?.to_owned());
+    let request = DeleteSubscriptionGroupRequest { group, namespace: String::new(), name };
+    deleted(call.admin().delete_subscription_group(&call.cx, &request).await)
+}
+
+/// Returns a consumer group's settings. A broker group without a copy would take them from another one on first use.
+pub(super) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let name = group_name(call, "group")?;
+    let group = match current(call, leader).await?.group("", name) {
+        Some(group) => Some(group),
+        None => call.service().consumer_group(&resource("", name)).await?,
+    };
+    let group = group.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?;
+    Ok(Frame::ok().with_json(&describe(&group)))
+}
+
+/// Returns all consumer groups. Without `totalGroupNum` in the response, a client that asked for a page knows that it has all.
+pub(super) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let view = current(call, leader).await?;
+    let (version, groups) = (data_version(view.applied().index.0), view.groups());
+    let groups = groups.iter().filter(|group| group.namespace.is_empty());
+    let table: BTreeMap<_, _> = groups.map(|group| (&group.name, describe(group))).collect();
+    let body = json!({ "subscriptionGroupTable": table, "forbiddenTable": {}, "dataVersion": version });
+    Ok(Frame::ok().with_json(&body))
+}
+
+fn describe(group: &SubscriptionGroup) -> Value {
+    let list = |next: &[u64]| json!({ "type": "CUSTOMIZED", "customizedRetryPolicy": { "next": next } });
+    let policy = match (group.exponential, &group.retry_pauses_ms[..]) {
+        (Some(Exponential { initial_ms, max_ms, multiplier_percent }), _)
+            if multiplier_percent % 100 == 0 =>
+        {
+            let backoff =
+                json!({ "initial": initial_ms, "max": max_ms, "multiplier": multiplier_percent / 100 });
+            json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": backoff })
+        }
+        // RocketMQ's multiplier is an integer.
+        (Some(_), _) => {
+            let attempts = 1..=group.max_attempts.min(MAX_BACKOFF_STEPS as u32);
+            list(&attempts.map(|attempt| group.backoff_ms(attempt)).collect::<Vec<_>>())
+        }
+        (None, next) if next.is_empty() || next == DEFAULT_BACKOFF_MS => json!({ "type": "CUSTOMIZED" }),
+        (None, next) => list(next),
+    };
+    json!({
+        "groupName": group.name,
+        "consumeEnable": group.consume_enabled,
+        "consumeBroadcastEnable": group.broadcast_enabled,
+        "consumeMessageOrderly": group.ordered,
+        "retryMaxTimes": group.max_attempts.saturating_sub(1).min(i32::MAX.cast_unsigned()),
+        "groupRetryPolicy": policy,
+        "retryQueueNums": 1,
+    })
+}

@@ -1,0 +1,67 @@
+//! Reports this node's settings as Java properties: under RocketMQ's names where the tools read them, and all of them
+//! under the prefix `raftmq`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use mq_remoting::Frame;
+use serde_json::{Value, json};
+
+use super::{Call, Result, data_version};
+use crate::group::BrokerGroup;
+
+pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
+    let (config, leads) = (&call.service().config, group.leads());
+    let hours: Vec<_> = config.retention.delete_when.iter().map(|hour| format!("{hour:02}")).collect();
+    let settings = json!({
+        "brokerClusterName": config.cluster,
+        "brokerName": group.name,
+        "brokerId": if leads { 0 } else { group.raft.node_id() },
+        "brokerRole": if leads { "SYNC_MASTER" } else { "SLAVE" },
+        "flushDiskType": "SYNC_FLUSH",
+        "storePathRootDir": config.data.to_string_lossy(),
+        "fileReservedTime": config.retention.file_reserved_s.div_ceil(3_600),
+        "deleteWhen": hours.join(";"),
+        "maxMessageSize": config.limits.body_bytes_max,
+        "messageDelayLevel": "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h",
+        "autoCreateTopicEnable": config.auto_create_topics,
+        "autoCreateSubscriptionGroup": config.auto_create_groups,
+        "enablePropertyFilter": true,
+        "filterServerNums": 0,
+        "slaveReadEnable": true,
+        "msgTraceTopicName": "RMQ_SYS_TRACE_TOPIC",
+        "traceOn": true,
+        "traceTopicEnable": group.topic("", "RMQ_SYS_TRACE_TOPIC").is_some(),
+        // In RocketMQ, whether the broker's own connections use TLS.
+        "useTLS": false,
+        "raftmq": serde_json::to_value(config).unwrap_or_default(),
+    });
+    let mut properties = BTreeMap::new();
+    flatten("", &settings, &mut properties);
+    let lines = properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value)));
+    Ok(Frame::ok().with("version", data_version(0)).with_body(lines.collect::<String>()))
+}
+
+fn flatten(key: &str, value: &Value, properties: &mut BTreeMap<String, String>) {
+    match value {
+        Value::Null => {}
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                flatten(format!("{key}.{name}").trim_start_matches('.'), value, properties);
+            }
+        }
+        Value::String(text) => drop(properties.insert(key.to_owned(), text.clone())),
+        other => drop(properties.insert(key.to_owned(), other.to_string())),
+    }
+}
+
+/// Escapes a value for `java.util.Properties`, which reads Latin-1.
+fn escape(value: &str) -> String {
+    value.encode_utf16().fold(String::new(), |mut text, unit| {
+        match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') if byte != b'\\' => text.push(char::from(byte)),
+            _ => drop(write!(text, "\\u{unit:04x}")),
+        }
+        text
+    })
+}

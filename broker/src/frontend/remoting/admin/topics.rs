@@ -1,0 +1,149 @@
+//! Creates, updates, deletes and lists topics.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use mq_protocol::cluster::DeleteTopicRequest;
+use mq_protocol::topic_type;
+use mq_remoting::{Frame, Rejection};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    Call, LIST_CONCURRENCY, Leader, Result, check_list_length, current, data_version, deleted, named_topic,
+    require, require_default_attribute, shorten,
+};
+use crate::model::{self, MessageType, resource};
+use crate::service::{TopicSettings, validate};
+use crate::state::Topic;
+
+const MESSAGE_TYPE: &str = "message.type";
+const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
+const DEFAULT_ATTRIBUTES: [(&str, &str); 4] = [
+    ("queue.type", "SimpleCQ"),
+    ("cleanup.policy", "DELETE"),
+    ("reserve.time", "-1"),
+    ("lite.topic.expiration", "-1"),
+];
+/// RocketMQ's default for a topic in a JSON body.
+const DEFAULT_QUEUES: u32 = 16;
+
+/// RocketMQ's `TopicConfig`. It omits `order`, which takes effect through the name server's `ORDER_TOPIC_CONFIG`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TopicConfig {
+    topic_name: String,
+    read_queue_nums: Option<u32>,
+    write_queue_nums: Option<u32>,
+    perm: Option<u32>,
+    topic_filter_type: Option<String>,
+    topic_sys_flag: Option<i32>,
+    attributes: Option<BTreeMap<String, String>>,
+}
+
+impl TopicConfig {
+    fn from_header(request: &Frame) -> Result<Self, Rejection> {
+        let changes = request.optional_text("attributes").into_iter().flat_map(|list| list.split(','));
+        let changes = changes.map(|change| change.split_once('=').unwrap_or((change, "")));
+        Ok(Self {
+            topic_name: request.text("topic")?.to_owned(),
+            read_queue_nums: Some(request.number("readQueueNums")?),
+            write_queue_nums: Some(request.number("writeQueueNums")?),
+            perm: Some(request.number("perm")?),
+            topic_filter_type: request.optional_text("topicFilterType").map(str::to_owned),
+            topic_sys_flag: request.optional("topicSysFlag")?,
+            attributes: Some(changes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()),
+        })
+    }
+
+    fn into_settings(self) -> Result<TopicSettings, Rejection> {
+        require("topicFilterType", self.topic_filter_type.as_deref(), "SINGLE_TAG")?;
+        require("topicSysFlag", self.topic_sys_flag, 0)?;
+        let mut message_type = None;
+        for (key, value) in self.attributes.iter().flatten() {
+            match key.trim_start_matches(['+', '-']) {
+                MESSAGE_TYPE if key.starts_with('-') => message_type = Some(MessageType::Normal as u32),
+                MESSAGE_TYPE => message_type = Some(parse_type(value)?),
+                _ => require_default_attribute(key, value, &DEFAULT_ATTRIBUTES)?,
+            }
+        }
+        Ok(TopicSettings {
+            name: self.topic_name,
+            read_queues: self.read_queue_nums.unwrap_or(DEFAULT_QUEUES),
+            write_queues: self.write_queue_nums.unwrap_or(DEFAULT_QUEUES),
+            permission: self.perm.unwrap_or(6),
+            message_type,
+        })
+    }
+}
+
+fn parse_type(name: &str) -> Result<u32, Rejection> {
+    topic_type::parse(name).filter(|kind| *kind != MessageType::Lite as u32).ok_or_else(|| {
+        let allowed = "NORMAL, FIFO, DELAY, TRANSACTION, PRIORITY or MIXED";
+        Rejection::invalid(format!("{MESSAGE_TYPE} must be {allowed}, got {:?}", shorten(name)))
+    })
+}
+
+pub(super) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let settings = TopicConfig::from_header(&call.request)?.into_settings()?;
+    call.admin().set_topic(leader.group, &settings, leader.term, call.cx.respond_by()).await?;
+    Ok(Frame::ok())
+}
+
+pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Body {
+        topic_config_list: Vec<TopicConfig>,
+    }
+    let list = call.request.json::<Body>()?.topic_config_list;
+    check_list_length(list.len())?;
+    let list = list.into_iter().map(TopicConfig::into_settings).collect::<Result<Vec<_>, _>>()?;
+    for settings in &list {
+        settings.check(leader.group)?;
+    }
+    let deadline = call.cx.respond_by();
+    let put = |settings| async move {
+        call.admin().set_topic(leader.group, &settings, leader.term, deadline).await
+    };
+    stream::iter(list).map(put).buffer_unordered(LIST_CONCURRENCY).try_collect::<()>().await?;
+    Ok(Frame::ok())
+}
+
+pub(super) async fn delete(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let name = call.request.text("topic")?;
+    validate::topic(&resource("", name)).map_err(model::Error::from)?;
+    let (group, name) = (leader.group.name.clone(), name.to_owned());
+    let request = DeleteTopicRequest { group, namespace: String::new(), name };
+    deleted(call.admin().delete_topic(&call.cx, &request).await)
+}
+
+pub(super) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    Ok(Frame::ok().with_json(&describe(&*named_topic(call, current(call, leader).await?)?)))
+}
+
+/// Returns all topics. Without `totalTopicNum` in the response, a client that asked for a page knows that it has all.
+pub(super) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (index, topics) = current(call, leader).await?.topics_with_index();
+    let topics = topics.iter().filter(|topic| topic.namespace.is_empty());
+    let table: BTreeMap<_, _> = topics.map(|topic| (&topic.name, describe(topic))).collect();
+    Ok(Frame::ok().with_json(&json!({ "topicConfigTable": table, "dataVersion": data_version(index) })))
+}
+
+pub(super) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let names = Vec::from_iter(current(call, leader).await?.topic("", TRACE_TOPIC).map(|_| TRACE_TOPIC));
+    Ok(Frame::ok().with_json(&json!({ "topicList": names })))
+}
+
+fn describe(topic: &Topic) -> Value {
+    json!({
+        "topicName": topic.name,
+        "readQueueNums": topic.queues,
+        "writeQueueNums": topic.write_queue_count(),
+        "perm": topic.permission,
+        "topicFilterType": "SINGLE_TAG",
+        "topicSysFlag": 0,
+        "order": false,
+        "attributes": { MESSAGE_TYPE: topic_type::name(topic.message_type) },
+    })
+}

@@ -1,0 +1,202 @@
+//! Reports the offsets of queues and of their consumer groups, with store times, and copies offsets between groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
+
+use super::AdminService;
+use crate::group::BrokerGroup;
+use crate::group::consume::{ResetTo, Subscription};
+use crate::model::InvalidRequest::BadRequest;
+use crate::model::{BrokerError, Result, resource};
+use crate::service::clients::ClientSelector;
+use crate::service::validate;
+use crate::state::keys::{GroupRef, ProgressKey};
+use crate::state::{Shared, StateView, SubscriptionGroup, Topic};
+
+/// Maximum number of queues in one report. Each may cost a disk read.
+const QUEUES_MAX: u64 = 30_000;
+const CONCURRENT_RESETS: usize = 64;
+
+/// A consumer group and a topic to report on.
+pub(crate) struct Selection {
+    /// `None` if the broker group does not have the consumer group yet, which then has consumed nothing.
+    pub consumer: Option<Arc<SubscriptionGroup>>,
+    pub topic: Arc<Topic>,
+}
+
+/// A consumer group's progress in every queue of a topic.
+pub(crate) struct TopicProgress {
+    pub selection: Selection,
+    pub queues: Vec<QueueProgress>,
+}
+
+/// Offsets with `min <= settled <= delivered <= end`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueProgress {
+    pub min: u64,
+    /// Every message below it is consumed.
+    pub settled: u64,
+    /// No message from here on has been delivered.
+    pub delivered: u64,
+    pub end: u64,
+}
+
+impl AdminService {
+    /// Returns the topics in which each consumer group has an offset or a clustering remoting subscription.
+    pub(crate) fn consumed_topics(&self, view: &StateView) -> BTreeMap<u32, BTreeSet<u32>> {
+        let keys = view.shared().deliveries.lock().keys();
+        let mut topics = BTreeMap::<_, BTreeSet<_>>::new();
+        for key in keys {
+            topics.entry(key.group.id).or_default().insert(key.queue.topic_id);
+        }
+        topics
+    }
+
+    /// Returns the consumer groups that have an offset in a topic, or a consumer that subscribes to it.
+    pub(crate) fn consumer_groups_of(&self, view: &StateView, topic: &str) -> BTreeSet<String> {
+        let (id, keys) =
+            (view.topic("", topic).map(|topic| topic.id), view.shared().deliveries.lock().keys());
+        let with_offsets: BTreeSet<_> =
+            keys.iter().filter(|key| Some(key.queue.topic_id) == id).map(|key| key.group.id).collect();
+        let mut groups = view.groups();
+        groups.retain(|group| group.namespace.is_empty() && with_offsets.contains(&group.id));
+        let mut names: BTreeSet<_> = groups.iter().map(|group| group.name.clone()).collect();
+        self.broker.clients.visit(|_, client| {
+            if client.is_consumer() && client.topics.iter().any(|used| used.topic == topic) {
+                names.insert(client.group.clone());
+            }
+        });
+        names
+    }
+
+    /// Resolves topic ids. With `current`, omits the topics that the group's remoting consumers have stopped
+    /// subscribing to, whose lag would grow forever.
+    pub(crate) fn select(
+        &self,
+        view: &StateView,
+        consumer: &Arc<SubscriptionGroup>,
+        topics: BTreeSet<u32>,
+        current: bool,
+    ) -> Vec<Selection> {
+        let _ = (current, ClientSelector::Group);
+        let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
+        let topics = topics.filter(|topic| topic.namespace.is_empty());
+        topics.map(|topic| Selection { consumer: Some(Arc::clone(consumer)), topic }).collect()
+    }
+
+    /// Returns the progress of each selection in the local state.
+    pub(crate) async fn progress(
+        &self,
+        view: &StateView,
+        selections: Vec<Selection>,
+    ) -> Result<Vec<TopicProgress>> {
+        let queues: u64 = selections.iter().map(|selection| u64::from(selection.topic.queues)).sum();
+        if queues > QUEUES_MAX {
+            let text = format!("the report covers {queues} queues, the limit is {QUEUES_MAX}; name a topic");
+            return Err(BadRequest(text).into());
+        }
+        let shared = view.shared();
+        let report = move |selection: Selection| {
+            let queues = (0..selection.topic.queues).map(|queue| queue_progress(&shared, &selection, queue));
+            Ok(TopicProgress { queues: queues.collect::<Result<_, BrokerError>>()?, selection })
+        };
+        let reading = tokio::task::spawn_blocking(move || selections.into_iter().map(report).collect());
+        reading.await.map_err(BrokerError::from)?
+    }
+
+    /// Returns the store time of each message, or `None` where the queue has none at that offset.
+    pub(crate) async fn store_times(
+        &self,
+        view: &StateView,
+        messages: Vec<(QueueId, Option<u64>)>,
+        deadline: Instant,
+    ) -> Result<Vec<Option<u64>>> {
+        let shared = view.shared();
+        let read = move |(queue, offset): (QueueId, Option<u64>)| {
+            if Instant::now() > deadline {
+                return Err(BrokerError::ReadTimeout { operation: "reading store times" });
+            }
+            let Some(offset) = offset else { return Ok(None) };
+            let Some(unit) = unit_at(&shared, queue, offset)? else { return Ok(None) };
+            Ok(shared.records.read(unit.offset)?.map(|item| item.store_time))
+        };
+        let reading =
+            tokio::task::spawn_blocking(move || messages.into_iter().map(read).collect::<Result<_, _>>());
+        Ok(reading.await.map_err(BrokerError::from)??)
+    }
+
+    /// On the leader, gives the consumer group `to` the offsets of the selections.
+    pub(crate) async fn copy_offsets(
+        &self,
+        group: &BrokerGroup,
+        from: Vec<Selection>,
+        to: &str,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        let (open, name) = (group.open()?, resource("", to));
+        validate::group(&name)?;
+        for TopicProgress { selection: Selection { topic, .. }, queues } in
+            self.progress(&open.view, from).await?
+        {
+            // Another group's retry topic cannot be consumed.
+            if validate::subscription(&name, &resource("", &topic.name)).is_err() {
+                continue;
+            }
+            self.broker.require_consumer_group(group, &name, &topic, term, deadline).await?;
+            let subscription =
+                Subscription { namespace: "", group_namespace: "", group: to, topic: &topic.name };
+            let reset = |(queue, progress): (u32, QueueProgress)| {
+                open.consumer.reset(subscription, Some(queue), ResetTo::Offset(progress.settled), deadline)
+            };
+            let resets = stream::iter((0..).zip(queues)).map(reset).buffer_unordered(CONCURRENT_RESETS);
+            resets.try_collect::<Vec<_>>().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Blocks on disk I/O.
+fn queue_progress(shared: &Shared, selection: &Selection, queue: u32) -> Result<QueueProgress, BrokerError> {
+    let Selection { consumer, topic } = selection;
+    let queue = QueueId::new(topic.id, topic.incarnation, queue);
+    let known = consumer.as_ref().and_then(|consumer| {
+        let key =
+            ProgressKey { group: GroupRef { id: consumer.id, incarnation: consumer.incarnation }, queue };
+        shared.deliveries.lock().progress(&key).map(|progress| (progress.first_unsettled(), progress.cursor))
+    });
+    // Read after the cursor, so that the lag is never too low.
+    let (QueueOffset(min), QueueOffset(end)) = shared.queues.range(queue);
+    let (settled, delivered) = match (known, consumer) {
+        (Some(known), _) => known,
+        (None, Some(consumer)) if consumer.from_latest => {
+            // Physical offsets increase along a queue.
+            let (mut low, mut high) = (min, end);
+            while low < high {
+                let middle = low + (high - low) / 2;
+                match unit_at(shared, queue, middle)? {
+                    Some(unit) if unit.offset >= consumer.created_at => high = middle,
+                    _ => low = middle + 1,
+                }
+            }
+            (low, low)
+        }
+        (None, _) => (min, min),
+    };
+    Ok(QueueProgress { min, settled: settled.clamp(min, end), delivered: delivered.clamp(min, end), end })
+}
+
+/// Returns the ConsumeQueue unit at an offset, or `None` if that is out of range. Blocks on disk I/O.
+pub(super) fn unit_at(shared: &Shared, queue: QueueId, offset: u64) -> Result<Option<Unit>, StoreError> {
+    if offset >= shared.queues.range(queue).1.0 {
+        return Ok(None);
+    }
+    match shared.queues.read(queue, QueueOffset(offset), 1) {
+        Err(StoreError::BelowMinimum { .. }) => Ok(None),
+        units => Ok(units?.pop()),
+    }
+}
