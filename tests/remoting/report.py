@@ -25,8 +25,9 @@ class Peer:
 
 
 def load(directory: Path, name: str) -> Peer:
-    status, seconds = map(int, (directory / f"{name}.status").read_text().split())
-    peer = Peer(name, seconds)
+    runs = [line.split() for line in (directory / f"{name}.status").read_text().splitlines()]
+    status = max(int(status) for status, _ in runs)
+    peer = Peer(name, sum(int(seconds) for _, seconds in runs))
     for line in (directory / f"{name}.jsonl").read_text(encoding="utf-8", errors="replace").splitlines():
         try:
             row = json.loads(line)

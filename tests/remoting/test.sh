@@ -46,12 +46,13 @@ finish() {
 start_cluster() {
   local endpoints
   "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers test \
-    --set auto_create_topics=true --set remoting.vip_channel=true --set remoting.trace_topic=true \
+    --set auto_create_topics=true --set remoting.vip_channel=true \
     --set limits.transaction_check_after_ms=2000 --set limits.transaction_check_interval_ms=3000 \
     --set limits.transaction_checks_max=100 >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
   endpoints=$("$CLUSTER" endpoints --dir "$work/cluster")
   namesrv=$(sed -n 's/^NAMES=//p' <<<"$endpoints" | tr , ';')
   grpc=$(sed -n 's/^CLIENTS=\([^,]*\).*/\1/p' <<<"$endpoints")
+  "$bin/mqadmin" --namesrv "${namesrv//;/,}" topic create --topic RMQ_SYS_TRACE_TOPIC >>"$work/up.log"
 }
 
 # Its name server port is taken from the end of the cluster's range, which belongs to a sixth node that is never started.
@@ -73,20 +74,20 @@ start_dev() {
   done
 }
 
-# run_peer PEER: leaves PEER.jsonl, PEER.log and PEER.status, which holds the exit status and the seconds
+# run_peer PEER [CASE...]: appends to PEER.jsonl, PEER.log and PEER.status, which holds the exit status and the seconds
 run_peer() {
-  local peer=$1 start=$SECONDS status=0 command=("$here/${1%%-*}/run.sh" "${1#*-}" "$namesrv")
+  local peer=$1 start=$SECONDS status=0 command=("$here/${1%%-*}/run.sh" "${1#*-}" "$namesrv" "${@:2}")
   if [ "$peer" = dev ]; then
     command=("$here/java/run.sh" 4.9.8 "$dev_namesrv" send_sync push auto_create_topic)
   elif [ "$mode" = quick ]; then
     command+=(quick)
   fi
-  mkdir "$work/$peer"
+  mkdir -p "$work/$peer"
   GRPC_ENDPOINT=$grpc MQ_BIN=$bin TMPDIR=$work/$peer timeout --kill-after 10 $PEER_SECONDS_MAX "${command[@]}" \
-    >"$work/$peer.jsonl" 2>"$work/$peer.log" &
+    >>"$work/$peer.jsonl" 2>>"$work/$peer.log" &
   trap 'kill $!' TERM
   wait $! || status=$?
-  echo "$status $((SECONDS - start))" >"$work/$peer.status"
+  echo "$status $((SECONDS - start))" >>"$work/$peer.status"
 }
 
 [ $# -ge 1 ] || usage "BIN_DIR is missing"
@@ -117,6 +118,10 @@ for peer in "${peers[@]}"; do
   run_peer "$peer" &
 done
 wait
+# This case makes a whole broker group read-only, so it runs alone.
+for peer in "${peers[@]}"; do
+  if [[ $mode == full && $peer == tools-* ]]; then (run_peer "$peer" write_permission); fi
+done
 
 status=0
 python3 "$here/report.py" "$work" "${peers[@]}" ${MATRIX:+--write "$MATRIX"} || status=1
