@@ -152,6 +152,7 @@ impl Reporter {
         }
         if !response.stale {
             reported.index = Some(index);
+            self.group.members.topics_reported(index);
         }
         // An index that this leader has not applied must come from another history of the log.
         if response.stored_index > view.applied().index.0.max(index) {

@@ -92,10 +92,21 @@ impl BrokerService {
         term: Term,
         deadline: Instant,
     ) -> Result<()> {
+        self.copy_or_create_group(broker, group, takes_fifo(topic.message_type), term, deadline).await
+    }
+
+    /// Like [`Self::require_consumer_group`]. `order_matters` says whether one of its topics takes message groups.
+    pub(super) async fn copy_or_create_group(
+        &self,
+        broker: &BrokerGroup,
+        group: &Resource,
+        order_matters: bool,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
         if broker.has_subscription_group(group, deadline).await? {
             return Ok(());
         }
-        let order_matters = takes_fifo(topic.message_type);
         let search = self.cluster.search(group, &broker.name, order_matters, deadline).await;
         match &search.found {
             // A deletion disables all copies first, so that running consumers cannot copy the group back.

@@ -1,10 +1,161 @@
-//! The members of remoting consumer groups.
+//! Consumer lists, retry topics and queue locks for remoting consumers. These methods run on the leader.
+
+mod assignment;
+mod upkeep;
 
 use std::sync::Arc;
+use std::time::Instant;
 
-use tokio_util::sync::CancellationToken;
+use mq_protocol::cluster::{ConsumerRegistration, TopicCommand, item_result, topic_command};
+use mq_protocol::names::{self, RETRY_PREFIX};
+use mq_protocol::topic_type::takes_fifo;
+use mq_store::Term;
 
+pub(crate) use self::assignment::Strategy;
+pub(crate) use self::upkeep::run;
 use super::BrokerService;
 use crate::group::BrokerGroup;
+use crate::group::members::LockRequest;
+use crate::group::members::contacts::MemberId;
+use crate::model::{BrokerError, Resource, Result};
+use crate::state::{SubscriptionGroup, Topic};
 
-pub(crate) async fn run(_service: Arc<BrokerService>, _group: Arc<BrokerGroup>, _stop: CancellationToken) {}
+impl BrokerService {
+    /// Records a consumer's heartbeat for one group, creating the group and its retry topic if necessary.
+    pub(crate) async fn register_consumer(
+        &self,
+        broker: &BrokerGroup,
+        member: &MemberId,
+        registration: &ConsumerRegistration,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        let names = registration.subscriptions.iter().map(|subscription| subscription.topic.as_str());
+        let topics: Vec<_> = names
+            .filter(|name| !name.starts_with(RETRY_PREFIX))
+            .filter_map(|name| broker.topic("", name))
+            .collect();
+        let group = self.group_of(broker, member, &topics, term, deadline).await?;
+        // Clients send heartbeats to every broker group that they know. A retry topic must not appear in one that is
+        // being drained, or for a consumer group that is being deleted. A send-back creates it anyway.
+        let may_retry = !registration.broadcasting
+            && group.consume_enabled
+            && topics.iter().any(|topic| topic.writable());
+        let retry_topic = match may_retry {
+            true => self.require_retry_topic(broker, &group, term, deadline).await.map(drop),
+            false => Ok(()),
+        };
+        broker.register_member(&group, &member.client_id, registration, term, deadline).await?;
+        retry_topic
+    }
+
+    /// Returns the consumer group of a client that is about to consume `topics`.
+    async fn group_of(
+        &self,
+        broker: &BrokerGroup,
+        member: &MemberId,
+        topics: &[Arc<Topic>],
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Arc<SubscriptionGroup>> {
+        names::group(&member.group)?;
+        names::client_id(&member.client_id)?;
+        let name = Resource { namespace: String::new(), name: member.group.clone() };
+        let order_matters = topics.iter().any(|topic| takes_fifo(topic.message_type));
+        self.copy_or_create_group(broker, &name, order_matters, term, deadline).await?;
+        Ok(broker
+            .subscription_group("", &member.group)
+            .ok_or(BrokerError::UnknownGroup { group: name.name })?)
+    }
+
+    /// Returns a consumer group's retry topic, creating it with one queue if it is missing.
+    pub(crate) async fn require_retry_topic(
+        &self,
+        broker: &BrokerGroup,
+        group: &SubscriptionGroup,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Arc<Topic>> {
+        let name = format!("{RETRY_PREFIX}{}", group.name);
+        if let Some(topic) = broker.topic(&group.namespace, &name) {
+            return Ok(topic);
+        }
+        let command = TopicCommand {
+            action: topic_command::Action::Create as i32,
+            namespace: group.namespace.clone(),
+            name: name.clone(),
+            queues: Some(1),
+            ..TopicCommand::default()
+        };
+        let result = broker.put_topic(&command, term, deadline).await?;
+        if result.code() == item_result::Code::Ok {
+            // Without name servers there is no report to wait for.
+            let index = if self.cluster.name_servers.is_empty() { 0 } else { result.index };
+            broker.members.retry_topic_created(&group.name, index);
+        }
+        Ok(broker.topic(&group.namespace, &name).ok_or(BrokerError::UnknownTopic { topic: name })?)
+    }
+
+    /// Returns the sorted ids of a group's members. The read is linearizable, because clients that act on different
+    /// lists leave queues unconsumed.
+    pub(crate) async fn consumer_ids(
+        &self,
+        broker: &BrokerGroup,
+        group: &str,
+        deadline: Instant,
+    ) -> Result<Vec<String>> {
+        names::group(group)?;
+        broker.read_barrier(deadline).await?;
+        let view = &broker.open()?.view;
+        let members = view.group("", group).map(|group| view.members(&group)).unwrap_or_default();
+        Ok(members.iter().map(|member| member.client_id.clone()).collect())
+    }
+
+    /// Removes a consumer that is shutting down. Its locks stay until it releases them or they expire.
+    pub(crate) async fn unregister_consumer(
+        &self,
+        broker: &BrokerGroup,
+        member: MemberId,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        names::group(&member.group)?;
+        names::client_id(&member.client_id)?;
+        Ok(broker.remove_members(&[member], "unregistered", term, deadline).await?)
+    }
+
+    /// Records that a connection of a consumer has ended. It is removed unless it has another one shortly.
+    pub(crate) fn consumer_disconnected(&self, broker: &BrokerGroup, member: MemberId) -> Result<()> {
+        names::group(&member.group)?;
+        names::client_id(&member.client_id)?;
+        broker.members.contacts.lock().disconnected(member, broker.raft.lease_now());
+        Ok(())
+    }
+
+    /// Locks queues or renews their locks. Returns for each queue whether the client holds it now.
+    pub(crate) async fn lock_queues(
+        &self,
+        broker: &BrokerGroup,
+        request: &LockRequest,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Vec<bool>> {
+        let topics: Vec<_> = request.queues.iter().filter_map(|(topic, _)| broker.topic("", topic)).collect();
+        let group = self.group_of(broker, &request.member, &topics, term, deadline).await?;
+        Ok(broker.lock_queues(&group, request, term, deadline).await?)
+    }
+
+    /// Releases the queues that the client holds, after storing the offsets from which the next holder starts.
+    pub(crate) async fn unlock_queues(
+        &self,
+        broker: &BrokerGroup,
+        request: &LockRequest,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        names::group(&request.member.group)?;
+        names::client_id(&request.member.client_id)?;
+        let Some(group) = broker.subscription_group("", &request.member.group) else { return Ok(()) };
+        Ok(broker.unlock_queues(&group, request, term, deadline).await?)
+    }
+}

@@ -158,6 +158,7 @@ fn open_parts(
         index,
         catalog: Arc::clone(&machine.catalog),
         deliveries: Arc::clone(&machine.deliveries),
+        members: Arc::clone(&machine.members),
         retained: Arc::clone(&machine.retained),
         arrivals: Arc::clone(&arrivals),
         digests: Arc::default(),

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use mq_store::LogOffset;
 
+use super::keys::GroupRef;
+
 /// One incarnation of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
@@ -100,6 +102,10 @@ pub const DEFAULT_BACKOFF_MS: [u64; 18] = [
 ];
 
 impl SubscriptionGroup {
+    pub(crate) fn key(&self) -> GroupRef {
+        GroupRef { id: self.id, incarnation: self.incarnation }
+    }
+
     /// Returns the backoff after delivery attempt number `attempt` fails.
     #[must_use]
     pub fn backoff_ms(&self, attempt: u32) -> u64 {

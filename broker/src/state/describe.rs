@@ -8,10 +8,11 @@ use prost::Message;
 use super::delivery::{InFlight, decode_waiting};
 use super::groups::GroupRecord;
 use super::keys::{
-    CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, META, OUTCOME_TIMES,
-    OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES, RELOCATIONS, SEGMENTS, SKIPPED,
-    TIMERS, TOPICS, UNPLACED,
+    CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, LOCK_PREFIX,
+    MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES,
+    RELOCATIONS, SEGMENTS, SKIPPED, TIMERS, TOPICS, UNPLACED,
 };
+use super::members::Member;
 use super::topics::TopicRecord;
 
 /// Name and width in bytes. Widths 1, 4 and 8 are printed as integers, others as hex.
@@ -115,8 +116,33 @@ fn add(mut line: Line, bytes: &mut &[u8], fields: &[Field]) -> Line {
     line
 }
 
+fn describe_member(key: &[u8], value: &[u8], line: Line) -> Line {
+    let line = line.with("name", "member".to_owned());
+    let Some((_, member)) = Member::decode(key, value) else {
+        return line.with("more_key", hex(key)).with("more_value", hex(value));
+    };
+    add(line, &mut &*key, &GROUP)
+        .with("client", member.client_id)
+        .with("index", member.index)
+        .with("store_time", member.registered_at)
+        .with("record", format!("{:?}", member.registration))
+}
+
+fn describe_lock(mut key: &[u8], mut value: &[u8], line: Line) -> Line {
+    let line = add(line.with("name", "lock".to_owned()), &mut key, &[&GROUP[..], &QUEUE].concat());
+    let line = add(line, &mut value, &[("expires", 8), ("sequence", 4), ("sequence_expires", 8)]);
+    line.with("client", String::from_utf8_lossy(value).into_owned())
+}
+
 /// Appends a row's fields to `line`. Bytes with no known layout are printed as hex.
 pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) -> Line {
+    let in_meta = |prefix| key.strip_prefix(prefix).filter(|_| family == META);
+    if let Some(key) = in_meta(MEMBER_PREFIX) {
+        return describe_member(key, value, line);
+    }
+    if let Some(key) = in_meta(LOCK_PREFIX) {
+        return describe_lock(key, value, line);
+    }
     let (key_fields, value_fields, repeated) = layout(family);
     let (mut key, mut value) = (key, value);
     let mut line = add(line, &mut key, &key_fields);

@@ -19,6 +19,8 @@
 //!                   "due_time", "store_time"                  u64
 //!                   "floor"                                   physical offset u64, log index u64
 //!                   "delayed", "outcomes", "halves", "given_up"   entry count u64
+//!                   "member/", group, incarnation, client id  log index u64, store time u64, ConsumerRegistration
+//!                   "lock/", cursor key                       see `locks`
 //!
 //! schedules (see `schedule`), by id and by time:
 //! delayed, timers            delayed messages, by due time; see `pointers`
@@ -40,6 +42,8 @@
 //!   is below its cursor and not below the queue's minimum offset.
 //! - `delayed` and `timers` have a row per delayed message that is neither visible nor recalled. It may refer
 //!   to a deleted topic until the leader recalls it.
+//! - Members and locks refer only to existing groups and topics. They share `meta` because a release that does not
+//!   know a column family cannot open the state, which would rule out a rollback.
 //! - `segments` has a row per sealed segment at or above the floor.
 
 use bytes::Buf;
@@ -104,6 +108,8 @@ pub(crate) const DELAYED_COUNT: &[u8] = b"delayed";
 pub(crate) const OUTCOMES_COUNT: &[u8] = b"outcomes";
 pub(crate) const HALVES_COUNT: &[u8] = b"halves";
 pub(crate) const EXPIRED_COUNT: &[u8] = b"given_up";
+pub(crate) const MEMBER_PREFIX: &[u8] = b"member/";
+pub(crate) const LOCK_PREFIX: &[u8] = b"lock/";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]

@@ -7,6 +7,7 @@
 //!   From feature level 2 an unknown or undecodable command is an error: another member may understand it.
 
 mod consume;
+mod members;
 mod pending;
 mod resources;
 mod results;
@@ -31,6 +32,8 @@ use super::dedup::{DedupWindow, MAX_DEDUP_ENTRIES};
 use super::delivery::Deliveries;
 use super::groups::Groups;
 use super::keys::GroupRef;
+use super::locks::QueueLocks;
+use super::members::Members;
 use super::message::{self, MessageMeta};
 use super::pins::PinnedRecords;
 use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
@@ -97,6 +100,7 @@ pub(crate) struct Machine {
     pub(super) expired: Schedule,
     pins: PinnedRecords,
     pub(super) groups: Groups,
+    locks: QueueLocks,
     producers: Producers,
     dedup: DedupWindow,
     ranges: SegmentQueueRanges,
@@ -107,6 +111,7 @@ pub(crate) struct Machine {
     pub retained: Arc<RwLock<Retained>>,
     pub catalog: Arc<RwLock<Catalog>>,
     pub deliveries: Arc<Mutex<Deliveries>>,
+    pub members: Arc<RwLock<Members>>,
 }
 
 impl Machine {
@@ -126,6 +131,7 @@ impl Machine {
             halves: Schedule::load(shared, HALF_FAMILIES)?,
             expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
             pins: PinnedRecords::load(shared, windows.segment_size)?,
+            locks: QueueLocks::load(state)?,
             producers: Producers::load(state, windows.producers)?,
             dedup: DedupWindow::load(state, windows.dedup)?,
             ranges: SegmentQueueRanges::load(state, windows.segment_size)?,
@@ -134,6 +140,7 @@ impl Machine {
             retained: Arc::new(RwLock::new(Retained::load(state, windows.segment_size)?)),
             catalog: Arc::new(RwLock::new(catalog)),
             deliveries: Arc::new(Mutex::new(Deliveries::load(state)?)),
+            members: Arc::new(RwLock::new(Members::load(state)?)),
         })
     }
 
@@ -162,6 +169,7 @@ impl Machine {
         }
         self.producers.begin_frame(head.lease_time, batch);
         self.dedup.begin_frame(head, batch);
+        self.locks.expire(head.lease_time, batch);
         let mut results = Vec::new();
         let mut buffer = BytesMut::new();
         for (number, item) in (0..).zip(items(body)) {
@@ -287,6 +295,8 @@ impl Machine {
                 self.commit_offset(&command, batch, effects).unwrap_or_else(code_only)
             }),
             command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head.offset, batch)),
+            command::CONSUMER_MEMBER => decoded(item, |command| self.consumer_member(command, head, batch)),
+            command::QUEUE_LOCK => decoded(item, |command| self.queue_lock(command, head, batch)),
             command::PRODUCER => decoded(item, |command| self.producer(command, batch)),
             command::DIGEST_MARK => decoded(item, |command: DigestMarkCommand| {
                 effects.marks.push(command);

@@ -9,10 +9,21 @@ use super::keys::{CURSOR_KEY_LEN, CorruptState, IN_FLIGHT_KEY_LEN, KeyReader, QU
 pub(super) fn load_family(
     state: &dyn State,
     family: usize,
+    load: impl FnMut(&[u8], &[u8]) -> Option<()>,
+) -> Result<(), MachineError> {
+    load_prefix(state, family, &[], load)
+}
+
+/// Like [`load_family`], for the rows whose keys start with `prefix`. `load` gets the rest of the key.
+pub(super) fn load_prefix(
+    state: &dyn State,
+    family: usize,
+    prefix: &[u8],
     mut load: impl FnMut(&[u8], &[u8]) -> Option<()>,
 ) -> Result<(), MachineError> {
     let mut valid = true;
-    state.scan(family, &[], None, &mut |key, value| {
+    state.scan(family, prefix, None, &mut |key, value| {
+        let Some(key) = key.strip_prefix(prefix) else { return false };
         valid = load(key, value).is_some();
         valid
     })?;

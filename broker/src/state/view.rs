@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
 use super::delivery::Deliveries;
 use super::dispatch::Arrivals;
+use super::members::{Member, Members};
 use super::pins::{RecordPin, is_pinned_below, pins_between};
 use super::records::RecordReader;
 use super::retention::{LogFloor, Retained, SealedSegment};
@@ -35,6 +36,7 @@ pub(crate) struct Shared {
     pub index: Index,
     pub catalog: Arc<RwLock<Catalog>>,
     pub deliveries: Arc<Mutex<Deliveries>>,
+    pub members: Arc<RwLock<Members>>,
     pub retained: Arc<RwLock<Retained>>,
     pub arrivals: Arc<Arrivals>,
     pub digests: Arc<Digests>,
@@ -106,6 +108,35 @@ impl StateView {
     #[must_use]
     pub fn groups(&self) -> Vec<Arc<SubscriptionGroup>> {
         self.shared().catalog.read().groups()
+    }
+
+    /// Returns the remoting clients of a consumer group, sorted by id.
+    #[must_use]
+    pub fn members(&self, group: &SubscriptionGroup) -> Vec<Arc<Member>> {
+        self.shared().members.read().of(group.key()).cloned().collect()
+    }
+
+    /// Returns one remoting client of a consumer group.
+    #[must_use]
+    pub fn member(&self, group: &SubscriptionGroup, client_id: &str) -> Option<Arc<Member>> {
+        self.shared().members.read().get(group.key(), client_id).cloned()
+    }
+
+    /// Returns the member that registered last.
+    #[must_use]
+    pub fn latest_member(&self, group: &SubscriptionGroup) -> Option<Arc<Member>> {
+        self.shared().members.read().of(group.key()).max_by_key(|member| member.index).cloned()
+    }
+
+    /// Returns the member whose subscription applies to a pull of `topic`: the client itself if it has one, otherwise
+    /// the subscriber that registered last.
+    #[must_use]
+    pub fn subscriber(&self, group: &SubscriptionGroup, client_id: &str, topic: &str) -> Option<Arc<Member>> {
+        let shared = self.shared();
+        let members = shared.members.read();
+        let subscribes = |member: &&Arc<Member>| member.subscription(topic).is_some();
+        let latest = || members.of(group.key()).filter(subscribes).max_by_key(|member| member.index);
+        members.get(group.key(), client_id).filter(subscribes).or_else(latest).cloned()
     }
 
     /// Returns the minimum and next offset of a queue, as visible to consumers.

@@ -1,18 +1,187 @@
-//! Heartbeats.
+//! Heartbeats, consumer lists, queue locks and assignments.
 
-use mq_remoting::Frame;
+mod bodies;
+mod heartbeat;
+mod locks;
 
+use mq_protocol::names;
+use mq_remoting::{Frame, Rejection, request, response};
+use serde_json::json;
+
+use self::bodies::{AssignmentQuery, ClientCheck, RequestMode, parse, quote};
 use super::{Call, Leader, Result};
+use crate::group::consume::Filter;
+use crate::group::members::contacts::MemberId;
+use crate::service::members::Strategy;
 use crate::service::sessions::Session;
 
-pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
+/// A field of the unregistration that a node sends for its client: the consumer groups, separated by commas, for which
+/// the client has stopped using one connection.
+const DISCONNECTED_GROUPS: &str = "disconnectedGroups";
+
+pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
+    if call.request.code == request::HEART_BEAT {
+        return heartbeat::receive(call, session).await;
+    }
+    let client_id = call.request.text("clientID")?;
+    let [producer, consumer] =
+        ["producerGroup", "consumerGroup"].map(|name| call.request.optional_text(name));
+    let still_produces = session.update(|info| {
+        info.producer_groups.retain(|group| Some(group.as_str()) != producer);
+        info.consumer_groups.retain(|group| Some(group.as_str()) != consumer);
+        info.producer_groups.iter().any(|group| group != heartbeat::INNER_PRODUCER)
+    });
+    if !still_produces {
+        call.service().clients.unregistered(client_id, "");
+    }
+    let Some(group) = consumer.filter(|group| *group != heartbeat::TOOLS_CONSUMER) else {
+        return Ok(Frame::ok());
+    };
+    call.service().clients.unregistered(client_id, group);
     call.on_leader().await
 }
 
-pub(super) async fn execute(call: &Call, _leader: Leader<'_>) -> Result<Frame> {
-    Ok(Frame::error(3, format!("request code {} is not supported", call.request.code)))
+pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    match call.request.code {
+        request::HEART_BEAT => heartbeat::execute(call, leader).await,
+        request::UNREGISTER_CLIENT => unregister(call, leader).await,
+        request::GET_CONSUMER_LIST_BY_GROUP => consumer_list(call, leader).await,
+        request::LOCK_BATCH_MQ => locks::lock(call, leader).await,
+        request::UNLOCK_BATCH_MQ => locks::unlock(call, leader).await,
+        request::CHECK_CLIENT_CONFIG => check_filter(call),
+        request::QUERY_ASSIGNMENT => assignment(call, leader).await,
+        _ => set_request_mode(call),
+    }
 }
 
-pub(super) fn observe(_call: &Call, _session: &Session) {}
+/// Learns from a request what its connection is used for. Only heartbeats name the client, and Java 4 and Go send none
+/// when they reconnect.
+pub(super) fn observe(call: &Call, session: &Session) {
+    let request = &call.request;
+    match request.code {
+        request::PULL_MESSAGE
+        | request::LITE_PULL_MESSAGE
+        | request::QUERY_CONSUMER_OFFSET
+        | request::UPDATE_CONSUMER_OFFSET
+        | request::GET_CONSUMER_LIST_BY_GROUP => {
+            let Some(group) = request.optional_text("consumerGroup") else { return };
+            session.update(|info| {
+                let is_new =
+                    info.client_id.is_empty() && !info.consumer_groups.iter().any(|known| known == group);
+                if is_new && names::group(group).is_ok() {
+                    info.consumer_groups.push(group.to_owned());
+                }
+            });
+        }
+        request::SEND_MESSAGE | request::SEND_MESSAGE_V2 | request::SEND_BATCH_MESSAGE => {
+            if let Some(topic) = request.optional_text("b").or_else(|| request.optional_text("topic")) {
+                call.service().clients.sent(&call.cx.client.id, topic);
+            }
+        }
+        _ => {}
+    }
+}
 
-pub(super) async fn closed(_call: &Call, _session: &Session) {}
+/// Tells the leader that a client has closed a connection.
+pub(super) async fn closed(call: &Call, session: &Session) {
+    let info = session.info();
+    report_disconnected(call, &info.client_id, &info.consumer_groups).await;
+}
+
+async fn report_disconnected(call: &Call, client_id: &str, groups: &[String]) {
+    if client_id.is_empty() || groups.is_empty() {
+        return;
+    }
+    let request = Frame::request(request::UNREGISTER_CLIENT)
+        .with("clientID", client_id)
+        .with(DISCONNECTED_GROUPS, groups.join(","));
+    // After a failure the members are removed for their silence.
+    if let Err(error) = call.with_request(request).on_leader().await {
+        tracing::debug!(
+            group = call.broker_group(),
+            client_id,
+            ?error,
+            "failed to report a closed connection"
+        );
+    }
+}
+
+async fn unregister(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+    let client_id = call.request.text("clientID")?;
+    let member = |group: &str| MemberId { group: group.to_owned(), client_id: client_id.to_owned() };
+    if let Some(group) = call.request.optional_text("consumerGroup") {
+        call.service().unregister_consumer(broker, member(group), term, call.cx.respond_by()).await?;
+    } else {
+        for group in call.request.text(DISCONNECTED_GROUPS)?.split(',') {
+            call.service().consumer_disconnected(broker, member(group))?;
+        }
+    }
+    Ok(Frame::ok())
+}
+
+async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let group = call.request.text("consumerGroup")?;
+    let ids = call.service().consumer_ids(leader.group, group, call.cx.respond_by()).await?;
+    if ids.is_empty() {
+        // Java 4 would give up its queues for an empty list, but keeps them after an error.
+        return Ok(Frame::error(response::SYSTEM_ERROR, format!("consumer group {group:?} has no members")));
+    }
+    Ok(Frame::ok().with_json(&json!({ "consumerIdList": ids })))
+}
+
+fn check_filter(call: &Call) -> Result<Frame> {
+    if let Some(subscription) = parse::<ClientCheck>(&call.request)?.subscription_data {
+        let subscription = subscription.decode()?;
+        if subscription.sql {
+            Filter::sql(&subscription.expression)
+        } else {
+            Filter::tags(&subscription.expression)
+        }?;
+    }
+    Ok(Frame::ok())
+}
+
+async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let query: AssignmentQuery = parse(&call.request)?;
+    names::topic(&query.topic)?;
+    let (members, strategy) = if bodies::is_broadcasting(query.message_model.as_ref())? {
+        (vec![query.client_id.clone()], Strategy::Ranges)
+    } else {
+        let strategy = match query.strategy_name.as_deref() {
+            Some("AVG") | None => Strategy::Ranges,
+            Some("AVG_BY_CIRCLE") => Strategy::RoundRobin,
+            Some(other) => {
+                let text = format!(
+                    "allocation strategy {} is not supported; use AVG or AVG_BY_CIRCLE",
+                    quote(other)
+                );
+                return Err(Rejection::invalid(text).into());
+            }
+        };
+        (
+            call.service().consumer_ids(leader.group, &query.consumer_group, call.cx.respond_by()).await?,
+            strategy,
+        )
+    };
+    if members.is_empty() {
+        // Without a list, the client keeps its queues and asks again.
+        return Ok(Frame::ok().with_json(&json!({})));
+    }
+    let queues = call.service().assign_queues(&query.topic, &query.client_id, &members, strategy)?;
+    let assignments = queues.into_iter().map(|(broker_group, queue)| {
+        json!({ "messageQueue": { "topic": query.topic, "brokerName": broker_group, "queueId": queue }, "mode": "PULL" })
+    });
+    Ok(Frame::ok().with_json(&json!({ "messageQueueAssignments": assignments.collect::<Vec<_>>() })))
+}
+
+fn set_request_mode(call: &Call) -> Result<Frame> {
+    let RequestMode { mode } = parse(&call.request)?;
+    if mode == "PULL" {
+        return Ok(Frame::ok());
+    }
+    let text = format!(
+        "request mode {} is not supported: remoting consumers use PULL, and POP needs a gRPC client",
+        quote(&mode)
+    );
+    Err(Rejection::invalid(text).into())
+}

@@ -46,9 +46,17 @@ impl TopicUse {
     }
 }
 
+/// Returns the key of a remoting client, which has one entry per consumer group and one for its producers. No client id
+/// contains the separator.
+fn remoting_key(id: &str, group: &str) -> String {
+    format!("{id}\0{group}")
+}
+
 /// The state of one client.
 #[derive(Debug, Clone)]
 pub struct Client {
+    /// `gRPC` or `remoting`.
+    pub(crate) protocol: &'static str,
     /// The `x-mq-language` header.
     pub language: String,
     /// The `x-mq-client-version` header.
@@ -78,6 +86,7 @@ impl Client {
     /// Describes the client that sent a request.
     pub fn new(cx: &RequestContext, client_type: i32, group: &Resource) -> Self {
         Self {
+            protocol: "gRPC",
             language: cx.client.language.clone(),
             version: cx.client.version.clone(),
             client_type,
@@ -198,6 +207,31 @@ impl Clients {
         self.upsert(id, client, |client| client.add_topic(entry));
     }
 
+    /// Records a remoting client's heartbeat for `client.group`. Without `topics`, the known ones stay.
+    pub(crate) fn registered(&self, id: &str, client: Client, topics: Option<Vec<TopicUse>>) {
+        let key = remoting_key(id, &client.group);
+        self.upsert(&key, Client { protocol: "remoting", ..client }, |client| {
+            if let Some(topics) = topics {
+                client.set_topics(topics);
+            }
+        });
+    }
+
+    /// Removes a remoting client from a consumer group, or from the producers if `group` is empty.
+    pub(crate) fn unregistered(&self, id: &str, group: &str) {
+        self.remove(&remoting_key(id, group));
+    }
+
+    /// Adds a topic to a known remoting producer, whose heartbeats name none.
+    pub(crate) fn sent(&self, id: &str, topic: &str) {
+        let key = remoting_key(id, "");
+        if let Some(client) = self.known.lock().get_mut(&key)
+            && !client.topics.iter().any(|known| known.topic == topic)
+        {
+            client.add_topic(TopicUse { topic: topic.to_owned(), expression: String::new(), sql: false });
+        }
+    }
+
     fn upsert(&self, id: &str, mut client: Client, update: impl FnOnce(&mut Client)) {
         let mut known = self.known.lock();
         if let Some(existing) = known.get_mut(id) {
@@ -270,8 +304,8 @@ impl Clients {
         let now = Instant::now();
         let mut known = self.known.lock();
         known.retain(|_, client| now.duration_since(client.seen) < EXPIRY);
-        for (id, client) in known.iter() {
-            each(id, client);
+        for (key, client) in known.iter() {
+            each(key.split_once('\0').map_or(key, |(id, _)| id), client);
         }
     }
 

@@ -194,7 +194,7 @@ impl Metrics {
                     language => short(language).to_lowercase(),
                 },
                 version: short(&client.version),
-                protocol_type: "gRPC",
+                protocol_type: client.protocol,
             };
             match client.is_consumer() {
                 true => self.consumer_connections.get_or_create(&labels).inc(),

@@ -13,7 +13,12 @@ use crate::state::types::LogTime;
 
 impl Machine {
     /// Resolves the progress key of a command, failing if the group, topic or queue does not exist.
-    fn progress_key(&self, id: u32, incarnation: u32, queue: Option<QueueRef>) -> Result<ProgressKey, Code> {
+    pub(super) fn progress_key(
+        &self,
+        id: u32,
+        incarnation: u32,
+        queue: Option<QueueRef>,
+    ) -> Result<ProgressKey, Code> {
         let QueueRef { topic_id, incarnation: topic_incarnation, queue } = queue.ok_or(Code::Invalid)?;
         if !self.groups.exists(id, incarnation) {
             return Err(Code::UnknownGroup);

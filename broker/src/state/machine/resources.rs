@@ -43,6 +43,7 @@ impl Machine {
                 effects.removed.push((topic.id, topic.incarnation));
                 self.deliveries.lock().remove_topic(topic.id, batch);
                 self.dedup.remove_topic(topic.id, batch);
+                self.locks.forget(|key| key.queue.topic_id == topic.id, batch);
                 self.retained.write().forget(|_, topic_id| topic_id == topic.id, batch);
                 self.catalog.write().remove_topic(&topic, head.index);
             }
@@ -70,6 +71,8 @@ impl Machine {
             groups::Changed::Deleted(group) => {
                 let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
                 self.deliveries.lock().remove_group(group_ref, batch);
+                self.members.write().remove_group(group_ref, batch);
+                self.locks.forget(|key| key.group == group_ref, batch);
                 self.retained.write().forget(|group, _| group == group_ref, batch);
                 self.catalog.write().remove_group(&group);
             }

@@ -4,6 +4,8 @@ mod dead_letters;
 mod dedup;
 mod deliveries;
 mod describe;
+mod locks;
+mod members;
 mod message_groups;
 mod order;
 mod pointers;

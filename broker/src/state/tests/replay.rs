@@ -423,7 +423,7 @@ fn purge_below_floor(machine: &mut Machine, state: &dyn State, effects: &mut Eff
 }
 
 /// Applies a log in batches of `size` frames.
-fn replay(log: &[LoggedFrame], size: usize) -> (Arc<dyn State>, Effects) {
+pub(super) fn replay(log: &[LoggedFrame], size: usize) -> (Arc<dyn State>, Effects) {
     let state = memory();
     let mut machine = Machine::load(&state, WINDOWS).expect("an empty state");
     let mut effects = Effects::default();
@@ -465,9 +465,11 @@ fn every_kind_of_item_is_replayed() {
         Fixture::new().apply_one(empty).code() != Code::UnsupportedKind
     };
     let named = (0..=u8::MAX).filter(|kind| command::kind_name(*kind) != "unknown");
-    // Two numbers are only reserved.
-    let mut expected: BTreeSet<u8> = named.collect();
-    assert!(expected.remove(&command::RESET_OFFSET) && expected.remove(&command::QUEUE_LOCK));
+    // The kinds of later levels are replayed in their own modules.
+    let is_base = |kind: &u8| {
+        command::required_level(*kind, command::VERSION) == Some(mq_protocol::feature_level::BASE)
+    };
+    let expected: BTreeSet<u8> = named.filter(is_base).collect();
     assert_eq!((0..=u8::MAX).filter(known).collect::<BTreeSet<_>>(), expected, "supported kinds");
     assert_eq!(done, expected, "kinds applied successfully");
 }

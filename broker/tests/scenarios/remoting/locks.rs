@@ -1,1 +1,126 @@
-//! Remoting: locks.
+//! Queue locks.
+
+use mq_remoting::{Client, Frame, codec, request, response};
+use serde_json::{Value, json};
+
+use super::members::{Cluster, body, unregister};
+use super::support::ok;
+use crate::support::{make_leader, put_group, stop};
+
+fn queue(id: i64) -> Value {
+    json!({ "topic": "t", "brokerName": "broker-a", "queueId": id })
+}
+
+fn frame(code: i32, group: &str, client_id: &str, queues: impl Iterator<Item = Value>) -> Frame {
+    Frame::request(code).with_json(
+        &json!({ "consumerGroup": group, "clientId": client_id, "mqSet": queues.collect::<Value>() }),
+    )
+}
+
+fn lock_request(client_id: &str, queues: &[i64]) -> Frame {
+    frame(request::LOCK_BATCH_MQ, "g", client_id, queues.iter().copied().map(queue))
+}
+
+fn unlock_request(client_id: &str, queues: &[i64]) -> Frame {
+    frame(request::UNLOCK_BATCH_MQ, "g", client_id, queues.iter().copied().map(queue))
+}
+
+/// Returns the queues that the client holds now.
+async fn lock(client: &mut Client, client_id: &str, queues: &[i64]) -> Vec<i64> {
+    let response = body(&ok(client, lock_request(client_id, queues)).await);
+    let held = response["lockOKMQSet"].as_array().expect("a list");
+    held.iter().map(|queue| queue["queueId"].as_i64().expect("a number")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_has_one_holder_until_it_is_unlocked() {
+    let cluster = Cluster::new(3).await;
+    let (mut a, mut b) = (cluster.connect(1).await, cluster.connect(2).await);
+    assert_eq!(lock(&mut a, "a", &[0, 1]).await, [0, 1]);
+    assert_eq!(lock(&mut b, "b", &[-1, 0, 4, 1, 2]).await, [2]);
+    ok(&mut b, unlock_request("b", &[0])).await;
+    ok(&mut a, unlock_request("a", &[1])).await;
+    ok(&mut a, unregister("a")).await;
+    drop(a);
+    assert_eq!(lock(&mut b, "b", &[0, 1, 2]).await, [1, 2]);
+
+    put_group(&cluster.configs[0], "h").await;
+    let foreign = [
+        json!({ "topic": "t", "brokerName": "broker-b" }),
+        json!({ "topic": "u", "brokerName": "broker-a" }),
+    ];
+    let response =
+        ok(&mut b, frame(request::LOCK_BATCH_MQ, "h", "b", foreign.into_iter().chain([queue(0)]))).await;
+    assert_eq!(body(&response), json!({ "lockOKMQSet": [queue(0)] }));
+    assert_ne!(b.call(lock_request("", &[3])).await.expect("a response").code, response::SUCCESS);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn competing_clients_never_share_a_queue() {
+    let cluster = Cluster::new(3).await;
+    let compete = async |number: usize| {
+        lock(&mut cluster.connect(number % 3).await, &number.to_string(), &[0, 1, 2, 3]).await
+    };
+    let mut held = futures::future::join_all((0..12).map(compete)).await.concat();
+    held.sort_unstable();
+    assert_eq!(held, [0, 1, 2, 3]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_survives_leader_changes_and_restarts_and_ends_with_its_lease() {
+    let mut cluster = Cluster::new(3).await;
+    assert_eq!(lock(&mut cluster.connect(0).await, "a", &[0, 1]).await, [0, 1]);
+    make_leader(&cluster.configs, &cluster.brokers, 2).await;
+    cluster.brokers.pop().expect("the leader").stop().await;
+    make_leader(&cluster.configs, &cluster.brokers, 1).await;
+    assert_eq!(lock(&mut cluster.connect(0).await, "b", &[0, 1, 2]).await, [2]);
+    assert_eq!(lock(&mut cluster.connect(0).await, "a", &[0, 1]).await, [0, 1]);
+    stop(std::mem::take(&mut cluster.brokers)).await;
+    cluster.start_stopped().await;
+
+    let (mut a, mut b) = (cluster.connect(0).await, cluster.connect(1).await);
+    assert_eq!(lock(&mut b, "b", &[0, 1, 2]).await, [2]);
+    cluster.skip(30);
+    assert_eq!(lock(&mut a, "a", &[0]).await, [0]);
+    cluster.skip(30);
+    assert_eq!(lock(&mut b, "b", &[0, 1]).await, [1]);
+    assert_eq!(lock(&mut a, "a", &[0, 1]).await, [0]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unlock_that_was_delayed_does_not_free_a_later_lock() {
+    let cluster = Cluster::new(3).await;
+    let call = async |node, opaque, request| {
+        let mut client = cluster.connect(node).await;
+        client
+            .send_bytes(&codec::encode(&Frame { opaque, ..request }).expect("a small frame"))
+            .await
+            .expect("sent");
+        assert_eq!(client.response(opaque).await.expect("a response").code, response::SUCCESS);
+    };
+    call(1, 11, lock_request("a", &[0])).await;
+    call(2, 10, unlock_request("a", &[0])).await;
+    let mut b = cluster.connect(0).await;
+    assert_eq!(lock(&mut b, "b", &[0, 1]).await, [1]);
+    call(2, 12, unlock_request("a", &[0])).await;
+    assert_eq!(lock(&mut b, "b", &[0, 1]).await, [0, 1]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_lock_is_granted_or_renewed_without_a_quorum() {
+    let mut cluster = Cluster::new(3).await;
+    let mut a = cluster.connect(0).await;
+    assert_eq!(lock(&mut a, "a", &[0]).await, [0]);
+    stop(cluster.brokers.split_off(1)).await;
+    for queue in [0, 1] {
+        let response = a.call(lock_request("a", &[queue])).await.expect("a response");
+        assert!(response.code != response::SUCCESS && response.body.is_empty(), "{response:?}");
+    }
+    cluster.start_stopped().await;
+    assert_eq!(lock(&mut a, "b", &[0, 2]).await, [2]);
+    stop(cluster.brokers).await;
+}

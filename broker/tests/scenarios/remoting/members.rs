@@ -1,1 +1,522 @@
-//! Remoting: members.
+//! Heartbeats, consumer lists, retry topics and assignments.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use mq_broker::{Broker, Config, Deps};
+use mq_protocol::cluster::list_clients_request::Of;
+use mq_protocol::cluster::{ListClientsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
+use mq_protocol::v2::{ClientType, MessageType};
+use mq_remoting::{Client, Frame, request, response};
+use mq_runtime::clock::{Clock, SystemClock};
+use mq_runtime::shutdown::Shutdown;
+use serde_json::{Value, json};
+
+use super::support::{connect, ok, send};
+use crate::support::{
+    OK, admin, cluster, deps, digests, leader, make_leader, put_group, put_topic, stop, test_permit,
+    wait_until,
+};
+
+/// The system clock with jumps forward.
+#[derive(Debug, Default)]
+pub struct JumpingClock {
+    skipped_ms: AtomicU64,
+    system: SystemClock,
+}
+
+impl Clock for JumpingClock {
+    fn wall_ms(&self) -> u64 {
+        self.system.wall_ms()
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        self.system.monotonic_ms() + self.skipped_ms.load(Ordering::SeqCst)
+    }
+}
+
+/// A broker group with the topic `t` of four queues and the consumer group `g`, led by its first node.
+pub struct Cluster {
+    pub configs: Vec<Config>,
+    pub brokers: Vec<Broker>,
+    clock: Arc<JumpingClock>,
+    _env: (tempfile::TempDir, tokio::sync::SemaphorePermit<'static>),
+}
+
+impl Cluster {
+    pub async fn new(nodes: usize) -> Self {
+        Self::configured(nodes, |_| {}).await
+    }
+
+    async fn configured(nodes: usize, edit: impl Fn(&mut Config)) -> Self {
+        let env = (tempfile::tempdir().expect("a directory"), test_permit().await);
+        let mut configs = cluster(env.0.path(), nodes);
+        configs.iter_mut().for_each(edit);
+        let mut cluster = Self { configs, brokers: Vec::new(), clock: Arc::default(), _env: env };
+        cluster.start_stopped().await;
+        make_leader(&cluster.configs, &cluster.brokers, 0).await;
+        put_topic(&cluster.configs[0], "t", MessageType::Normal).await;
+        put_group(&cluster.configs[0], "g").await;
+        cluster
+    }
+
+    /// Starts the nodes that are missing at the end of `brokers`.
+    pub async fn start_stopped(&mut self) {
+        for config in &self.configs[self.brokers.len()..] {
+            let deps = Deps { clock: self.clock.clone(), ..deps() };
+            self.brokers.push(Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts"));
+        }
+        wait_until("a leader is ready", async || leader(&self.brokers).is_some()).await;
+    }
+
+    pub async fn connect(&self, node: usize) -> Client {
+        connect(&self.configs[node]).await
+    }
+
+    /// Connects a new member of `g`.
+    async fn join(&self, node: usize, client_id: &str) -> Client {
+        let mut client = self.connect(node).await;
+        ok(&mut client, heartbeat(client_id, &[consumer("g", "*", 1)])).await;
+        client
+    }
+
+    pub fn skip(&self, seconds: u64) {
+        self.clock.skipped_ms.fetch_add(seconds * 1_000, Ordering::SeqCst);
+    }
+
+    async fn ids(&self, group: &str) -> Vec<String> {
+        let response = self.connect(0).await.call(list(group)).await.expect("a response");
+        if response.code != response::SUCCESS {
+            assert!(response.remark.contains("has no members"), "{response:?}");
+            return Vec::new();
+        }
+        serde_json::from_value(body(&response)["consumerIdList"].clone()).expect("a list of ids")
+    }
+
+    /// Waits without a connection, which would count as an unidentified consumer.
+    async fn wait_for_members(&self, expected: &[&str]) {
+        wait_until(&format!("the members are {expected:?}"), async || {
+            let view =
+                &self.brokers[0].groups().only().expect("one group").open().expect("open").view.clone();
+            let members = view.members(&view.group("", "g").expect("the group"));
+            members.iter().map(|member| member.client_id.as_str()).eq(expected.iter().copied())
+        })
+        .await;
+    }
+
+    fn applied(&self) -> u64 {
+        self.brokers[0].groups().only().expect("one group").open().expect("open").view.applied().index.0
+    }
+
+    fn retry_queues(&self, group: &str) -> Option<u32> {
+        self.brokers[0]
+            .groups()
+            .only()
+            .expect("one group")
+            .topic("", &format!("%RETRY%{group}"))
+            .map(|topic| topic.queues)
+    }
+}
+
+pub fn body(frame: &Frame) -> Value {
+    frame.json().expect("JSON")
+}
+
+/// Describes a push consumer of `t` as Java does.
+fn consumer(group: &str, expression: &str, version: i64) -> Value {
+    let subscription = |topic: &str, expression: &str| {
+        json!({
+            "classFilterMode": false, "codeSet": [97], "expressionType": "TAG", "subString": expression,
+            "subVersion": version, "tagsSet": ["a"], "topic": topic,
+        })
+    };
+    json!({
+        "consumeFromWhere": "CONSUME_FROM_FIRST_OFFSET", "consumeType": "CONSUME_PASSIVELY", "groupName": group,
+        "messageModel": "CLUSTERING", "unitMode": false,
+        "subscriptionDataSet": [subscription("t", expression), subscription(&format!("%RETRY%{group}"), "*")],
+    })
+}
+
+fn with(mut object: Value, key: &str, value: impl Into<Value>) -> Value {
+    object[key] = value.into();
+    object
+}
+
+fn heartbeat(client_id: &str, consumers: &[Value]) -> Frame {
+    let producers = [json!({ "groupName": "CLIENT_INNER_PRODUCER" })];
+    let body = json!({ "clientID": client_id, "consumerDataSet": consumers, "producerDataSet": producers });
+    Frame::request(request::HEART_BEAT).with_json(&body)
+}
+
+fn list(group: &str) -> Frame {
+    Frame::request(request::GET_CONSUMER_LIST_BY_GROUP).with("consumerGroup", group)
+}
+
+pub fn unregister(client_id: &str) -> Frame {
+    Frame::request(request::UNREGISTER_CLIENT).with("clientID", client_id).with("consumerGroup", "g")
+}
+
+/// Rebalances at every notification, as a client does, until the list is `expected`.
+async fn rebalance_until(client: &mut Client, expected: &[&str]) {
+    loop {
+        let notice =
+            client.server_request(request::NOTIFY_CONSUMER_IDS_CHANGED).await.expect("a notification");
+        assert!(notice.one_way && notice.text("consumerGroup") == Ok("g"), "{notice:?}");
+        if body(&ok(client, list("g")).await)["consumerIdList"] == json!(expected) {
+            return;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_on_any_node_are_listed_and_notified() {
+    let cluster = Cluster::new(3).await;
+    assert!(cluster.ids("g").await.is_empty() && cluster.ids("unknown").await.is_empty());
+    let mut b = cluster.join(1, "b").await;
+    // For joining, and for the retry topic's route, which takes Java two rebalances.
+    for _ in 0..2 {
+        rebalance_until(&mut b, &["b"]).await;
+    }
+    assert_eq!(cluster.retry_queues("g"), Some(1));
+    let mut a = cluster.join(2, "a").await;
+    rebalance_until(&mut a, &["a", "b"]).await;
+    rebalance_until(&mut b, &["a", "b"]).await;
+    ok(&mut a, unregister("a")).await;
+    assert_eq!(cluster.ids("g").await, ["b"]);
+    rebalance_until(&mut b, &["b"]).await;
+    let all = digests(&cluster.configs).await;
+    assert!(all.iter().all(|digest| *digest == all[0]));
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_changes_are_logged() {
+    let cluster = Cluster::new(1).await;
+    let mut java = cluster.join(0, "java").await;
+    let go = |version| Frame { language: "GO", ..heartbeat("go", &[consumer("g", "*", version)]) };
+    let mut go_client = cluster.connect(0).await;
+    ok(&mut go_client, go(1)).await;
+    let before = cluster.applied();
+    let mut reordered = consumer("g", "*", 1);
+    reordered["subscriptionDataSet"].as_array_mut().expect("a list").reverse();
+    for version in 2..10 {
+        ok(&mut java, heartbeat("java", std::slice::from_ref(&reordered))).await;
+        ok(&mut go_client, go(version)).await;
+    }
+    assert_eq!(cluster.applied(), before);
+
+    ok(&mut java, heartbeat("java", &[consumer("g", "a || b", 2)])).await;
+    let view = cluster.brokers[0].groups().only().expect("one group").open().expect("open").view.clone();
+    let group = view.group("", "g").expect("the group");
+    let expression =
+        |client_id| Some(view.subscriber(&group, client_id, "t")?.subscription("t")?.expression.clone());
+    assert_eq!(["java", "go", ""].map(|id| expression(id).expect("subscribed")), ["a || b", "*", "a || b"]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_outlive_their_node_and_a_full_restart() {
+    let mut cluster = Cluster::new(3).await;
+    make_leader(&cluster.configs, &cluster.brokers, 2).await;
+    let (mut a, _b) = (cluster.join(0, "a").await, cluster.join(2, "b").await);
+    let witness = cluster.join(0, "witness").await;
+    cluster.brokers.pop().expect("the leader").stop().await;
+    make_leader(&cluster.configs, &cluster.brokers, 0).await;
+    // Once the witness is gone, so would be a member that had lost its connection before.
+    drop(witness);
+    cluster.wait_for_members(&["a", "b"]).await;
+    rebalance_until(&mut a, &["a", "b"]).await;
+    stop(std::mem::take(&mut cluster.brokers)).await;
+    cluster.start_stopped().await;
+    assert_eq!(cluster.ids("g").await, ["a", "b"]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_leaves_with_its_last_connection() {
+    let cluster = Cluster::new(3).await;
+    let (first, second) =
+        (cluster.join(0, "two-connections").await, cluster.join(1, "two-connections").await);
+    let (closed, mut stopped) = (cluster.join(2, "one-connection").await, cluster.join(1, "stopped").await);
+    let _observer = cluster.join(0, "observer").await;
+    drop((first, closed));
+    // A Go client that has stopped one of its consumers.
+    ok(&mut stopped, heartbeat("stopped", &[])).await;
+    cluster.wait_for_members(&["observer", "two-connections"]).await;
+    drop(second);
+    cluster.wait_for_members(&["observer"]).await;
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_reconnects_stays_until_its_next_heartbeat() {
+    let cluster = Cluster::new(3).await;
+    put_group(&cluster.configs[0], "witnesses").await;
+    let (a, dead) = (cluster.join(1, "a").await, cluster.join(1, "dead").await);
+    let mut witness = cluster.connect(1).await;
+    ok(&mut witness, heartbeat("witness", &[consumer("witnesses", "*", 1)])).await;
+    // A load balancer restarts, and `a` comes back on another node without a heartbeat.
+    drop((a, dead));
+    let mut a = cluster.connect(2).await;
+    ok(&mut a, list("g")).await;
+    drop(witness);
+    let view = cluster.brokers[0].groups().only().expect("one group").open().expect("open").view.clone();
+    let witnesses = view.group("", "witnesses").expect("the group");
+    wait_until("the witness has left", async || view.members(&witnesses).is_empty()).await;
+    assert_eq!(cluster.ids("g").await, ["a", "dead"], "either may be the client that is back");
+    ok(&mut a, heartbeat("a", &[consumer("g", "*", 1)])).await;
+    rebalance_until(&mut a, &["a"]).await;
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silence_removes_a_member_and_counts_anew_in_each_term() {
+    let cluster = Cluster::new(3).await;
+    let (mut a, _b) = (cluster.join(1, "a").await, cluster.join(1, "b").await);
+    cluster.skip(70);
+    ok(&mut a, heartbeat("a", &[consumer("g", "*", 1)])).await;
+    cluster.skip(50);
+    cluster.wait_for_members(&["a"]).await;
+
+    make_leader(&cluster.configs, &cluster.brokers, 1).await;
+    make_leader(&cluster.configs, &cluster.brokers, 0).await;
+    cluster.skip(75);
+    drop(cluster.join(1, "witness").await);
+    cluster.wait_for_members(&["a", "witness"]).await;
+    cluster.wait_for_members(&["a"]).await;
+    cluster.skip(120);
+    cluster.wait_for_members(&[]).await;
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_consumer_list_gets_no_response_without_a_quorum() {
+    let mut cluster = Cluster::new(3).await;
+    let mut a = cluster.join(0, "a").await;
+    stop(cluster.brokers.split_off(1)).await;
+    // The broker gives up after 2.7 s. The first request finds a leader that does not know its state yet.
+    a.timeout = Duration::from_secs(4);
+    for _ in 0..2 {
+        assert_eq!(a.call(list("g")).await.map_err(|error| error.kind()), Err(ErrorKind::TimedOut));
+    }
+    a.timeout = Duration::from_secs(30);
+    cluster.start_stopped().await;
+    assert_eq!(body(&ok(&mut a, list("g")).await), json!({ "consumerIdList": ["a"] }));
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bad_group_does_not_block_the_others() {
+    let cluster = Cluster::configured(1, |config| config.auto_create_groups = false).await;
+    put_group(&cluster.configs[0], "h").await;
+    let subscribed =
+        |subscription: Value| with(consumer("h", "*", 1), "subscriptionDataSet", vec![subscription]);
+    let mut client = cluster.connect(0).await;
+    for (bad, code, remark) in [
+        (consumer("unknown", "*", 1), response::SUBSCRIPTION_GROUP_NOT_EXIST, "does not exist"),
+        (consumer("a b", "*", 1), response::INVALID_PARAMETER, "not allowed"),
+        (consumer("h", &"x".repeat(70_000), 1), response::INVALID_PARAMETER, "the limit is 65536"),
+        (
+            with(consumer("h", "*", 1), "messageModel", "UNKNOWN"),
+            response::INVALID_PARAMETER,
+            "message model",
+        ),
+        (
+            subscribed(json!({ "topic": "t", "expressionType": "XPATH" })),
+            response::SUBSCRIPTION_PARSE_FAILED,
+            "XPATH",
+        ),
+        (
+            subscribed(json!({ "topic": "t", "classFilterMode": true })),
+            response::SUBSCRIPTION_PARSE_FAILED,
+            "class",
+        ),
+    ] {
+        let alone = client.call(heartbeat("a", std::slice::from_ref(&bad))).await.expect("a response");
+        assert!(alone.code == code && alone.remark.contains(remark), "{alone:?}");
+        let together = ok(&mut client, heartbeat("a", &[bad, consumer("g", "*", 1)])).await;
+        assert!(together.remark.starts_with("1 of 2") && together.remark.contains(remark), "{together:?}");
+        assert_eq!((cluster.ids("g").await, cluster.ids("h").await), (vec!["a".to_owned()], Vec::new()));
+        ok(&mut client, unregister("a")).await;
+    }
+    for bad in [
+        heartbeat("", &[]),
+        heartbeat("a", &vec![json!({}); 1_025]),
+        heartbeat("a", &[consumer("g", &"x".repeat(2 << 20), 1)]),
+        Frame::request(request::HEART_BEAT).with_body("{"),
+    ] {
+        let response = client.call(bad).await.expect("a response");
+        assert!(response.code != response::SUCCESS && response.remark.len() < 400, "{response:?}");
+    }
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn heartbeats_of_all_dialects_are_accepted_and_v2_is_declined() {
+    let cluster = Cluster::new(1).await;
+    let go = json!({ "groupName": "g", "consumeFromWhere": "UNKNOWN", "messageModel": "CLUSTERING", "subscriptionDataSet": [
+        { "topic": "t", "subString": "a", "tagsSet": {}, "codeSet": ["97"], "expressionType": "" },
+    ]});
+    let ordinals = json!({ "groupName": "g", "consumeType": 1, "messageModel": 1, "consumeFromWhere": 4,
+        "subscriptionDataSet": [{ "topic": "t", "subString": null, "subVersion": "17" }] });
+    let nulls = json!({ "groupName": "g", "consumeType": null, "subscriptionDataSet": null });
+    let mut client = cluster.connect(0).await;
+    for (id, consumer) in [("go", go), ("nulls", nulls), ("ordinals", ordinals)] {
+        let body = json!({ "clientID": id, "consumerDataSet": [consumer], "producerDataSet": null, "heartbeatFingerprint": 7 });
+        let response = ok(&mut client, Frame::request(request::HEART_BEAT).with_json(&body)).await;
+        assert!(!response.flag("IS_SUPPORT_HEART_BEAT_V2") && response.remark.is_empty(), "{response:?}");
+    }
+    assert_eq!(cluster.ids("g").await, ["go", "nulls", "ordinals"]);
+    let before = cluster.applied();
+    let short =
+        json!({ "clientID": "ordinals", "consumerDataSet": [{ "groupName": "g" }], "withoutSub": true });
+    assert!(
+        ok(&mut client, Frame::request(request::HEART_BEAT).with_json(&short)).await.flag("IS_SUB_CHANGE")
+    );
+    assert_eq!(cluster.applied(), before, "the subscriptions stay");
+    ok(&mut client, heartbeat("tool", &[consumer("TOOLS_CONSUMER", "*", 1)])).await;
+    assert_eq!(cluster.applied(), before, "admin tools leave no state");
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_topic_is_created_only_where_messages_can_fail() {
+    let cluster = Cluster::configured(1, |config| config.auto_create_groups = true).await;
+    let mut admin = admin(&cluster.configs[0]);
+    let disabled = PutSubscriptionGroupRequest {
+        name: "disabled".into(),
+        consume_enabled: Some(false),
+        ..Default::default()
+    };
+    assert_eq!(admin.put_subscription_group(disabled).await.expect("a response").into_inner().code, OK);
+    let drained = PutTopicRequest { name: "drained".into(), permission: Some(4), ..Default::default() };
+    assert_eq!(admin.put_topic(drained).await.expect("a response").into_inner().code, OK);
+    let only =
+        |name: &str| with(consumer(name, "*", 1), "subscriptionDataSet", vec![json!({ "topic": name })]);
+    let broadcast = with(consumer("broadcast", "*", 1), "messageModel", "BROADCASTING");
+    let consumers = [
+        consumer("new", "*", 1),
+        consumer("disabled", "*", 1),
+        broadcast,
+        only("drained"),
+        only("elsewhere"),
+    ];
+    let mut client = cluster.connect(0).await;
+    assert_eq!(ok(&mut client, heartbeat("a", &consumers)).await.remark, "");
+    for group in ["new", "disabled", "broadcast", "drained", "elsewhere"] {
+        assert_eq!(cluster.ids(group).await, ["a"], "{group}");
+        assert_eq!(cluster.retry_queues(group), (group == "new").then_some(1), "{group}");
+    }
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filters_and_request_modes_are_checked() {
+    let cluster = Cluster::new(1).await;
+    let check = |kind: &str, expression: &str| {
+        let subscription = json!({ "topic": "t", "expressionType": kind, "subString": expression });
+        let body = json!({ "clientId": "a", "group": "g", "subscriptionData": subscription });
+        Frame::request(request::CHECK_CLIENT_CONFIG).with_json(&body)
+    };
+    let mode = |mode: &str| {
+        let body = json!({ "topic": "t", "consumerGroup": "g", "mode": mode, "popShareQueueNum": 0 });
+        Frame::request(request::SET_MESSAGE_REQUEST_MODE).with_json(&body)
+    };
+    let mut client = cluster.connect(0).await;
+    for (request, code) in [
+        (check("SQL92", "a > 1 AND b IS NULL"), response::SUCCESS),
+        (check("SQL92", "a >"), response::SUBSCRIPTION_PARSE_FAILED),
+        (check("TAG", "a >"), response::SUCCESS),
+        (check("TAG", "||"), response::SUBSCRIPTION_PARSE_FAILED),
+        (mode("PULL"), response::SUCCESS),
+        (mode("POP"), response::INVALID_PARAMETER),
+    ] {
+        assert_eq!(client.call(request.clone()).await.expect("a response").code, code, "{request:?}");
+    }
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn assignments_cover_the_queues_of_all_broker_groups() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = crate::support::two_groups(dir.path());
+    let brokers = crate::support::start(std::slice::from_ref(&config)).await;
+    for (group, queues) in [("broker-b", 2), ("broker-a", 3)] {
+        let (group, name, queues) = (group.into(), "t".into(), Some(queues));
+        let topic =
+            PutTopicRequest { group, name, queues, allow_several_broker_groups: true, ..Default::default() };
+        assert_eq!(admin(&config).put_topic(topic).await.expect("a response").into_inner().code, OK);
+    }
+    let query = |client_id: &str, strategy: &str| {
+        Frame::request(request::QUERY_ASSIGNMENT).with_json(&json!({
+            "topic": "t", "consumerGroup": "g", "clientId": client_id, "strategyName": strategy, "messageModel": "CLUSTERING",
+        }))
+    };
+    let (mut x, mut y) = (connect(&config).await, connect(&config).await);
+    assert_eq!(body(&ok(&mut x, query("x", "AVG")).await), json!({}));
+    ok(&mut y, heartbeat("y", &[consumer("g", "*", 1)])).await;
+    ok(&mut x, heartbeat("x", &[consumer("g", "*", 1)])).await;
+    for (client_id, strategy, expected) in [
+        ("x", "AVG", &[("a", 0), ("a", 1), ("a", 2)][..]),
+        ("y", "AVG", &[("b", 0), ("b", 1)]),
+        ("y", "AVG_BY_CIRCLE", &[("a", 1), ("b", 0)]),
+        ("z", "AVG", &[]),
+    ] {
+        let expected = expected.iter().map(|(broker, queue)| {
+            json!({ "mode": "PULL", "messageQueue": { "topic": "t", "brokerName": format!("broker-{broker}"), "queueId": queue } })
+        });
+        let response = ok(&mut x, query(client_id, strategy)).await;
+        assert_eq!(body(&response)["messageQueueAssignments"], expected.collect::<Value>());
+    }
+    assert_eq!(
+        x.call(query("x", "CONSISTENT_HASH")).await.expect("a response").code,
+        response::INVALID_PARAMETER
+    );
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_appear_in_listings_and_metrics() {
+    let cluster = Cluster::new(1).await;
+    put_group(&cluster.configs[0], "h").await;
+    let consumers =
+        [consumer("g", "a || b", 1), with(consumer("h", "*", 1), "consumeType", "CONSUME_ACTIVELY")];
+    let body = json!({ "clientID": "app@1", "consumerDataSet": consumers, "producerDataSet": [{ "groupName": "p" }] });
+    let java = Frame { language: "JAVA", version: 409, ..Frame::request(request::HEART_BEAT) };
+    let mut client = cluster.connect(0).await;
+    ok(&mut client, java.with_json(&body)).await;
+    client.call(send("t", 0, "body", &[])).await.expect("a response");
+    let listed = async |of: Of| {
+        let request = ListClientsRequest { of: Some(of), ..Default::default() };
+        admin(&cluster.configs[0]).list_clients(request).await.expect("a response").into_inner().clients
+    };
+    let group = |name: &str| Of::SubscriptionGroup(name.into());
+    for (of, client_type) in [
+        (group("g"), ClientType::PushConsumer),
+        (group("h"), ClientType::PullConsumer),
+        (Of::Topic("t".into()), ClientType::Producer),
+    ] {
+        let clients = listed(of).await;
+        let found =
+            clients.iter().map(|one| (&*one.client_id, &*one.language, &*one.version, one.client_type));
+        assert_eq!(found.collect::<Vec<_>>(), [("app@1", "JAVA", "4.9.8", client_type as i32)]);
+    }
+    assert!(listed(group("g")).await[0].subscriptions.iter().any(|one| one.expression == "a || b"));
+    let mut registry = prometheus_client::registry::Registry::default();
+    cluster.brokers[0].register_metrics(&mut registry);
+    wait_until("the metrics count two consumers and a producer", async || {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
+        let remoting = || text.lines().filter(|line| line.contains(r#"protocol_type="remoting""#));
+        let count = |name| remoting().filter(|line| line.starts_with(name) && line.ends_with(" 1")).count();
+        (count("rocketmq_consumer_connections"), count("rocketmq_producer_connections")) == (2, 1)
+    })
+    .await;
+    ok(&mut client, unregister("app@1")).await;
+    assert_eq!((listed(group("g")).await.len(), listed(group("h")).await.len()), (0, 1));
+    drop(client);
+    wait_until("the closed client is not listed", async || listed(group("h")).await.is_empty()).await;
+    stop(cluster.brokers).await;
+}

@@ -1,0 +1,137 @@
+//! The heartbeat, which names a client and all its producer and consumer groups.
+
+use futures::{StreamExt as _, stream};
+use mq_protocol::cluster::consumer_registration::Style;
+use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
+use mq_protocol::names;
+use mq_remoting::{Frame, Rejection};
+
+use super::bodies::{Consumer, Heartbeat, parse, quote};
+use super::report_disconnected;
+use crate::frontend::remoting::{Call, Failure, Leader, Result};
+use crate::group::members::contacts::MemberId;
+use crate::model::{ClientType, Outcome, Resource};
+use crate::service::clients::{Client, TopicUse};
+use crate::service::sessions::Session;
+
+/// The producer that every Java client has for its own use.
+pub(super) const INNER_PRODUCER: &str = "CLIENT_INNER_PRODUCER";
+/// The reserved group in which admin tools read messages. It has no members and no state.
+pub(super) const TOOLS_CONSUMER: &str = "TOOLS_CONSUMER";
+/// Maximum number of producer groups, and of consumer groups, in one heartbeat.
+const GROUPS_MAX: usize = 1_024;
+const PRODUCER_GROUP_BYTES_MAX: usize = 255;
+const CONCURRENT_GROUPS: usize = 16;
+
+fn decode(request: &Frame) -> Result<Heartbeat> {
+    let mut heartbeat: Heartbeat = parse(request)?;
+    names::client_id(&heartbeat.client_id)?;
+    let producers = heartbeat.producer_data_set.as_ref().map_or(0, Vec::len);
+    let groups = producers.max(heartbeat.consumer_data_set.as_ref().map_or(0, Vec::len));
+    if groups > GROUPS_MAX {
+        return Err(Rejection::invalid(format!(
+            "the heartbeat has {groups} groups, the limit is {GROUPS_MAX}"
+        ))
+        .into());
+    }
+    if let Some(consumers) = &mut heartbeat.consumer_data_set {
+        consumers.retain(|consumer| consumer.group() != TOOLS_CONSUMER);
+    }
+    Ok(heartbeat)
+}
+
+/// Declines heartbeat V2, so that every heartbeat has the subscriptions.
+fn response() -> Frame {
+    Frame::ok().with("IS_SUPPORT_HEART_BEAT_V2", false).with("IS_SUB_CHANGE", true)
+}
+
+pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
+    let Heartbeat { client_id, producer_data_set, consumer_data_set, without_sub } = decode(&call.request)?;
+    if without_sub == Some(true) {
+        return Ok(response());
+    }
+    let producers = producer_data_set.into_iter().flatten().filter_map(|producer| producer.group_name);
+    let producers: Vec<_> = producers.filter(|group| group.len() <= PRODUCER_GROUP_BYTES_MAX).collect();
+    let consumers = consumer_data_set.unwrap_or_default();
+    let valid = || consumers.iter().filter(|consumer| names::group(consumer.group()).is_ok());
+    if producers.iter().any(|group| group != INNER_PRODUCER) {
+        call.service().clients.registered(&client_id, client(call, ClientType::Producer, ""), None);
+    }
+    valid().for_each(|consumer| track_consumer(call, &client_id, consumer));
+
+    // The session comes first, so that the client is notified of its own joining.
+    let (previous_id, dropped) = session.update(|info| {
+        let groups = valid().map(|consumer| consumer.group().to_owned()).collect();
+        let mut dropped = std::mem::replace(&mut info.consumer_groups, groups);
+        dropped.retain(|group| !info.consumer_groups.contains(group));
+        info.producer_groups = producers;
+        (std::mem::replace(&mut info.client_id, client_id), dropped)
+    });
+    // Go does not unregister a consumer that stops. Its group is only missing from later heartbeats.
+    let register = async { if consumers.is_empty() { Ok(response()) } else { call.on_leader().await } };
+    tokio::join!(register, report_disconnected(call, &previous_id, &dropped)).0
+}
+
+/// Describes the sender for listings and metrics.
+fn client(call: &Call, client_type: ClientType, group: &str) -> Client {
+    let group = Resource { namespace: String::new(), name: group.to_owned() };
+    let mut client = Client::new(&call.cx, client_type as i32, &group);
+    // From 4.0.0 on, each release has two ordinals, and each part of its number counts to ten.
+    if let release @ 0..1_000 = call.request.version.saturating_sub(212).div_euclid(2) {
+        client.version = format!("{}.{}.{}", 4 + release / 100, release / 10 % 10, release % 10);
+    }
+    client
+}
+
+fn track_consumer(call: &Call, client_id: &str, consumer: &Consumer) {
+    let Ok(registration) = consumer.decode() else { return };
+    let client_type =
+        if registration.style() == Style::Pull { ClientType::PullConsumer } else { ClientType::PushConsumer };
+    let topic = |ConsumerSubscription { topic, expression, sql, .. }| TopicUse { topic, expression, sql };
+    let topics = registration.subscriptions.into_iter().map(topic).collect();
+    call.service().clients.registered(client_id, client(call, client_type, consumer.group()), Some(topics));
+}
+
+fn registration(call: &Call, consumer: &Consumer) -> Result<ConsumerRegistration> {
+    let mut registration = consumer.decode()?;
+    // Go does not repeat the version in its pulls, and changes it so often that most heartbeats would be logged.
+    if call.request.language == "GO" {
+        registration.subscriptions.iter_mut().for_each(|subscription| subscription.version = 0);
+    }
+    Ok(registration)
+}
+
+/// Succeeds if any group does, because Java uses SQL filters only with brokers that have accepted a heartbeat.
+pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+    let Heartbeat { client_id, consumer_data_set, .. } = decode(&call.request)?;
+    let (consumers, client_id) = (consumer_data_set.unwrap_or_default(), &client_id);
+    let count = consumers.len();
+    let register = |consumer: Consumer| async move {
+        let member = MemberId { group: consumer.group().to_owned(), client_id: client_id.clone() };
+        let result: Result<()> = async {
+            let (registration, deadline) = (registration(call, &consumer)?, call.cx.respond_by());
+            Ok(call.service().register_consumer(broker, &member, &registration, term, deadline).await?)
+        }
+        .await;
+        result.err().map(|failure| (member.group, failure))
+    };
+    let results: Vec<_> = stream::iter(consumers).map(register).buffered(CONCURRENT_GROUPS).collect().await;
+    let failures: Vec<_> = results.into_iter().flatten().collect();
+    let needs_retry = |failure: &Failure| match failure {
+        Failure::Broker(error) => {
+            error.outcome == Outcome::Unknown || (failure.is_transient() && !broker.leads())
+        }
+        Failure::Rejected(_) => false,
+    };
+    if let Some((_, failure)) = failures.iter().find(|(_, failure)| needs_retry(failure)) {
+        return Err(failure.clone());
+    }
+    let Some((group, failure)) = failures.first() else { return Ok(response()) };
+    let error = match failure {
+        Failure::Rejected(rejection) => &rejection.remark,
+        Failure::Broker(error) => &error.message,
+    };
+    let remark = format!("{} of {count} consumer groups failed; {}: {error}", failures.len(), quote(group));
+    tracing::warn!(group = broker.name, client_id, error = remark, "failed to register a consumer");
+    if failures.len() == count { Err(failure.clone()) } else { Ok(Frame { remark, ..response() }) }
+}

@@ -1,0 +1,143 @@
+//! The leader's soft state about members: when each was last heard from, and which have closed a connection.
+//!
+//! Times are lease times in ms.
+
+use rustc_hash::FxHashMap;
+
+/// The silence after which a member is removed. Clients send a heartbeat every 30 s.
+pub(crate) const SILENCE_MS: u64 = 120_000;
+/// How long a member has to reconnect. Clients close a connection after any timeout, and a load balancer does when it
+/// restarts. A running consumer is back within 5 s, when it commits its offsets.
+const RECONNECT_MS: u64 = 6_000;
+/// How long a reconnected client has to identify itself. Only its next heartbeat does.
+const IDENTIFY_MS: u64 = 40_000;
+/// Beyond this many, a member that closes its connection is removed only for silence.
+const DISCONNECTED_MAX: usize = 65_536;
+
+/// A client in a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct MemberId {
+    pub group: String,
+    pub client_id: String,
+}
+
+/// What the open connections say about a member that has closed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    Connected,
+    /// A client that has not sent its id yet consumes for the group.
+    Unidentified,
+    Absent,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Disconnect {
+    at: u64,
+    next_check: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Contacts {
+    heard: FxHashMap<MemberId, u64>,
+    disconnected: FxHashMap<MemberId, Disconnect>,
+}
+
+impl Contacts {
+    /// Forgets all heartbeats, because those that went to another leader are missing.
+    pub(crate) fn begin_term(&mut self) {
+        self.heard.clear();
+    }
+
+    pub(super) fn heard(&mut self, member: MemberId, now: u64) {
+        self.heard.insert(member, now);
+    }
+
+    pub(super) fn heard_after(&self, member: &MemberId, time: u64) -> bool {
+        self.heard.get(member).is_some_and(|heard| *heard > time)
+    }
+
+    /// Returns the silent ones among all `members`. The silence of one that was never heard from starts now.
+    pub(super) fn silent(&mut self, members: impl Iterator<Item = MemberId>, now: u64) -> Vec<MemberId> {
+        let with_time = |member| {
+            let heard = self.heard.get(&member).copied().unwrap_or(now);
+            (member, heard)
+        };
+        self.heard = members.map(with_time).collect();
+        let silent = self.heard.iter().filter(|(_, heard)| now.saturating_sub(**heard) >= SILENCE_MS);
+        silent.map(|(member, _)| member.clone()).collect()
+    }
+
+    pub(crate) fn disconnected(&mut self, member: MemberId, now: u64) {
+        if self.disconnected.len() < DISCONNECTED_MAX {
+            self.disconnected.insert(member, Disconnect { at: now, next_check: now + RECONNECT_MS });
+        }
+    }
+
+    pub(crate) fn has_checks_due(&self, now: u64) -> bool {
+        self.disconnected.values().any(|disconnect| disconnect.next_check <= now)
+    }
+
+    /// Returns the members that have not reconnected in time, given the connections that were open at `now`.
+    pub(crate) fn gone(&mut self, now: u64, presence: impl Fn(&MemberId) -> Presence) -> Vec<MemberId> {
+        let mut gone = Vec::new();
+        self.disconnected.retain(|member, disconnect| {
+            if disconnect.next_check > now {
+                return true;
+            }
+            match presence(member) {
+                Presence::Connected => false,
+                Presence::Unidentified if now < disconnect.at + IDENTIFY_MS => {
+                    disconnect.next_check = now + RECONNECT_MS;
+                    true
+                }
+                Presence::Unidentified | Presence::Absent => {
+                    gone.push(member.clone());
+                    false
+                }
+            }
+        });
+        gone
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(client_id: &str) -> MemberId {
+        MemberId { group: "g".to_owned(), client_id: client_id.to_owned() }
+    }
+
+    #[test]
+    fn silence_counts_from_the_last_heartbeat_of_the_term() {
+        let mut contacts = Contacts::default();
+        let both = || ["a", "b"].into_iter().map(member);
+        assert_eq!(contacts.silent(both(), 500_000), []);
+        contacts.heard(member("a"), 530_000);
+        assert_eq!(contacts.silent(both(), 619_999), []);
+        assert_eq!(contacts.silent(both(), 620_000), [member("b")]);
+        contacts.begin_term();
+        assert_eq!(contacts.silent(both(), 900_000), []);
+        contacts.silent(std::iter::empty(), 900_001);
+        assert!(contacts.heard.is_empty(), "former members are forgotten");
+    }
+
+    #[test]
+    fn a_closed_connection_removes_only_a_member_that_stays_away() {
+        let mut contacts = Contacts::default();
+        for id in ["back", "away", "unknown"] {
+            contacts.disconnected(member(id), 1_000);
+        }
+        let presence = |member: &MemberId| match member.client_id.as_str() {
+            "back" => Presence::Connected,
+            "away" => Presence::Absent,
+            _ => Presence::Unidentified,
+        };
+        assert!(!contacts.has_checks_due(6_999) && contacts.has_checks_due(7_000));
+        assert_eq!(contacts.gone(6_999, presence), []);
+        assert_eq!(contacts.gone(7_000, presence), [member("away")]);
+        assert_eq!(contacts.gone(35_000, presence), []);
+        assert_eq!(contacts.gone(41_000, presence), [member("unknown")]);
+        assert!(!contacts.has_checks_due(u64::MAX));
+    }
+}

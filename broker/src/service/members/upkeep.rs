@@ -1,0 +1,112 @@
+//! The leader's background work on consumer lists: tells members when to rebalance and removes those that are gone.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use mq_store::Term;
+use rustc_hash::FxHashSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::group::BrokerGroup;
+use crate::group::members::contacts::{MemberId, Presence};
+use crate::model::{BrokerError, PushCommand, PushRequest, Recipient};
+use crate::service::BrokerService;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Lease time between two scans of all members.
+const SILENCE_SCAN_MS: u64 = 5_000;
+const CONCURRENT_NOTIFICATIONS: usize = 64;
+
+/// Runs whenever this node leads `broker`, until `stop` is cancelled.
+pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, stop: CancellationToken) {
+    let mut leadership = broker.leadership();
+    let terms = async {
+        while let Ok(term) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.term) {
+            tokio::select! {
+                () = notify_members(&service, &broker) => {}
+                () = remove_members(&service, &broker, term) => {}
+                _ = leadership.wait_for(|now| !now.me || !now.ready || now.term != term) => {}
+            }
+        }
+    };
+    stop.run_until_cancelled(terms).await;
+}
+
+/// Follows the applied state instead of the requests, so that a change whose request timed out is announced too. The
+/// first round covers every group, since the previous leader may not have announced its last changes.
+async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
+    let mut revision = 0;
+    let mut repeats: Vec<(Instant, String)> = Vec::new();
+    loop {
+        let mut groups = BTreeSet::new();
+        if let Ok(open) = broker.open() {
+            let changed;
+            (revision, changed) = open.view.shared().members.read().changed_since(revision);
+            groups.extend(
+                changed.iter().filter_map(|group| Some(open.view.group_by_id(group.id)?.name.clone())),
+            );
+        }
+        let now = Instant::now();
+        groups.extend(repeats.extract_if(.., |(due, _)| *due <= now).map(|(_, group)| group));
+        for group in broker.members.take_routed() {
+            // Java 4 fetches a missing route in one rebalance and takes its queues in the next.
+            repeats.push((now + INTERVAL, group.clone()));
+            groups.insert(group);
+        }
+        let notify = |group: String| async {
+            let recipient = Some(Recipient::ConsumerGroup(group.clone()));
+            let command = Some(PushCommand::ConsumersChanged(group));
+            service.push(PushRequest { broker_group: broker.name.clone(), recipient, command }).await;
+        };
+        stream::iter(groups).for_each_concurrent(CONCURRENT_NOTIFICATIONS, notify).await;
+        let _ = timeout(INTERVAL, broker.members.changed.notified()).await;
+    }
+}
+
+async fn remove_members(service: &BrokerService, broker: &BrokerGroup, term: Term) {
+    broker.members.contacts.lock().begin_term();
+    let mut next_scan = 0;
+    loop {
+        let mut result = remove_disconnected(service, broker, term).await;
+        if result.is_ok() && broker.raft.lease_now() >= next_scan {
+            next_scan = broker.raft.lease_now() + SILENCE_SCAN_MS;
+            result = broker.evict_silent(term).await;
+        }
+        if let Err(error) = result {
+            tracing::debug!(group = broker.name, %error, "failed to remove consumers");
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// A node that does not respond counts as having no connections. Only members that closed one themselves are examined,
+/// so the death of a node removes nobody.
+async fn remove_disconnected(
+    service: &BrokerService,
+    broker: &BrokerGroup,
+    term: Term,
+) -> Result<(), BrokerError> {
+    let now = broker.raft.lease_now();
+    if !broker.members.contacts.lock().has_checks_due(now) {
+        return Ok(());
+    }
+    let sessions = service.list_sessions(&broker.name).await;
+    let consumers = sessions.iter().flat_map(|session| {
+        session.consumer_groups.iter().map(|group| (group.as_str(), session.client_id.as_str()))
+    });
+    let consumers: FxHashSet<_> = consumers.collect();
+    let presence = |MemberId { group, client_id }: &MemberId| {
+        if consumers.contains(&(group, client_id)) {
+            Presence::Connected
+        } else if consumers.contains(&(group, "")) {
+            Presence::Unidentified
+        } else {
+            Presence::Absent
+        }
+    };
+    let gone = broker.members.contacts.lock().gone(now, presence);
+    broker.evict(gone, now, "disconnected", term).await
+}
