@@ -13,6 +13,7 @@ pub(crate) mod outage;
 pub mod produce;
 pub mod ready;
 pub mod retention;
+pub(crate) mod send_back;
 pub mod transaction;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -192,6 +193,11 @@ impl BrokerGroup {
 
     /// Returns the topic, creating it if it is missing and `lookup.create` is set.
     pub async fn require_topic(&self, lookup: Lookup<'_>) -> Result<Arc<Topic>, BrokerError> {
+        self.require_topic_with(lookup, DEFAULT_QUEUES).await
+    }
+
+    /// Like [`Self::require_topic`], with the number of queues for a new topic.
+    pub(crate) async fn require_topic_with(&self, lookup: Lookup<'_>, queues: u32) -> Result<Arc<Topic>, BrokerError> {
         let view = &self.open()?.view;
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
@@ -205,7 +211,7 @@ impl BrokerGroup {
                 action: topic_command::Action::Create as i32,
                 namespace: lookup.namespace.to_owned(),
                 name: lookup.name.to_owned(),
-                queues: Some(DEFAULT_QUEUES),
+                queues: Some(queues),
                 ..TopicCommand::default()
             };
             self.put_topic(&command, lookup.term, lookup.deadline).await?;

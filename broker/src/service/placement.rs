@@ -34,7 +34,8 @@ const CONFIRMED_MAX: usize = 100_000;
 pub(super) type ConfirmedTopics = Mutex<FxHashMap<(String, u32, u32), (Term, Vec<String>)>>;
 
 pub(super) fn message_group(message: &Message) -> Option<&str> {
-    property(message, name::SHARDING_KEY)
+    // A remoting producer chooses the broker group and the queue itself.
+    property(message, name::SHARDING_KEY).filter(|_| message.remoting.is_none())
 }
 
 fn highest<'a>(mut names: impl ExactSizeIterator<Item = &'a String>, key: &str) -> Option<&'a str> {

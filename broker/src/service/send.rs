@@ -9,7 +9,8 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use mq_protocol::cluster::{ItemRef, MessageResult};
-use mq_protocol::headers;
+use mq_protocol::{headers, topic_type};
+use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::rank;
 use mq_protocol::token::{RecallHandle, TransactionId};
@@ -22,9 +23,9 @@ use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
 use crate::model::{
     BrokerError, Error, ErrorCode, Forwarding, InvalidRequest, Message, MessageType, RecallRequest,
-    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
+    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property, resource,
 };
-use crate::state::WRITE;
+use crate::state::{DEFAULT_QUEUES, WRITE};
 
 /// The result of a request and of each of its messages.
 type Sent = Result<Vec<Result<SendResult>>>;
@@ -185,15 +186,11 @@ impl BrokerService {
         term: Term,
     ) -> Sent {
         let (name, deadline) = (&request.topic, self.commit_by(cx));
-        let mut create = false;
-        if (self.config.auto_create_topics || has_message_group(request))
-            && group.topic(&name.namespace, &name.name).is_none()
-        {
-            // If other broker groups have the topic, this copy was deleted or has yet to be created like theirs.
-            self.cluster.sync_copies(name, deadline).await;
-            create = self.config.auto_create_topics && self.cluster.copies(name).is_empty();
-        }
-        let topic = group.require_topic(lookup(name, create, term, deadline)).await?;
+        let queues = match group.topic(&name.namespace, &name.name) {
+            Some(_) => None,
+            None => self.queues_to_create(request, group, deadline).await?,
+        };
+        let topic = group.require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0)).await?;
         self.cluster.check_message_groups(&group.name, &topic, request, term, deadline).await?;
         let produce = Produce {
             topic,
@@ -208,7 +205,10 @@ impl BrokerService {
             delay_ms_max: self.config.limits.delay_ms_max,
             check_after_ms: self.config.limits.transaction_check_after_ms,
         };
-        let results = group.produce(&produce).await?;
+        let results = match validate::is_remoting(request) {
+            true => group.produce_remoting(&produce).await?,
+            false => group.produce(&produce).await?,
+        };
         if let [Err(error)] = &results[..] {
             return Err(error.clone().into());
         }
@@ -218,6 +218,31 @@ impl BrokerService {
             Ok(send_result(&group.name, message, &stored))
         });
         Ok(results.collect())
+    }
+
+    /// Returns the number of queues with which a send creates its missing topic, or `None` if it must not.
+    async fn queues_to_create(&self, request: &SendRequest, group: &BrokerGroup, deadline: Instant) -> Result<Option<u32>> {
+        let (name, creates) = (&request.topic, self.config.auto_create_topics);
+        let remoting = request.messages.first().and_then(|first| first.remoting.as_ref());
+        if remoting.is_some() {
+            group.require_remoting()?;
+        }
+        if let Some(owner) = name.name.strip_prefix(RETRY_PREFIX).or(name.name.strip_prefix(DEAD_LETTER_PREFIX)) {
+            return Ok(group.has_subscription_group(&resource("", owner), deadline).await?.then_some(1));
+        }
+        if creates || has_message_group(request) {
+            self.cluster.sync_copies(name, deadline).await;
+        }
+        let copies = self.cluster.copies(name);
+        let queues = match remoting {
+            // The producer spreads its first sends over all broker groups that create topics.
+            Some(send) => send.create_queues.map(|queues| queues.min(DEFAULT_QUEUES)).filter(|_| {
+                copies.iter().all(|copy| topic_type::accepted(copy.topic_type).eq([MessageType::Normal]))
+            }),
+            // If other broker groups have the topic, this copy was deleted or has yet to be created like theirs.
+            None => copies.is_empty().then_some(DEFAULT_QUEUES),
+        };
+        Ok(queues.filter(|_| creates))
     }
 }
 
@@ -276,13 +301,15 @@ fn split_by_owner(copies: &[Route], messages: &[Message]) -> Option<Vec<Vec<usiz
 /// Builds the result of a stored message. A duplicate gets the handles of the original.
 fn send_result(broker_group: &str, message: &Message, stored: &MessageResult) -> SendResult {
     let queue_offset = Some(stored.queue_offset).filter(|offset| *offset != u64::MAX);
-    let mut result = SendResult { queue_offset, ..SendResult::default() };
+    let mut result = SendResult { queue_offset, physical_offset: stored.item_offset, ..SendResult::default() };
     let Some(ItemRef { index, item }) = stored.item else { return result };
     let broker_group = broker_group.to_owned();
     match content_type(message) {
-        MessageType::Delay => result.recall_handle = RecallHandle { broker_group, index, item }.encode(),
         MessageType::Transaction => {
             result.transaction_id = TransactionId { broker_group, index, item }.encode()
+        }
+        kind if kind == MessageType::Delay || queue_offset.is_none() => {
+            result.recall_handle = RecallHandle { broker_group, index, item }.encode();
         }
         _ => {}
     }

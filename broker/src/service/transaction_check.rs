@@ -2,7 +2,7 @@
 //!
 //! The sender of a half message gets the first check and every second one after it, because it usually knows the outcome
 //! but may not know it yet. The remaining checks rotate over the topic's other producers, in case the sender has hung or
-//! has restarted under another client id.
+//! has restarted under another client id. The checks of a remoting transaction rotate over its producer group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 use super::BrokerService;
 use crate::group::BrokerGroup;
 use crate::group::transaction::CheckSender;
-use crate::model::{CheckTransactionRequest, ClientCommand, ListProducersRequest, Resource};
+use crate::model::{CheckTransactionRequest, ClientCommand, ListProducersRequest, PushCommand, PushRequest, Recipient, Resource, is_from_remoting};
 
 /// How long another node may take to list its producers or to pass a check to one.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,6 +117,13 @@ impl CheckSender for BrokerService {
         mut check: CheckTransactionRequest,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
+            if is_from_remoting(&check.half_message) {
+                let recipient = check.client_id.clone().map(Recipient::ProducerGroup);
+                // The attempt counts checks, and the producer would take it for the number of retries.
+                check.half_message.attempt = 1;
+                let command = Some(PushCommand::CheckTransaction(check));
+                return self.push(PushRequest { broker_group: group.name.clone(), recipient, command }).await.is_some();
+            }
             let cell = self.directories.get(&group.name, &check.topic);
             let directory = cell.get_or_init(|| self.build_directory(group, &check.topic)).await;
             let sender = check.client_id.take();

@@ -9,7 +9,7 @@ use crate::config::Limits;
 use crate::model::{ClientType, InvalidRequest, RequestContext, Resource, SendRequest};
 
 /// Maximum number of messages in one send. The official clients send one, the Rust client up to 256.
-const MESSAGES_MAX: usize = 1_024;
+pub(crate) const MESSAGES_MAX: usize = 1_024;
 
 type Result<T = ()> = std::result::Result<T, InvalidRequest>;
 
@@ -21,7 +21,13 @@ pub(crate) fn context(cx: &RequestContext) -> Result {
 
 /// Checks the topic, the batch and the sizes. The other rules for properties depend on the protocol and are the front end's.
 pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
-    batch(&request.topic, request.messages.len())?;
+    if is_remoting(request) {
+        // Remoting consumers send copies of failed messages to their retry topic.
+        message_count(request.messages.len())?;
+        topic(&request.topic)?;
+    } else {
+        batch(&request.topic, request.messages.len())?;
+    }
     let limit = limits.body_bytes_max as usize;
     let too_long =
         |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
@@ -33,8 +39,17 @@ pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
     })
 }
 
+pub(crate) fn is_remoting(request: &SendRequest) -> bool {
+    request.messages.iter().any(|message| message.remoting.is_some())
+}
+
 /// Checks the topic and the number of messages of a send.
 pub(crate) fn batch(topic: &Resource, count: usize) -> Result {
+    message_count(count)?;
+    writable_topic(topic)
+}
+
+fn message_count(count: usize) -> Result {
     if count == 0 {
         return Err(InvalidRequest::Batch("the request contains no message"));
     }
@@ -43,7 +58,7 @@ pub(crate) fn batch(topic: &Resource, count: usize) -> Result {
             "{count} messages in one request, the limit is {MESSAGES_MAX}"
         )));
     }
-    writable_topic(topic)
+    Ok(())
 }
 
 pub(crate) fn topic(topic: &Resource) -> Result {

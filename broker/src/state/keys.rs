@@ -23,7 +23,7 @@
 //!                   "lock/", cursor key                       see `locks`
 //!
 //! schedules (see `schedule`), by id and by time:
-//! delayed, timers            delayed messages, by due time; see `pointers`
+//! delayed, timers            delayed messages and send-backs, by due time; see `pointers`, `send_back`
 //! outcomes, outcome_times    outcomes of pending messages, by lease time; see `pointers`
 //! halves, checks             half messages, by lease time of the next check; see `transactions`
 //! given_up, given_up_times   expired transactions, likewise

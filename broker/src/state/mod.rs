@@ -25,6 +25,7 @@ mod queue_ranges;
 mod records;
 mod retention;
 pub(crate) mod schedule;
+pub(crate) mod send_back;
 mod topics;
 pub(crate) mod transactions;
 pub(crate) mod types;

@@ -9,10 +9,11 @@
 //! Integers are big-endian and offsets refer to item bodies. Units, pointers and state entries always use the
 //! original offset. The holder is the offset of the pointer, all ones for a pending message, or the record's
 //! own offset for an expired transaction, which pins nothing but is dropped with its record. Log index and
-//! item identify the message and are zero for a pointer.
+//! item identify the message and are zero for a pointer. The holder of a send-back is the offset of its command with
+//! bit 63 set, so it outlives every floor.
 //!
 //! Invariants:
-//! - `needed` has a row per pending message, per expired transaction, and per queued pointer whose record is
+//! - `needed` has a row per pending message, per send-back, per expired transaction, and per queued pointer whose record is
 //!   in another segment or was relocated, until the record is purged.
 //! - `moved` has a row for exactly the relocated records in `needed`.
 //! - The retention floor never passes a record pinned by a holder at or above the floor.
@@ -147,6 +148,22 @@ impl PinnedRecords {
         let offset = self.resolve(original)?;
         self.unset(key(offset, PENDING), batch);
         if offset != original {
+            batch.delete(RELOCATIONS, &original.0.to_be_bytes());
+            self.overlay_moved.insert(original.0, None);
+        }
+        Ok(offset)
+    }
+
+    /// Pins the record, now at `offset`, of a scheduled send-back.
+    pub(super) fn pin_sent_back(&mut self, original: LogOffset, offset: LogOffset, holder: u64, size: u32, batch: &mut WriteBatch) {
+        self.set(RecordPin { offset, holder, original_offset: original, at: ItemId::default(), size }, batch);
+    }
+
+    /// Unpins a send-back and returns the current offset of its record, which may have other holders.
+    pub(super) fn unpin_sent_back(&mut self, original: LogOffset, holder: u64, batch: &mut WriteBatch) -> Result<LogOffset, MachineError> {
+        let offset = self.resolve(original)?;
+        self.unset(key(offset, holder), batch);
+        if offset != original && self.between(offset, LogOffset(offset.0 + 1))?.is_empty() {
             batch.delete(RELOCATIONS, &original.0.to_be_bytes());
             self.overlay_moved.insert(original.0, None);
         }

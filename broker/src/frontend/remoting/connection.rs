@@ -12,6 +12,7 @@ use mq_remoting::{Frame, request};
 use tokio::sync::oneshot;
 
 use super::push::LinkChannel;
+use super::send::{self, Sender};
 use super::{Call, Port, RemotingFrontend, Result, call, members, receive};
 use crate::model::{ClientInfo, RequestContext, SessionInfo};
 use crate::service::sessions::Session;
@@ -21,6 +22,7 @@ struct Connection {
     template: Call,
     session: Arc<Session>,
     link: Link,
+    sender: Sender,
 }
 
 pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, accepted: RemotingConnection) {
@@ -38,7 +40,7 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
     let channel = Box::new(LinkChannel { link: link.clone(), template: template.clone() });
     let info = SessionInfo { address: address.to_string(), ..SessionInfo::default() };
     let entry = template.service().sessions.open(template.broker_group(), info, channel);
-    let connection = Connection { template, session: Arc::clone(&entry.session), link };
+    let connection = Connection { template, session: Arc::clone(&entry.session), link, sender: Sender::default() };
     let mut last_ordered = None;
     server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut last_ordered))
         .await;
@@ -77,7 +79,9 @@ impl Connection {
         let (code, started, call) = (request.code, Instant::now(), self.call(request));
         members::observe(&call, &self.session);
         let polls = matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE);
-        let handling: BoxFuture<'_, Result<Frame>> = if is_ordered(code) {
+        let handling: BoxFuture<'_, Result<Frame>> = if send::is_send(code) {
+            self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
+        } else if is_ordered(code) {
             let (done, receiver) = oneshot::channel();
             let previous = last_ordered.replace(receiver);
             Box::pin(async move {

@@ -13,6 +13,10 @@ mod offsets;
 mod pull;
 mod push;
 mod record;
+mod reply;
+mod retry;
+mod send;
+mod transaction;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,6 +32,10 @@ use self::failure::{Failure, Result};
 use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext};
 use crate::service::AdminService;
 use crate::service::sessions::Session;
+
+/// The header fields in which a forwarded request carries the [`Port`] that received it.
+const ADDRESS_FIELD: &str = "raftmqAddress";
+const STORE_HOST_FIELD: &str = "raftmqStoreHost";
 
 /// The broker group that a port serves, and how clients reach the port.
 #[derive(Debug, Clone)]
@@ -73,11 +81,10 @@ impl RemotingFrontend {
     ) -> model::Result<Bytes> {
         let frame = codec::decode(request.frame.clone());
         let frame = frame.map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
-        // A leader without a port for the group has no address to put into message ids.
-        let port = self.port(&request.broker_group).unwrap_or_else(|| {
-            let (broker_group, store_host) = (request.broker_group.clone(), SocketAddr::from(([0; 4], 0)));
-            Arc::new(Port { broker_group, address: store_host.to_string(), store_host })
-        });
+        // The client can reach the node that it is connected to, but perhaps not this one.
+        let address = frame.optional_text(ADDRESS_FIELD).unwrap_or_default().to_owned();
+        let store_host = frame.optional(STORE_HOST_FIELD).ok().flatten().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let port = Arc::new(Port { broker_group: request.broker_group.clone(), address, store_host });
         Call::new(Arc::clone(self), port, frame, cx.clone()).relay(&request).await
     }
 }
@@ -87,6 +94,8 @@ async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     match call.request.code {
         request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => pull::receive(call, session).await,
         request::HEART_BEAT | request::UNREGISTER_CLIENT => members::receive(call, session).await,
+        request::SEND_REPLY_MESSAGE | request::SEND_REPLY_MESSAGE_V2 => reply::receive(call).await,
+        request::RECALL_MESSAGE => send::recall(call).await,
         code if names::serves(code) => names::receive(call, session).await,
         _ => admin::receive(call).await,
     }
@@ -108,6 +117,8 @@ async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         | request::CHECK_CLIENT_CONFIG
         | request::QUERY_ASSIGNMENT
         | request::SET_MESSAGE_REQUEST_MODE => members::execute(call, leader).await,
+        request::CONSUMER_SEND_MSG_BACK => retry::send_back(call, leader).await,
+        request::END_TRANSACTION => transaction::end(call, leader).await,
         _ => admin::execute(call, leader).await,
     }
 }

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use mq_remoting::server::Link;
 use mq_remoting::{Frame, codec, request};
 
-use super::Call;
+use super::{Call, transaction};
 use crate::model::{OffsetsReset, PushCommand};
 use crate::service::sessions::{CLIENT_TIMEOUT, Channel};
 
@@ -24,7 +24,7 @@ impl Channel for LinkChannel {
                     Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)
                 }
                 PushCommand::OffsetsReset(reset) => offsets_reset(self.template.broker_group(), reset),
-                PushCommand::CheckTransaction(_) => return None,
+                PushCommand::CheckTransaction(check) => transaction::check(&self.template, check)?,
                 PushCommand::Frame(frame) => {
                     let request = codec::decode(frame.clone()).ok()?;
                     if !request.one_way {

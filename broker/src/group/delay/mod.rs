@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::cluster::{ItemRef, RecallCommand, RecallResult, TimeCommand};
 use mq_protocol::command;
+use mq_protocol::message::MessagePointer;
 use mq_protocol::message::pointer::Source;
 use mq_protocol::message::properties::{self, name};
 use mq_store::item::EncodedItem;
@@ -23,9 +24,11 @@ use crate::model::BrokerError;
 use crate::state::Topic;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::{Due, Entry, time_key};
+use crate::state::send_back::SentBack;
 
-/// About 10 KiB, which is below the smallest configurable frame limit.
 const POINTERS_PER_FRAME: usize = 128;
+/// Fits that many pointers without an overlay, and stays below the smallest configurable frame limit.
+const POINTER_BYTES_PER_FRAME: usize = 12 << 10;
 /// Concurrent frames let one fsync release the backlog that builds up behind a slow disk.
 const FRAMES_IN_FLIGHT: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -89,10 +92,12 @@ async fn release_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>
         }
         let deadline = Instant::now() + COMMIT_TIMEOUT;
         let mut frames = Vec::with_capacity(FRAMES_IN_FLIGHT);
-        for entries in entries.chunks(POINTERS_PER_FRAME) {
-            let mut items = vec![encode_command(command::TIME, &TimeCommand { due_time })];
-            for entry in entries {
-                items.push(pointer(entry)?);
+        let mut pointers = entries.iter().map(pointer).collect::<Result<Vec<_>, _>>()?.into_iter().peekable();
+        while pointers.peek().is_some() && frames.len() < FRAMES_IN_FLIGHT {
+            let (mut items, mut bytes) = (vec![encode_command(command::TIME, &TimeCommand { due_time })], 0);
+            while let Some(item) = pointers.next_if(|_| bytes < POINTER_BYTES_PER_FRAME) {
+                bytes += item.len();
+                items.push(item);
             }
             frames.push(group.raft.propose(term, items, deadline));
         }
@@ -103,8 +108,14 @@ async fn release_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>
 
 fn pointer(entry: &Entry) -> Result<EncodedItem, BrokerError> {
     let target = PointerTarget::decode(&entry.value).ok_or_else(|| internal("corrupt timer: no target"))?;
-    let body = target.pointer(Source::Delay, &time_key(entry.time, entry.id)).encode();
-    let body = body.map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
+    let key = time_key(entry.time, entry.id);
+    let pointer = match SentBack::from_entry(entry) {
+        Some(SentBack { attempt, overlay, .. }) => {
+            MessagePointer { attempt, overlay, ..target.pointer(Source::SendBack, &key) }
+        }
+        None => target.pointer(Source::Delay, &key),
+    };
+    let body = pointer.encode().map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
     Ok(EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body]))
 }
 

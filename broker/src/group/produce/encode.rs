@@ -12,9 +12,9 @@ use mq_protocol::names::{Field, Invalid, Problem, resource_key};
 use mq_protocol::{FormatError, command};
 use mq_store::item::EncodedItem;
 
-use super::Produce;
+use super::{KeyScope, Produce};
 use crate::group::internal;
-use crate::model::{Error, Message, property};
+use crate::model::{Error, Message, RemotingSend, property};
 
 /// The born host of a request without a client address.
 const UNKNOWN_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -26,6 +26,7 @@ pub(super) fn item(
     message: &Message,
     queue_id: u32,
     release: Release,
+    scope: KeyScope,
 ) -> Result<EncodedItem, Error> {
     let topic = &request.topic;
     let origin = match request.producer {
@@ -36,15 +37,7 @@ pub(super) fn item(
             sequence: sequence.first_sequence + index,
         }),
         // The leader computes the key, so that a retry through any node has the same one.
-        None => Origin::SendKey(send_key(&SendIdentity {
-            client_id: request.client_id,
-            message_id: property(message, name::UNIQ_KEY).unwrap_or(""),
-            namespace: &topic.namespace,
-            topic: &topic.name,
-            topic_id: topic.id,
-            incarnation: topic.incarnation,
-            body: &message.body,
-        })),
+        None => Origin::SendKey(key(request, message, scope)),
     };
     let trailer = Trailer { topic_id: topic.id, incarnation: topic.incarnation, origin, release };
     let peer = request.born_host.unwrap_or(UNKNOWN_HOST);
@@ -56,6 +49,29 @@ pub(super) fn item(
     let record = encode_record(&resource_key(&topic.namespace, &topic.name), message, &arrival)
         .map_err(format_error)?;
     Ok(EncodedItem::new(command::MESSAGE, trailer.flags(), command::VERSION, &[&record, &trailer.encode()]))
+}
+
+fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
+    let topic = &request.topic;
+    let identity = SendIdentity {
+        client_id: request.client_id,
+        message_id: property(message, name::UNIQ_KEY).unwrap_or(""),
+        namespace: &topic.namespace,
+        topic: &topic.name,
+        topic_id: topic.id,
+        incarnation: topic.incarnation,
+        body: &message.body,
+    };
+    let Some(RemotingSend { producer_group, request_id, position, .. }) = &message.remoting else {
+        return send_key(&identity);
+    };
+    let request_id = match scope {
+        KeyScope::Content => 0,
+        KeyScope::Request => *request_id,
+    };
+    // A remoting send has no client id. Its queue and born time change between attempts.
+    let sender = format!("{request_id} {position} {} {} {producer_group}", message.flag, message.reconsume_times);
+    send_key(&SendIdentity { client_id: &sender, message_id: &String::from_utf8_lossy(&message.properties), ..identity })
 }
 
 /// Adds the sender to a half message, for its checks. Returns `None` if it names one already or has no room.
@@ -80,7 +96,7 @@ pub(crate) fn encode_record(
         born_host: arrival.peer,
         store_host: arrival.store_host,
         reconsume_times: message.reconsume_times,
-        prepared_offset: 0,
+        prepared_offset: message.remoting.as_ref().map_or(0, |send| send.request_id.cast_signed()),
         body: &message.body,
         topic,
         properties: &message.properties,

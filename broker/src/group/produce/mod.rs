@@ -1,6 +1,7 @@
 //! The send path on the leader: validation, admission control, encoding and the Raft proposal.
 
 mod encode;
+mod remoting;
 #[cfg(feature = "seeded-bugs")]
 mod seeded_bugs;
 mod validate;
@@ -48,6 +49,15 @@ pub struct Produce<'a> {
     pub check_after_ms: u64,
 }
 
+/// The sends that share a deduplication key, for messages of remoting producers.
+#[derive(Debug, Clone, Copy)]
+enum KeyScope {
+    /// All with the same content.
+    Content,
+    /// Only the attempts of one request.
+    Request,
+}
+
 impl BrokerGroup {
     /// Stores the messages in one frame and returns a result for each, in order. `Ok` means that the message
     /// is fsynced on a quorum and applied locally. If the whole request fails, nothing was stored, unless the
@@ -55,6 +65,14 @@ impl BrokerGroup {
     pub async fn produce(
         &self,
         request: &Produce<'_>,
+    ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
+        self.produce_scoped(request, KeyScope::Content).await
+    }
+
+    async fn produce_scoped(
+        &self,
+        request: &Produce<'_>,
+        scope: KeyScope,
     ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
         let topic = &request.topic;
         if !topic.writable() {
@@ -65,7 +83,10 @@ impl BrokerGroup {
         let limits = validate::TimeLimits { now, latest, check_after_ms: request.check_after_ms };
         let mut releases = Vec::with_capacity(request.messages.len());
         for message in request.messages {
-            validate::check_type(&topic.name, topic.message_type, message)?;
+            match message.remoting {
+                Some(_) => validate::check_queue(topic, message)?,
+                None => validate::check_type(&topic.name, topic.message_type, message)?,
+            }
             releases.push(validate::release(message, &limits)?);
         }
         if let Some(sequence) = request.producer {
@@ -78,7 +99,7 @@ impl BrokerGroup {
             request.messages.iter().map(|message| self.queue_for(topic, message)).collect();
         let mut items = Vec::with_capacity(request.messages.len());
         for (((index, message), queue), release) in (0..).zip(request.messages).zip(&queues).zip(releases) {
-            items.push(encode::item(request, index, message, *queue, release)?);
+            items.push(encode::item(request, index, message, *queue, release, scope)?);
         }
         #[cfg(feature = "seeded-bugs")]
         let proposed = match seeded_bugs::propose(self, request, items, &queues).await? {
@@ -114,8 +135,12 @@ impl BrokerGroup {
         self.in_flight.try_acquire_many(permits).map_err(|_| busy())
     }
 
-    /// Selects a write queue by message group, priority, the producer's choice or round-robin, in that order.
+    /// Selects a write queue by message group, priority, the producer's choice or round-robin, in that order. The choice
+    /// of a remoting producer comes first.
     fn queue_for(&self, topic: &Topic, message: &Message) -> u32 {
+        if let Some(queue) = message.queue.filter(|_| message.remoting.is_some()) {
+            return queue;
+        }
         let queues = topic.write_queue_count().max(1);
         if let Some(message_group) = property(message, name::SHARDING_KEY) {
             return queue_of_message_group(message_group, queues);

@@ -6,6 +6,7 @@ use mq_protocol::names::{Field, Invalid, Problem};
 use mq_protocol::topic_type;
 
 use crate::model::{InvalidRequest, Message, MessageType as T, content_type, property};
+use crate::state::Topic;
 
 /// Longest delay before the first transaction check that a message may request.
 const CHECK_AFTER_MS_MAX: u64 = 3_600_000;
@@ -56,6 +57,17 @@ pub(super) fn check_type(topic: &str, topic_type: u32, message: &Message) -> Res
     }
 }
 
+/// Rejects a message for a queue that the topic does not have.
+pub(super) fn check_queue(topic: &Topic, message: &Message) -> Result<(), InvalidRequest> {
+    match message.queue {
+        Some(queue) if queue >= topic.queues => Err(InvalidRequest::BadRequest(format!(
+            "queue {queue} does not exist: topic {:?} has {} queues",
+            topic.name, topic.queues
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// The times, in milliseconds, that decide when a message becomes visible.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TimeLimits {
@@ -73,6 +85,16 @@ pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release,
         let check_after_ms =
             message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
         return Ok(Release::Commit { check_after_ms });
+    }
+    if let Some(delay_ms) = message.remoting.as_ref().and_then(|send| send.delay_ms) {
+        return match limits.now.saturating_add(delay_ms) {
+            _ if delay_ms == 0 => Ok(Release::AtOnce),
+            due if due <= limits.latest => Ok(Release::Due(due)),
+            _ => Err(InvalidRequest::BadRequest(format!(
+                "the delay is {delay_ms} ms; the limit is {} ms",
+                limits.latest - limits.now
+            ))),
+        };
     }
     let Some(time) = property(message, name::TIMER_DELIVER_MS) else { return Ok(Release::AtOnce) };
     match time.parse::<i64>().map(|ms| u64::try_from(ms).unwrap_or(0)) {

@@ -24,7 +24,7 @@ use crate::group::delay::{sleep, time_until};
 use crate::group::{
     BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command, internal, wait_until_leader,
 };
-use crate::model::{BrokerError, CheckTransactionRequest, resource};
+use crate::model::{BrokerError, CheckTransactionRequest, is_from_remoting, resource};
 use crate::state::Topic;
 use crate::state::pointers::Outcome;
 use crate::state::schedule::{Due, Entry};
@@ -48,7 +48,38 @@ pub enum End {
     Rollback,
 }
 
+/// A half message as a remoting producer names it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HalfRef<'a> {
+    pub message: ItemRef,
+    pub physical_offset: u64,
+    pub producer_group: &'a str,
+}
+
 impl BrokerGroup {
+    /// Ends a transaction if all parts of `named` match it. Does nothing if it has already ended.
+    pub(crate) async fn end_remoting_transaction(
+        &self,
+        named: HalfRef<'_>,
+        end: End,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let Some(half) = self.half(ItemId { index: named.message.index, item: named.message.item }).await? else {
+            return Ok(());
+        };
+        let (view, offset) = (&self.open()?.view, half.target.unit.offset);
+        let records = view.shared().records.clone();
+        let stored = read::read(&records, vec![offset]).await?.pop().flatten();
+        let Some((stored, topic)) = stored.zip(view.topic_by_id(half.target.queue.topic_id)) else { return Ok(()) };
+        if offset.0 != named.physical_offset
+            || properties::find(&stored.properties()?, name::PRODUCER_GROUP) != Some(named.producer_group)
+        {
+            return already_ended("its offset or producer group does not match the half message");
+        }
+        self.end_transaction(&topic, named.message, end, term, deadline).await
+    }
+
     /// Ends a transaction. The first decision wins: repeating it succeeds, and the opposite one is rejected.
     pub async fn end_transaction(
         &self,
@@ -126,6 +157,8 @@ enum CheckOutcome {
     End(EncodedItem),
     /// A check was sent, and the item records it.
     Sent { item: EncodedItem, topic_id: u32 },
+    /// The producer group of a remoting transaction is not connected, and the item reschedules the check.
+    Unsent(EncodedItem),
     /// The transaction ended after the scan found it.
     AlreadyEnded,
     /// The check is postponed until the topic has a producer.
@@ -205,7 +238,7 @@ impl TransactionChecker {
             let (mut items, mut sent, mut unsent) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
             for check in checks {
                 match check? {
-                    CheckOutcome::End(item) => items.push(item),
+                    CheckOutcome::End(item) | CheckOutcome::Unsent(item) => items.push(item),
                     CheckOutcome::Sent { item, topic_id } => {
                         items.push(item);
                         sent.insert(topic_id);
@@ -268,28 +301,33 @@ impl TransactionChecker {
         if self.group.half(entry.id).await? != Some(half) {
             return Ok(CheckOutcome::AlreadyEnded);
         }
-        if !self.send_check(&topic, &half, entry.id).await? {
-            return Ok(CheckOutcome::NoProducer { topic_id: topic.id });
-        }
-        let (checks, pause_ms) = (half.checks, self.interval_ms);
-        let command = CheckTransactionCommand { message, checks, pause_ms, asked: true };
+        let Some(check) = self.check_request(&topic, &half, entry.id).await? else {
+            return Ok(CheckOutcome::NoProducer { topic_id });
+        };
+        let is_remoting = is_from_remoting(&check.half_message);
+        let asked = self.sender.send_check(&self.group, check).await;
+        let command = CheckTransactionCommand { message, checks: half.checks, pause_ms: self.interval_ms, asked };
         let item = encode_command(command::CHECK_TRANSACTION, &command);
-        Ok(CheckOutcome::Sent { item, topic_id: topic.id })
+        Ok(match asked {
+            true => CheckOutcome::Sent { item, topic_id },
+            // Postponing the whole topic would starve its other producer groups.
+            false if is_remoting => CheckOutcome::Unsent(item),
+            false => CheckOutcome::NoProducer { topic_id },
+        })
     }
 
-    /// Sends a check to a producer of the topic on any broker. Returns false if there is none.
-    async fn send_check(&self, topic: &Topic, half: &HalfMessage, id: ItemId) -> Result<bool, BrokerError> {
+    /// Builds the check, or returns `None` if the record was purged.
+    async fn check_request(&self, topic: &Topic, half: &HalfMessage, id: ItemId) -> Result<Option<CheckTransactionRequest>, BrokerError> {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();
-        let Some(stored) = stored else { return Ok(false) };
+        let Some(stored) = stored else { return Ok(None) };
         let broker_group = self.group.name.clone();
         let properties = stored.properties()?;
-        let check = CheckTransactionRequest {
+        Ok(Some(CheckTransactionRequest {
             topic: resource(&topic.namespace, &topic.name),
             transaction_id: TransactionId { broker_group, index: id.index, item: id.item }.encode(),
             half_message: stored.delivery(half.target.queue.queue, 0, half.checks + 1),
             client_id: properties::find(&properties, name::PRODUCER_GROUP).map(str::to_owned),
-        };
-        Ok(self.sender.send_check(&self.group, check).await)
+        }))
     }
 }

@@ -17,6 +17,7 @@ use crate::state::keys::{CHECKS, CorruptState, KeyReader, OUTCOME_TIMES, Progres
 use crate::state::pointers::{OUTCOME_AGE_MS, Outcome, PointerTarget, item_at, unit_of};
 use crate::state::queue_ranges;
 use crate::state::schedule::{Entry, decode_time_key};
+use crate::state::send_back::MARK;
 use crate::state::transactions::HalfMessage;
 use crate::state::types::{FrameHead, ItemId, LogTime, MachineError, StoredLocation};
 
@@ -88,6 +89,9 @@ impl Machine {
             Source::Transaction => self.commit_half(pointer, queue_exists, at, batch),
             Source::DeadLetter if !queue_exists => Ok(Err(Code::UnknownTopic)),
             Source::DeadLetter => Ok(self.end_delivery(pointer, at, batch, effects)),
+            Source::SendBack if decode_time_key(pointer.source_key).is_some_and(|(_, id)| id.index & MARK != 0) => {
+                self.end_delay(pointer, batch)
+            }
             Source::SendBack => Ok(Err(Code::SourceGone)),
         }
     }
@@ -108,8 +112,7 @@ impl Machine {
         if !target.matches(pointer) {
             return Ok(Err(Code::Invalid));
         }
-        self.timers.remove(&entry, batch);
-        self.pins.unpin_pending(target.unit.offset, batch)?;
+        self.unschedule(&entry, target.unit.offset, batch)?;
         Ok(Ok(()))
     }
 
@@ -121,7 +124,8 @@ impl Machine {
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, MachineError> {
         let Some(at) = item_at(command.message) else { return Ok(code_only(Code::Invalid)) };
-        let pending = self.timers.get(at)?;
+        // No producer can recall a send-back.
+        let pending = self.timers.get(at)?.filter(|_| command.abandoned || at.index & MARK == 0);
         let target = match &pending {
             Some(entry) => {
                 Some(PointerTarget::decode(&entry.value).ok_or_else(|| CorruptState::new(TIMERS))?)
@@ -141,9 +145,8 @@ impl Machine {
             target.filter(|PointerTarget { queue, .. }| (queue.topic_id, queue.incarnation) == incarnation);
         let Some(mut target) = target else { return Ok(code_only(Code::SourceGone)) };
         if let Some(entry) = pending {
-            self.timers.remove(&entry, batch);
             // The relocation mapping is dropped, so keep the current offset.
-            target.unit.offset = self.pins.unpin_pending(target.unit.offset, batch)?;
+            target.unit.offset = self.unschedule(&entry, target.unit.offset, batch)?;
             // Recalls for a deleted topic are never retried.
             if living {
                 self.record_outcome(at, Outcome::Recalled, target, now, batch)?;

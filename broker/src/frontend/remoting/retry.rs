@@ -1,0 +1,20 @@
+//! Takes back a message that a consumer failed to process.
+
+use mq_protocol::message::id::offset_message_id;
+use mq_remoting::Frame;
+
+use super::{Call, Leader, Result};
+use crate::group::send_back::SendBack;
+
+pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (request, physical_offset) = (&call.request, call.request.number("offset")?);
+    let send_back = SendBack {
+        group: request.text("group")?,
+        physical_offset,
+        fallback_id: &offset_message_id(call.store_host(), physical_offset),
+        delay_level: request.optional("delayLevel")?.unwrap_or(0),
+        retries_max: request.optional::<i32>("maxReconsumeTimes")?.and_then(|max| max.try_into().ok()),
+    };
+    leader.group.send_back(&send_back, leader.term, call.service().commit_by(&call.cx)).await?;
+    Ok(Frame::ok())
+}

@@ -1,0 +1,81 @@
+//! Sends and recalls.
+
+mod decode;
+mod lanes;
+mod retries;
+
+use futures::future::BoxFuture;
+use mq_protocol::message::id::offset_message_id;
+use mq_protocol::message::properties::name;
+use mq_protocol::token::TransactionId;
+use mq_remoting::{Frame, Rejection, recall_handle, request};
+use parking_lot::Mutex;
+
+pub(super) use self::decode::Header;
+use self::lanes::Lanes;
+use self::retries::Retries;
+use super::{Call, Result, transaction};
+use crate::model::{RecallRequest, SendResult, property, resource};
+use crate::service::sessions::Session;
+
+/// The sends of one connection.
+#[derive(Default)]
+pub(super) struct Sender {
+    lanes: Lanes,
+    retries: Mutex<Retries>,
+}
+
+pub(super) fn is_send(code: i32) -> bool {
+    matches!(code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2 | request::SEND_BATCH_MESSAGE)
+}
+
+impl Sender {
+    /// Queues a send behind the connection's earlier ones to the same queue. The future must be polled to its end.
+    pub(super) fn start(&self, call: Call, session: &Session) -> Result<BoxFuture<'_, Result<Frame>>> {
+        let header = Header::parse(&call.request)?;
+        let mut send = decode::send(&header, &call.request, &call.service().config.limits)?;
+        let attempt = self.retries.lock().begin(&mut send);
+        let message_id = send.messages.first().and_then(|first| property(first, name::UNIQ_KEY));
+        let message_id = message_id.unwrap_or_default().to_owned();
+        if send.messages.iter().any(|message| property(message, name::TRAN_MSG).is_some()) {
+            // The first check can be due before the producer's first heartbeat.
+            session.update(|info| {
+                if !info.producer_groups.iter().any(|group| group == header.producer_group) {
+                    info.producer_groups.push(header.producer_group.to_owned());
+                }
+            });
+        }
+        let (topic, queue) = (send.topic.clone(), send.queue);
+        let stored = self.lanes.push(call.clone(), send);
+        Ok(Box::pin(async move {
+            let results = stored.await.inspect_err(|_| self.retries.lock().failed(attempt))?;
+            Ok(response(&call, &topic, &message_id, &results).with("queueId", queue))
+        }))
+    }
+}
+
+fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) -> Frame {
+    let ids: Vec<_> = results.iter().map(|result| offset_message_id(call.store_host(), result.physical_offset)).collect();
+    let response = Frame::ok()
+        .with("msgId", ids.join(","))
+        .with("transactionId", message_id)
+        .with("MSG_REGION", "DefaultRegion")
+        // Whether a client traces is its own setting.
+        .with("TRACE_ON", true);
+    let Some(first) = results.first() else { return response };
+    if let Ok(id) = TransactionId::decode(&first.transaction_id) {
+        return response.with("queueOffset", transaction::table_offset(&id));
+    }
+    let response = response.with("queueOffset", first.queue_offset.unwrap_or(0));
+    if first.recall_handle.is_empty() {
+        return response;
+    }
+    response.with("recallHandle", recall_handle::encode(topic, call.broker_group(), &first.recall_handle, message_id))
+}
+
+pub(super) async fn recall(call: &Call) -> Result<Frame> {
+    let recall_handle = recall_handle::decode(call.request.text("recallHandle")?)
+        .ok_or_else(|| Rejection::invalid("the recall handle is not valid"))?;
+    let request = RecallRequest { topic: resource("", call.request.text("topic")?), recall_handle };
+    Ok(Frame::ok().with("msgId", call.service().recall(&call.cx, request).await?))
+}

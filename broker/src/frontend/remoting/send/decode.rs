@@ -1,0 +1,204 @@
+//! Converts the header and body of a send to messages.
+
+use std::hash::BuildHasher as _;
+
+use bytes::Bytes;
+use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
+use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
+use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
+use mq_remoting::{Frame, Rejection, batch, request, response, version};
+use mq_runtime::random;
+
+use super::super::Result;
+use crate::config::Limits;
+use crate::model::{Message, RemotingSend, delay_of_level};
+use crate::service::validate::MESSAGES_MAX;
+
+/// The system flag's bits for the compression algorithm. 0 and 3 both mean zlib.
+const COMPRESSION_TYPE: u32 = 0x700;
+const ZLIB: u32 = 0x300;
+/// The topic whose route a producer uses for a topic that does not exist yet.
+const TEMPLATE_TOPIC: &str = "TBW102";
+/// The default of RocketMQ's consumers.
+const DEFAULT_RECONSUME_TIMES_MAX: i32 = 16;
+const PRODUCER_GROUP_MAX: usize = 255;
+
+/// The header of a send or a reply, in its long or short form.
+pub(in super::super) struct Header<'a> {
+    pub producer_group: &'a str,
+    pub topic: &'a str,
+    pub template_topic: &'a str,
+    pub template_queues: u32,
+    /// Negative if the broker chooses.
+    pub queue: i32,
+    pub system_flag: u32,
+    pub born_timestamp: i64,
+    pub flag: i32,
+    pub properties: &'a str,
+    pub reconsume_times: i32,
+    reconsume_times_max: Option<i32>,
+    is_batch: bool,
+}
+
+/// The messages of one request.
+pub(super) struct Send {
+    pub topic: String,
+    pub queue: u32,
+    pub messages: Vec<Message>,
+}
+
+impl<'a> Header<'a> {
+    pub(in super::super) fn parse(frame: &'a Frame) -> Result<Self, Rejection> {
+        let is_short = !matches!(frame.code, request::SEND_MESSAGE | request::SEND_REPLY_MESSAGE);
+        let key = |short, long| if is_short { short } else { long };
+        Ok(Self {
+            producer_group: frame.text(key("a", "producerGroup"))?,
+            topic: frame.text(key("b", "topic"))?,
+            template_topic: frame.optional_text(key("c", "defaultTopic")).unwrap_or(""),
+            template_queues: frame.optional(key("d", "defaultTopicQueueNums"))?.unwrap_or(0),
+            queue: frame.number(key("e", "queueId"))?,
+            system_flag: frame.number(key("f", "sysFlag"))?,
+            born_timestamp: frame.number(key("g", "bornTimestamp"))?,
+            flag: frame.number(key("h", "flag"))?,
+            properties: frame.optional_text(key("i", "properties")).unwrap_or(""),
+            reconsume_times: frame.optional(key("j", "reconsumeTimes"))?.unwrap_or(0),
+            reconsume_times_max: frame.optional(key("l", "maxReconsumeTimes"))?,
+            is_batch: frame.code == request::SEND_BATCH_MESSAGE || frame.flag(key("m", "batch")),
+        })
+    }
+
+    /// Returns the dead-letter topic if this is a consumer's copy of a message that has used up its retries.
+    fn dead_letter_topic(&self, client_version: i32) -> Option<String> {
+        let group = self.topic.strip_prefix(RETRY_PREFIX)?;
+        let max = self.reconsume_times_max.unwrap_or(DEFAULT_RECONSUME_TIMES_MAX);
+        // From RocketMQ 5 on, an orderly consumer counts the retry that it asks for.
+        let retries = self.reconsume_times.saturating_sub(i32::from(client_version >= version::V5_0_0));
+        (retries >= max).then(|| format!("{DEAD_LETTER_PREFIX}{group}"))
+    }
+}
+
+fn illegal(remark: impl Into<String>) -> Rejection {
+    Rejection::new(response::MESSAGE_ILLEGAL, remark)
+}
+
+pub(super) fn send(header: &Header<'_>, frame: &Frame, limits: &Limits) -> Result<Send> {
+    let length = header.producer_group.len();
+    if length > PRODUCER_GROUP_MAX {
+        return Err(illegal(format!("the producer group has {length} bytes; the limit is {PRODUCER_GROUP_MAX}")).into());
+    }
+    names::topic(header.topic)?;
+    let dead_letters = header.dead_letter_topic(frame.version);
+    let mut messages = if header.is_batch {
+        batch_messages(header, &frame.body, limits)?
+    } else {
+        vec![message(header, header.flag, frame.body.clone(), header.properties.as_bytes(), limits)?]
+    };
+    let queue = if dead_letters.is_some() { 0 } else { u32::try_from(header.queue).unwrap_or(0) };
+    for message in &mut messages {
+        message.queue = Some(queue);
+        if let Some(send) = message.remoting.as_mut().filter(|_| dead_letters.is_some()) {
+            send.delay_ms = Some(0);
+        }
+    }
+    Ok(Send { topic: dead_letters.unwrap_or_else(|| header.topic.to_owned()), queue, messages })
+}
+
+fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<Vec<Message>> {
+    if header.system_flag & FLAG_COMPRESSED != 0 {
+        return Err(illegal("a batch cannot be compressed").into());
+    }
+    // A message of another batch is never a duplicate, or a part of this one would be stored apart from the rest.
+    let first_position = rustc_hash::FxBuildHasher.hash_one(body) as u32;
+    let entries = (0..).zip(batch::decode(body.clone(), MESSAGES_MAX)?);
+    let convert = |(index, entry): (u32, batch::Entry)| {
+        let mut message = message(header, entry.flag, entry.body, &entry.properties, limits)?;
+        let is_pending = [name::TRAN_MSG, name::TIMER_DELIVER_MS].iter().any(|key| crate::model::property(&message, key).is_some());
+        match &mut message.remoting {
+            Some(send) if !is_pending && send.delay_ms.is_none() => send.position = first_position.wrapping_add(index),
+            _ => return Err(illegal("a batch cannot contain delayed or transactional messages").into()),
+        }
+        Ok(message)
+    };
+    entries.map(convert).collect()
+}
+
+fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8], limits: &Limits) -> Result<Message> {
+    let properties = Properties::parse(properties).map_err(|error| illegal(error.to_string()))?;
+    check_limits(&properties, limits)?;
+    let delay_ms = delay_ms(&properties)?;
+    // A consumer's copy of a committed message can still have the property.
+    let is_half = properties.get(name::TRAN_MSG).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        && !header.topic.starts_with(RETRY_PREFIX)
+        && !(header.reconsume_times > 0 && delay_ms.is_some());
+    if is_half && (delay_ms.is_some() || properties.get(name::TIMER_DELIVER_MS).is_some()) {
+        return Err(illegal("a transactional message cannot be delayed").into());
+    }
+    let mut system_flag = if is_half { FLAG_TRANSACTION_PREPARED } else { 0 };
+    if header.system_flag & FLAG_COMPRESSED != 0 {
+        // In a stored record, type 0 means the gzip of gRPC clients.
+        let algorithm = header.system_flag & COMPRESSION_TYPE;
+        system_flag |= FLAG_COMPRESSED | if algorithm == 0 { ZLIB } else { algorithm };
+    }
+    let immunity_s = properties.get(name::CHECK_IMMUNITY_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
+    let creates = header.template_topic == TEMPLATE_TOPIC && header.template_queues > 0;
+    Ok(Message {
+        body,
+        properties: normalize(&properties, is_half.then_some(header.producer_group))?,
+        flag,
+        system_flag,
+        reconsume_times: header.reconsume_times.max(0),
+        born_timestamp: Some(header.born_timestamp),
+        check_after_ms: immunity_s.map(|seconds| seconds.saturating_mul(1_000)),
+        remoting: Some(RemotingSend {
+            producer_group: header.producer_group.to_owned(),
+            delay_ms,
+            create_queues: creates.then_some(header.template_queues),
+            ..RemotingSend::default()
+        }),
+        ..Message::default()
+    })
+}
+
+fn check_limits(properties: &Properties<'_>, limits: &Limits) -> Result<(), Invalid> {
+    let (count, limit) = (properties.user().count(), limits.properties_count_max as usize);
+    if count > limit {
+        return Err(Invalid::new(Field::Properties, "", Problem::TooMany { value: count, limit }));
+    }
+    let indexed = [name::TAGS, name::KEYS].iter().filter_map(|key| properties.get(key)).map(str::len);
+    let value = properties.user().map(|(key, value)| key.len() + value.len()).chain(indexed).sum();
+    let limit = limits.properties_bytes_max as usize;
+    if value > limit {
+        return Err(Invalid::new(Field::Properties, "", Problem::TooLong { value, limit }));
+    }
+    properties.get(name::UNIQ_KEY).filter(|id| !id.is_empty()).map_or(Ok(()), names::message_id)
+}
+
+/// Returns the relative delay. A delay level overrides the timer properties, as in RocketMQ.
+fn delay_ms(properties: &Properties<'_>) -> Result<Option<u64>, Invalid> {
+    let number = |key| {
+        let parse = |text: &str| text.parse().map_err(|_| Invalid::new(Field::DeliveryTime, text, Problem::OutOfRange));
+        let value: Option<i64> = properties.get(key).filter(|text| !text.is_empty()).map(parse).transpose()?;
+        Ok(value.map(|value| u64::try_from(value).unwrap_or(0)))
+    };
+    if let Some(level @ 1..) = number(name::DELAY_LEVEL)? {
+        return Ok(Some(delay_of_level(level)));
+    }
+    Ok(number(name::TIMER_DELAY_SEC)?.map(|seconds| seconds.saturating_mul(1_000)).or(number(name::TIMER_DELAY_MS)?))
+}
+
+/// Sorts the properties, so that every attempt of a send has the same bytes, and adds a missing message id.
+fn normalize(properties: &Properties<'_>, transaction_of: Option<&str>) -> Result<Bytes, Rejection> {
+    let is_kept = |(key, value): &(&str, &str)| {
+        let is_replaced = *key == name::TRAN_MSG || (*key == name::PRODUCER_GROUP && transaction_of.is_some());
+        !key.is_empty() && !value.is_empty() && !is_replaced
+    };
+    // The Go client gives the messages of a batch no id.
+    let is_unnamed = properties.get(name::UNIQ_KEY).is_none_or(str::is_empty);
+    let id = is_unnamed.then(|| format!("{:016X}{:016X}", random::u64(), random::u64()));
+    let half = transaction_of.into_iter().flat_map(|group| [(name::TRAN_MSG, "true"), (name::PRODUCER_GROUP, group)]);
+    let mut builder = PropertiesBuilder::new();
+    for (key, value) in properties.iter().filter(is_kept).chain(half).chain(id.as_deref().map(|id| (name::UNIQ_KEY, id))) {
+        builder.push(key, value).map_err(|error| illegal(error.to_string()))?;
+    }
+    Ok(builder.finish().into())
+}

@@ -1,0 +1,95 @@
+//! Schedules the retry or the dead letter of a message that a remoting consumer failed to process.
+
+use std::time::Instant;
+
+use mq_protocol::cluster::{QueueRef, SendBackCommand};
+use mq_protocol::command;
+use mq_protocol::message::Record;
+use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
+use mq_protocol::message::tag::tag_hash;
+use mq_protocol::names::{self, DEAD_LETTER_PREFIX, RETRY_PREFIX};
+use mq_store::{LogOffset, Term};
+
+use super::consume::read::{self, StoredMessage};
+use super::{BrokerGroup, Lookup, encode_command};
+use crate::model::{BrokerError, Error, delay_of_level, resource};
+
+/// The delay level of the first retry. Each further one uses the next level.
+const FIRST_RETRY_LEVEL: u64 = 3;
+/// A repeated request changes nothing while the first is scheduled, so a dead letter waits for about one election.
+const DEAD_LETTER_DELAY_MS: u64 = 1_000;
+
+/// A consumer's request to get a message again later.
+pub(crate) struct SendBack<'a> {
+    pub group: &'a str,
+    /// Of the message or pointer that the consumer was given.
+    pub physical_offset: u64,
+    /// The origin of a message that has no id of its own.
+    pub fallback_id: &'a str,
+    /// 0 chooses the level by the number of retries. A negative level asks for a dead letter.
+    pub delay_level: i64,
+    /// Overrides the group's limit.
+    pub retries_max: Option<u32>,
+}
+
+impl BrokerGroup {
+    /// Durably schedules the message for the group's retry topic or, past the limit, for its dead-letter topic.
+    pub(crate) async fn send_back(&self, request: &SendBack<'_>, term: Term, deadline: Instant) -> Result<(), Error> {
+        names::group(request.group)?;
+        self.has_subscription_group(&resource("", request.group), deadline).await?;
+        let unknown = || BrokerError::UnknownGroup { group: request.group.to_owned() };
+        let group = self.subscription_group("", request.group).ok_or_else(unknown)?;
+        let stored = self.read_delivered(request.physical_offset, deadline).await?;
+        let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
+        let retries = match stored.attempts_before {
+            0 => u32::try_from(record.reconsume_times).unwrap_or(0),
+            attempts => attempts,
+        };
+        let retries_max = request.retries_max.unwrap_or(group.max_attempts.saturating_sub(1));
+        let delay_ms = match u64::try_from(request.delay_level) {
+            _ if retries >= retries_max => None,
+            Ok(0) => Some(delay_of_level(FIRST_RETRY_LEVEL + u64::from(retries))),
+            level => level.ok().map(delay_of_level),
+        };
+        let name = format!("{}{}", if delay_ms.is_some() { RETRY_PREFIX } else { DEAD_LETTER_PREFIX }, group.name);
+        let lookup = Lookup { namespace: "", name: &name, create: true, term, deadline };
+        let topic = self.require_topic_with(lookup, 1).await?;
+        let properties = stored.properties()?;
+        let properties = Properties::parse(&properties).map_err(BrokerError::malformed_record)?;
+        let now = self.raft.due_time().max(self.open()?.view.due_time());
+        let command = SendBackCommand {
+            source_offset: request.physical_offset,
+            queue: Some(QueueRef { topic_id: topic.id, incarnation: topic.incarnation, queue: 0 }),
+            target_offset: stored.target.0,
+            target_size: stored.record.len() as u32,
+            tag_hash: tag_hash(properties.get(name::TAGS)),
+            attempt: retries.saturating_add(1),
+            overlay: overlay(&properties, record.topic, request.fallback_id, delay_ms.is_none())?.into(),
+            due_time: now.saturating_add(delay_ms.unwrap_or(DEAD_LETTER_DELAY_MS)),
+        };
+        self.propose_one(encode_command(command::SEND_BACK, &command), &name, term, deadline).await?;
+        Ok(())
+    }
+
+    async fn read_delivered(&self, offset: u64, deadline: Instant) -> Result<StoredMessage, BrokerError> {
+        let records = self.open()?.view.shared().records.clone();
+        let reading = tokio::task::spawn_blocking(move || read::probe(&records, LogOffset(offset)));
+        let timed_out = |_| BrokerError::ReadTimeout { operation: "send-back" };
+        let stored = tokio::time::timeout_at(deadline.into(), reading).await.map_err(timed_out)???;
+        stored.ok_or_else(|| BrokerError::Invalid { detail: format!("there is no message at offset {offset}") })
+    }
+}
+
+/// Encodes the properties that name the message's origin. A message that fails again keeps its first origin.
+fn overlay(properties: &Properties<'_>, topic: &str, fallback_id: &str, is_dead: bool) -> Result<Vec<u8>, BrokerError> {
+    let bounded = |key| properties.get(key).filter(|value| value.len() <= names::DERIVED_TOPIC_LIMIT);
+    let topic = bounded(name::RETRY_TOPIC).unwrap_or(topic);
+    let id = bounded(name::ORIGIN_MESSAGE_ID).or(bounded(name::UNIQ_KEY)).unwrap_or(fallback_id);
+    let origin = [(name::RETRY_TOPIC, topic), (name::ORIGIN_MESSAGE_ID, id)];
+    let dead_letter = [(name::DLQ_ORIGIN_TOPIC, topic), (name::DLQ_ORIGIN_MESSAGE_ID, id)];
+    let mut overlay = PropertiesBuilder::new();
+    for (key, value) in origin.into_iter().chain(dead_letter.into_iter().filter(|_| is_dead)) {
+        overlay.push(key, value).map_err(BrokerError::malformed_record)?;
+    }
+    Ok(overlay.finish())
+}

@@ -1,0 +1,66 @@
+//! Applies send-backs. Their pointers are applied like those of delayed messages.
+
+use mq_protocol::cluster::{ItemResult, SendBackCommand, item_result::Code};
+use mq_store::item::ItemView;
+use mq_store::{LogOffset, QueueId, Unit, WriteBatch};
+
+use super::results::code_only;
+use super::{Effects, Machine};
+use crate::state::pointers::PointerTarget;
+use crate::state::schedule::Entry;
+use crate::state::send_back::{self, MARK, SentBack};
+use crate::state::types::{FrameHead, MachineError};
+
+/// Fits the origin's topic and id twice.
+const OVERLAY_MAX: usize = 2 << 10;
+
+impl Machine {
+    /// Schedules the pointer and pins its record until then.
+    pub(super) fn send_back(
+        &mut self,
+        command: &SendBackCommand,
+        head: FrameHead,
+        item: &ItemView,
+        batch: &mut WriteBatch,
+        effects: &mut Effects,
+    ) -> Result<ItemResult, MachineError> {
+        let queue = command.queue.map(|queue| QueueId::new(queue.topic_id, queue.incarnation, queue.queue));
+        let Some(queue) = queue.filter(|queue| self.topics.range(*queue).is_some()) else {
+            return Ok(code_only(Code::UnknownTopic));
+        };
+        if command.source_offset.max(command.target_offset) >= head.offset.0 || command.overlay.len() > OVERLAY_MAX {
+            return Ok(code_only(Code::Invalid));
+        }
+        let id = send_back::id(command.source_offset, queue.topic_id);
+        if self.timers.get(id)?.is_some() {
+            return Ok(ItemResult::default());
+        }
+        let unit = Unit { offset: LogOffset(command.target_offset), size: command.target_size, tag_hash: command.tag_hash };
+        let record = self.pins.resolve(unit.offset)?;
+        // The record may have been purged since the leader read it.
+        if record < self.retained.read().floor().offset {
+            return Ok(code_only(Code::SourceGone));
+        }
+        let holder = MARK | (head.offset.0 + u64::from(item.position));
+        self.pins.pin_sent_back(unit.offset, record, holder, unit.size, batch);
+        let target = PointerTarget { queue, unit };
+        let value = SentBack { target, holder, attempt: command.attempt, overlay: &command.overlay }.encode();
+        self.timers.insert(Entry { time: command.due_time, id, value }, batch);
+        effects.timer = Some(effects.timer.map_or(command.due_time, |earliest| earliest.min(command.due_time)));
+        Ok(ItemResult::default())
+    }
+
+    /// Removes a delayed message or a send-back from the schedule. Returns the current offset of its record.
+    pub(super) fn unschedule(
+        &mut self,
+        entry: &Entry,
+        original: LogOffset,
+        batch: &mut WriteBatch,
+    ) -> Result<LogOffset, MachineError> {
+        self.timers.remove(entry, batch);
+        match SentBack::from_entry(entry) {
+            Some(sent_back) => self.pins.unpin_sent_back(original, sent_back.holder, batch),
+            None => Ok(self.pins.unpin_pending(original, batch)?),
+        }
+    }
+}
