@@ -55,16 +55,13 @@ start_cluster() {
   "$bin/mqadmin" --namesrv "${namesrv//;/,}" topic create --topic RMQ_SYS_TRACE_TOPIC >>"$work/up.log"
 }
 
-# Its name server port is taken from the end of the cluster's range, which belongs to a sixth node that is never started.
 start_dev() {
   local end=$((SECONDS + 60))
-  dev_namesrv=127.0.0.1:$((${grpc##*:} + 110))
-  "$bin/mqbroker" dev --data "$work/dev-data" --namesrv-listen "$dev_namesrv" \
-    --{client,api,raft,metrics,admin}-listen=127.0.0.1:0 >"$work/dev-broker.log" 2>&1 &
+  "$bin/mqbroker" dev --data "$work/dev-data" --{namesrv,client,api,raft,metrics,admin}-listen=127.0.0.1:0 >"$work/dev-broker.log" 2>&1 &
   dev_pid=$!
   # It is no job, so that `wait` waits for the peers only.
   disown
-  until grep -qs '^data  ' "$work/dev-broker.log"; do
+  until dev_namesrv=$(awk '$1 == "namesrv" { print $2 }' "$work/dev-broker.log" 2>/dev/null) && [ -n "$dev_namesrv" ]; do
     if [ $SECONDS -ge $end ] || ! kill -0 $dev_pid 2>/dev/null; then
       echo "error: mqbroker dev did not start:" >&2
       tail -n 15 "$work/dev-broker.log" >&2

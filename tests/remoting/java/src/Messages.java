@@ -41,6 +41,11 @@ final class Messages {
         return new MessageQueue(message.getTopic(), message.getBrokerName(), message.getQueueId());
     }
 
+    /** The log offset in an offset message id. The rest is the master's address, which changes when leadership moves. */
+    static long logOffset(String offsetMessageId) {
+        return Long.parseUnsignedLong(offsetMessageId.substring(offsetMessageId.length() - 16), 16);
+    }
+
     static MessageExt only(String what, List<MessageExt> messages) {
         Check.equal("number of " + what, 1, messages.size());
         return messages.get(0);

@@ -1,5 +1,6 @@
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.FutureTask;
@@ -148,11 +149,15 @@ final class PullCases {
         PullAPIWrapper pulls = consumer.getDefaultMQPullConsumerImpl().getPullAPIWrapper();
         pulls.setConnectBrokerByUser(true);
         MQClientInstance client = MQClientManager.getInstance().getOrCreateMQClientInstance(consumer);
-        client.updateTopicRouteInfoFromNameServer(topic);
+        Check.await("slaves in the route", () -> {
+            client.updateTopicRouteInfoFromNameServer(topic);
+            return client.getAnExistTopicRouteData(topic).getBrokerDatas().stream().allMatch(data -> data.getBrokerAddrs().size() > 1);
+        });
         int reads = 0;
         for (MessageQueue queue : queues) {
             List<String> expected = Messages.bodies(c.read(queue, 0));
-            Map<Long, String> addresses = c.cluster.addresses(queue);
+            Map<Long, String> addresses = new HashMap<>(client.getAnExistTopicRouteData(topic).getBrokerDatas().stream()
+                .filter(data -> data.getBrokerName().equals(queue.getBrokerName())).findAny().orElseThrow().getBrokerAddrs());
             String master = addresses.remove(MixAll.MASTER_ID);
             Check.that(!addresses.isEmpty() && !addresses.containsValue(master), "slaves of " + master + " in the route: " + addresses);
             for (long id : addresses.keySet()) {

@@ -141,7 +141,8 @@ final class PushCases {
         Check.equal("topic, body, id, tag and property of the dead letter", List.of(MixAll.getDLQTopic(group), "poison", result.getMsgId(), "tag", "值"),
             Arrays.asList(dead.getTopic(), Messages.body(dead), dead.getMsgId(), dead.getTags(), dead.getUserProperty("text")));
         Check.equal("RETRY_TOPIC of the dead letter", topic, dead.getProperty(MessageConst.PROPERTY_RETRY_TOPIC));
-        Check.equal("ORIGIN_MESSAGE_ID of the dead letter", result.getOffsetMsgId(), dead.getProperty(MessageConst.PROPERTY_ORIGIN_MESSAGE_ID));
+        Check.equal("ORIGIN_MESSAGE_ID of the dead letter", Messages.logOffset(result.getOffsetMsgId()),
+            Messages.logOffset(dead.getProperty(MessageConst.PROPERTY_ORIGIN_MESSAGE_ID)));
         Check.equal("reconsume times of the dead letter", 3, dead.getReconsumeTimes());
         c.awaitCommitted(group, topic);
         return "first retry after " + (attempts.get(1).atMillis() - attempts.get(0).atMillis()) + " ms";

@@ -1,3 +1,5 @@
+import java.net.InetSocketAddress;
+import java.net.SocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.Arrays;
@@ -11,6 +13,7 @@ import java.util.Random;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.stream.Stream;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
@@ -27,8 +30,8 @@ import org.apache.rocketmq.client.utils.MessageUtil;
 import org.apache.rocketmq.common.UtilAll;
 import org.apache.rocketmq.common.compression.CompressionType;
 import org.apache.rocketmq.common.message.Message;
-import org.apache.rocketmq.common.message.MessageClientExt;
 import org.apache.rocketmq.common.message.MessageClientIDSetter;
+import org.apache.rocketmq.common.message.MessageDecoder;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.common.message.MessageQueue;
 import org.apache.rocketmq.common.topic.TopicValidator;
@@ -59,7 +62,7 @@ final class SendCases {
         for (MessageExt m : stored) {
             String body = Messages.body(m);
             checkResult(results.get(body), m);
-            Check.equal("offset message id", results.get(body).getOffsetMsgId(), ((MessageClientExt) m).getOffsetMsgId());
+            Check.equal("log offset", Messages.logOffset(results.get(body).getOffsetMsgId()), m.getCommitLogOffset());
             Check.equal("tag", "tag-" + body, m.getTags());
             Check.equal("keys", "key " + body, m.getKeys());
             Check.equal("flag", -7, m.getFlag());
@@ -68,6 +71,12 @@ final class SendCases {
             Check.equal("body CRC", UtilAll.crc32(m.getBody()), m.getBodyCRC());
             Check.that(start <= m.getBornTimestamp() && m.getBornTimestamp() <= end, "born timestamp " + m.getBornTimestamp() + " is outside " + start + ".." + end);
             Check.that(Math.abs(m.getStoreTimestamp() - m.getBornTimestamp()) < Case.REQUEST_MS, "store timestamp " + m.getStoreTimestamp() + " is far from " + m.getBornTimestamp());
+        }
+        // Tools connect to the address in an offset message id.
+        MessageExt last = stored.get(stored.size() - 1);
+        for (SocketAddress host : List.of(last.getStoreHost(), MessageDecoder.decodeMessageId(results.get(Messages.body(last)).getOffsetMsgId()).getAddress())) {
+            Check.await("the store host " + host + " to appear in the route", () -> c.cluster.addresses(Messages.queue(last)).values().stream()
+                .anyMatch(address -> address.endsWith(":" + ((InetSocketAddress) host).getPort())));
         }
         Check.equal("queues used", queues, stored.stream().map(Messages::queue).distinct().toList());
         return bodies.size() + " messages in " + queues.size() + " queues";
@@ -126,7 +135,7 @@ final class SendCases {
         Check.equal("order", bodies, Messages.bodies(stored));
         Check.equal("offset of the first message", 0L, result.getQueueOffset());
         Check.equal("message ids", List.of(result.getMsgId().split(",")), stored.stream().map(MessageExt::getMsgId).toList());
-        Check.equal("offset message ids", List.of(result.getOffsetMsgId().split(",")), stored.stream().map(m -> ((MessageClientExt) m).getOffsetMsgId()).toList());
+        Check.equal("log offsets", Stream.of(result.getOffsetMsgId().split(",")).map(Messages::logOffset).toList(), stored.stream().map(MessageExt::getCommitLogOffset).toList());
         for (MessageExt m : stored) {
             Check.equal("queue", result.getMessageQueue(), Messages.queue(m));
             Check.equal("tag", "tag-" + Messages.body(m), m.getTags());
