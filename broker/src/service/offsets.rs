@@ -1,5 +1,7 @@
 //! Consumer offsets and offset searches, for pull consumers.
 
+mod remoting;
+
 use super::settle::subscription;
 use super::{BrokerService, serve, validate};
 use crate::group::consume::{QueueName, SearchBy};

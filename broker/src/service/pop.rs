@@ -1,6 +1,7 @@
 //! Pops and pulls messages, with long polling.
 
 mod any_group;
+mod inflate;
 mod sources;
 
 use std::sync::Arc;
@@ -12,10 +13,11 @@ use tokio::sync::SemaphorePermit;
 pub(super) use self::any_group::SourceTable;
 use super::clients::{Client, TopicUse};
 use super::routing::lookup;
+use super::settle::subscription;
 use super::{BrokerService, serve, validate};
 use crate::cluster::operations::Watch;
 use crate::group::BrokerGroup;
-use crate::group::consume::{Filter, Pull, Receive};
+use crate::group::consume::{Filter, Mode, Pull, Receive};
 use crate::model::{
     BrokerError, ClientType, Delivery, Error, ErrorCode, FilterExpression, Forwarding, InvalidRequest,
     PopRequest, PullRequest, PullResponse, RequestContext, Resource, Result,
@@ -173,7 +175,9 @@ impl BrokerService {
             // The topic was here when the watch began. It must not be created again after a deletion.
             broker.require_topic(lookup(&request.topic, false, term, self.commit_by(&poll.cx))).await?;
             self.require_subscription(&poll.cx, broker, &request.group, &request.topic, term).await?;
-            Ok(broker.open()?.consumer.watch(poll.to_receive(request, None)).await?)
+            let consumer = &broker.open()?.consumer;
+            let _admission = consumer.admit(subscription(&request.group, &request.topic), Mode::Pop)?;
+            Ok(consumer.watch(poll.to_receive(request, None)).await?)
         });
         result.await
     }
@@ -227,7 +231,9 @@ impl BrokerService {
         }
         let known = self.require_subscription(cx, broker, group, topic, term).await?;
         let receive = poll.to_receive(request, self.invisible(request)?);
-        let deliveries = broker.open()?.consumer.receive(receive).await?;
+        let consumer = &broker.open()?.consumer;
+        let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
+        let deliveries = consumer.receive(receive).await?;
         for delivery in &deliveries {
             self.metrics.delivered(&broker.name, &known, &group.name, delivery);
         }
@@ -257,8 +263,7 @@ impl BrokerService {
         batch: u32,
         poll_ms: Option<i64>,
     ) -> Result<Poll> {
-        let filter =
-            if filter.sql { Filter::sql(&filter.expression) } else { Filter::tags(&filter.expression) }?;
+        let filter = Filter::parse(&filter.expression, filter.sql)?;
         let (limits, now) = (&self.config.limits, Instant::now());
         let batch = if batch == 0 { limits.receive_batch_max } else { batch.min(limits.receive_batch_max) };
         let left =
@@ -297,7 +302,7 @@ impl BrokerService {
         self.poll_permit()
     }
 
-    fn poll_permit(&self) -> Result<SemaphorePermit<'_>, BrokerError> {
+    pub(crate) fn poll_permit(&self) -> Result<SemaphorePermit<'_>, BrokerError> {
         let limit = self.config.limits.waiting_receives_max.into();
         self.long_polls.try_acquire().map_err(|_| BrokerError::Busy {
             what: "waiting receives",

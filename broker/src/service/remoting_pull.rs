@@ -1,1 +1,354 @@
-//! Pulls and offsets of remoting consumers.
+//! Pulls of remoting consumers.
+//!
+//! Invariant: a response never moves a consumer past a message that its current subscription selects, and moves it to
+//! another offset only after a read barrier.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster::consumer_registration::Style;
+use mq_protocol::names::{self, Problem, RETRY_PREFIX};
+use mq_store::Term;
+
+use super::routing::lookup;
+use super::settle::subscription;
+use super::{BrokerService, validate};
+use crate::group::consume::{ConsumeService, Filter, Mode, QueueName, QueueRead};
+use crate::group::{BrokerGroup, OpenState};
+use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
+use crate::state::keys::ProgressKey;
+use crate::state::{Member, StateView};
+
+/// How long a follower tries to confirm that it is up to date before it forwards a pull.
+const FOLLOWER_BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a pull is held if its subscription has not arrived yet.
+const SUBSCRIPTION_WAIT: Duration = Duration::from_millis(200);
+
+/// A consumer group and one queue.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupQueue {
+    pub group: Resource,
+    pub topic: Resource,
+    pub queue: u32,
+}
+
+impl GroupQueue {
+    /// Returns whether this is a group of RocketMQ's tools. Those are never created, and have no offsets.
+    pub(super) fn is_system_group(&self) -> bool {
+        names::group(&self.group.name).is_err_and(|invalid| invalid.problem == Problem::Reserved)
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        Ok(match self.is_system_group() {
+            true => validate::topic(&self.topic),
+            false => validate::subscription(&self.group, &self.topic),
+        }?)
+    }
+
+    pub(super) fn name(&self) -> QueueName<'_> {
+        QueueName { namespace: &self.topic.namespace, topic: &self.topic.name, queue: self.queue }
+    }
+
+    pub(super) fn key(&self, consumer: &ConsumeService) -> Result<ProgressKey, BrokerError> {
+        consumer.progress_key(subscription(&self.group, &self.topic), self.queue)
+    }
+
+    /// Returns the member that speaks for a client: the client itself if it subscribes to the topic.
+    pub(super) fn subscriber(&self, view: &StateView, client_id: &str) -> Option<Arc<Member>> {
+        view.subscriber(&*view.group(&self.group.namespace, &self.group.name)?, client_id, &self.topic.name)
+    }
+}
+
+/// A pull of a remoting consumer.
+#[derive(Clone, Debug)]
+pub(crate) struct RemotingPull {
+    pub source: GroupQueue,
+    pub offset: u64,
+    pub batch: usize,
+    pub max_bytes: u64,
+    /// The offset up to which the consumer has finished.
+    pub commit: Option<u64>,
+    /// Without an expression, the subscription of the heartbeat applies.
+    pub expression: Option<String>,
+    pub sql: bool,
+    /// The version of the client's subscription, or 0 if it has none.
+    pub version: i64,
+    pub poll_until: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PullStatus {
+    /// The queue was read up to the next offset, perhaps without finding a message.
+    Read,
+    /// The offset is out of range or was reset.
+    Moved,
+    /// The pull has no expression, and no member subscribes to the topic.
+    NoSubscription,
+}
+
+#[derive(Debug)]
+pub(crate) struct Pulled {
+    pub status: PullStatus,
+    pub messages: Vec<Delivery>,
+    pub next_offset: u64,
+    /// The queue's minimum offset and its end.
+    pub range: (u64, u64),
+}
+
+impl Pulled {
+    /// Returns the result that leaves a consumer at `offset`, when nothing is known about the queue.
+    pub(crate) fn nothing(offset: u64) -> Self {
+        Self { status: PullStatus::Read, messages: Vec::new(), next_offset: offset, range: (0, offset) }
+    }
+}
+
+/// The filter that a pull gets from the replicated subscriptions.
+#[derive(Debug, PartialEq)]
+enum Selection {
+    Expression {
+        text: String,
+        sql: bool,
+    },
+    /// The client has changed its subscription, and its heartbeat has not arrived yet.
+    Outdated,
+    Missing,
+}
+
+/// One pull on one member.
+struct Attempt<'a> {
+    pull: &'a RemotingPull,
+    cx: &'a RequestContext,
+    open: &'a OpenState,
+    /// The cursor that the pull is subject to. Tools and broadcast consumers have none.
+    key: Option<ProgressKey>,
+    /// A push consumer reads a queue in order, starting at its committed offset.
+    is_push: bool,
+}
+
+impl BrokerService {
+    /// Serves a pull on a follower. Returns `None` if it needs the leader.
+    pub(crate) async fn pull_on_follower(
+        &self,
+        cx: &RequestContext,
+        broker_group: &str,
+        pull: &RemotingPull,
+    ) -> Option<Pulled> {
+        let broker = self.cluster.groups.serving_named(broker_group)?;
+        if pull.commit.is_some() || broker.leadership().borrow().me {
+            return None;
+        }
+        pull.source.validate().ok()?;
+        broker.require_remoting().ok()?;
+        // The subscription or a reset may not have been applied here yet.
+        broker.read_barrier(Instant::now() + FOLLOWER_BARRIER_TIMEOUT).await.ok()?;
+        let attempt = Attempt::new(pull, cx, broker.open().ok()?).ok()?;
+        let needs_leader = attempt.key.is_some_and(|key| match attempt.open.consumer.cursor(key) {
+            Some(cursor) => cursor.fenced || cursor.popped,
+            None => attempt.first_commit(key).is_some(),
+        });
+        if needs_leader { None } else { self.read_messages(broker, &attempt, false).await.ok() }
+    }
+
+    /// Serves a pull on the leader, and collects its commit.
+    pub(crate) async fn pull_on_leader(
+        &self,
+        cx: &RequestContext,
+        broker: &BrokerGroup,
+        term: Term,
+        pull: &RemotingPull,
+    ) -> Result<Pulled> {
+        let (source @ GroupQueue { group, topic, .. }, open) = (&pull.source, broker.open()?);
+        source.validate()?;
+        let deadline = self.commit_by(cx);
+        let mut topics_changed = open.view.topics_changed();
+        let known = match broker.require_topic(lookup(topic, false, term, deadline)).await {
+            // Another broker group may have created the retry topic first. An error would cost the consumer 3 s.
+            Err(BrokerError::UnknownTopic { .. })
+                if pull.offset == 0 && topic.name.strip_prefix(RETRY_PREFIX) == Some(&group.name) =>
+            {
+                let created =
+                    topics_changed.wait_for(|_| broker.topic(&topic.namespace, &topic.name).is_some());
+                let until = pull.poll_until.min(Instant::now() + self.poll_time_max());
+                let _ = self
+                    .tasks
+                    .token()
+                    .run_until_cancelled(tokio::time::timeout_at(until.into(), created))
+                    .await;
+                return Ok(Pulled::nothing(0));
+            }
+            result => result?,
+        };
+        if !source.is_system_group() {
+            self.require_consumer_group(broker, group, &known, term, deadline).await?;
+        }
+        let mut attempt = Attempt::new(pull, cx, open)?;
+        if attempt.selection() == Selection::Missing {
+            broker.read_barrier(deadline).await?;
+            attempt = Attempt::new(pull, cx, open)?;
+        }
+        let Some(key) = attempt.key else { return self.read_messages(broker, &attempt, true).await };
+        let consumer = &open.consumer;
+        let _admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
+        if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
+            let range = open.view.queue_range(key.queue);
+            return Ok(Pulled { status: PullStatus::Moved, messages: Vec::new(), next_offset, range });
+        }
+        if let Some(offset) = attempt.first_commit(key).filter(|_| consumer.cursor(key).is_none()) {
+            consumer.commit_pulled(key, offset, false, term, deadline).await?;
+        }
+        // A commit beyond the pull's own offset dates from before a reset.
+        if let Some(offset) = pull.commit.filter(|commit| *commit <= pull.offset) {
+            consumer.collect_commit(key, offset);
+        }
+        self.read_messages(broker, &attempt, true).await
+    }
+
+    fn poll_time_max(&self) -> Duration {
+        Duration::from_millis(self.config.limits.poll_ms_max)
+    }
+
+    async fn read_messages(
+        &self,
+        broker: &BrokerGroup,
+        attempt: &Attempt<'_>,
+        leads: bool,
+    ) -> Result<Pulled> {
+        let (pull, OpenState { view, consumer }) = (attempt.pull, attempt.open);
+        let id = consumer.queue_id(pull.source.name())?;
+        let unmoved = |status| Pulled { status, range: view.queue_range(id), ..Pulled::nothing(pull.offset) };
+        let selection = attempt.selection();
+        let filter = match &selection {
+            Selection::Expression { text, sql } => Filter::parse(text, *sql)?,
+            Selection::Missing => return Ok(unmoved(PullStatus::NoSubscription)),
+            // The client checks tags itself, but not SQL conditions.
+            Selection::Outdated if !pull.sql => Filter::all(),
+            Selection::Outdated => {
+                tokio::time::sleep(SUBSCRIPTION_WAIT).await;
+                return Ok(unmoved(PullStatus::Read));
+            }
+        };
+        let is_current = || {
+            let fenced = attempt.key.and_then(|key| consumer.cursor(key)).is_some_and(|cursor| cursor.fenced);
+            !fenced && (pull.expression.is_some() || attempt.selection() == selection)
+        };
+        let authorize = || {
+            if leads {
+                consumer.leader_term()?;
+            }
+            check_readable(view, &pull.source)?;
+            Ok((consumer.queue_id(pull.source.name())? == id && is_current()).then_some(id))
+        };
+        let read = QueueRead {
+            offset: pull.offset,
+            filter: &filter,
+            batch: pull.batch.min(self.config.limits.receive_batch_max as usize),
+            max_bytes: pull.max_bytes,
+            report_skipped: true,
+            poll_until: pull.poll_until.min(Instant::now() + self.poll_time_max()),
+            deadline: attempt.cx.respond_by(),
+        };
+        let response = self.tasks.token().run_until_cancelled(consumer.read_queue(read, authorize)).await;
+        let response = response.ok_or(BrokerError::NotLeader { leader: None })??;
+        if !is_current() {
+            return Ok(unmoved(PullStatus::Read));
+        }
+        let range = view.queue_range(id);
+        if response.out_of_range {
+            // A push consumer is past the end only if the topic was recreated. It has seen none of the new messages.
+            let restart = attempt.key.filter(|_| attempt.is_push && pull.offset > response.next_offset);
+            let restart = restart.map(|key| consumer.cursor(key).map_or(range.0, |cursor| cursor.offset));
+            return Ok(Pulled {
+                next_offset: restart.unwrap_or(response.next_offset),
+                ..unmoved(PullStatus::Moved)
+            });
+        }
+        let GroupQueue { group, topic, .. } = &pull.source;
+        if let Some(topic) =
+            view.topic(&topic.namespace, &topic.name).filter(|_| !pull.source.is_system_group())
+        {
+            for delivery in &response.messages {
+                self.metrics.delivered(&broker.name, &topic, &group.name, delivery);
+            }
+        }
+        Ok(Pulled {
+            status: PullStatus::Read,
+            messages: response.messages,
+            next_offset: response.next_offset,
+            range,
+        })
+    }
+}
+
+/// Checks that the topic and the group exist and allow consumption.
+fn check_readable(view: &StateView, source: &GroupQueue) -> Result<(), BrokerError> {
+    let GroupQueue { group, topic, .. } = source;
+    match view.topic(&topic.namespace, &topic.name) {
+        None => return Err(BrokerError::UnknownTopic { topic: topic.name.clone() }),
+        Some(found) if !found.readable() => {
+            return Err(BrokerError::NotReadable { name: topic.name.clone() });
+        }
+        Some(_) => {}
+    }
+    match view.group(&group.namespace, &group.name) {
+        None if !source.is_system_group() => Err(BrokerError::UnknownGroup { group: group.name.clone() }),
+        Some(found) if !found.consume_enabled => Err(BrokerError::NotReadable { name: group.name.clone() }),
+        _ => Ok(()),
+    }
+}
+
+impl<'a> Attempt<'a> {
+    fn new(pull: &'a RemotingPull, cx: &'a RequestContext, open: &'a OpenState) -> Result<Self> {
+        let (source, view) = (&pull.source, &open.view);
+        check_readable(view, source)?;
+        let mut attempt = Self { pull, cx, open, key: None, is_push: false };
+        let Some(group) = view.group(&source.group.namespace, &source.group.name) else { return Ok(attempt) };
+        // A pull consumer need not subscribe to the topic.
+        let member = view.member(&group, &cx.client.id).or_else(|| attempt.subscriber());
+        let registration = member.as_ref().map(|member| &member.registration);
+        if !registration.is_some_and(|registration| registration.broadcasting) {
+            attempt.key = Some(source.key(&open.consumer)?);
+            attempt.is_push = registration.is_some_and(|registration| registration.style() == Style::Push);
+        } else if !group.broadcast_enabled {
+            let text = format!("broadcast consumption is disabled for consumer group {:?}", group.name);
+            return Err(Error::new(ErrorCode::Forbidden, text));
+        }
+        Ok(attempt)
+    }
+
+    fn subscriber(&self) -> Option<Arc<Member>> {
+        let (RemotingPull { source, version, .. }, view) = (self.pull, &self.open.view);
+        let member = source.subscriber(view, &self.cx.client.id)?;
+        if member.client_id == self.cx.client.id || *version == 0 {
+            return Some(member);
+        }
+        // The client has sent no heartbeat on this connection. Its version is a timestamp that identifies it.
+        let has_version = |member: &Arc<Member>| {
+            member.subscription(&source.topic.name).is_some_and(|found| found.version == *version)
+        };
+        let members = view.members(&*view.group(&source.group.namespace, &source.group.name)?);
+        Some(members.into_iter().find(has_version).unwrap_or(member))
+    }
+
+    fn selection(&self) -> Selection {
+        let RemotingPull { source, expression, sql, version, .. } = self.pull;
+        if let Some(text) = expression {
+            return Selection::Expression { text: text.clone(), sql: *sql };
+        }
+        let Some(member) = self.subscriber() else { return Selection::Missing };
+        let Some(found) = member.subscription(&source.topic.name) else { return Selection::Missing };
+        let is_own = member.client_id == self.cx.client.id;
+        match *version == 0 || found.version == *version || is_own && found.version > *version {
+            true => Selection::Expression { text: found.expression.clone(), sql: found.sql },
+            false => Selection::Outdated,
+        }
+    }
+
+    /// Returns the offset to store for a group that has none, if the pull shows where the group starts. Retention and a
+    /// restarted consumer then know of it even if it never finishes its first message.
+    fn first_commit(&self, key: ProgressKey) -> Option<u64> {
+        let (RemotingPull { offset, commit, .. }, (min, end)) =
+            (self.pull, self.open.view.queue_range(key.queue));
+        let starts_here = *offset == min || self.is_push && (min..=end).contains(offset);
+        starts_here.then(|| commit.unwrap_or(*offset).min(*offset))
+    }
+}

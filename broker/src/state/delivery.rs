@@ -1,4 +1,4 @@
-//! POP consumption state: each group's cursor in each queue, and the in-flight deliveries.
+//! Consumption state: each group's cursor in each queue, and the in-flight deliveries.
 //!
 //! Invariants:
 //! - An offset below the cursor is in flight, waiting for its message group or permanently settled; one at or
@@ -16,6 +16,7 @@ mod deliver;
 mod in_flight;
 mod message_groups;
 mod progress;
+mod pull;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -65,8 +66,7 @@ impl Deliveries {
     pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut loaded = Self::default();
         load_family(state, CURSORS, |key, value| {
-            let (key, cursor) = (ProgressKey::decode(&mut KeyReader(key))?, KeyReader(value).u64()?);
-            loaded.queues.entry(key).or_default().cursor = cursor;
+            loaded.queues.insert(ProgressKey::decode(&mut KeyReader(key))?, Progress::decode_cursor(value)?);
             Some(())
         })?;
         let mut interned = BTreeSet::new();
@@ -363,10 +363,21 @@ impl Deliveries {
         settled
     }
 
-    /// Resets the cursor to `offset` and drops the queue's in-flight and waiting messages.
+    /// Changes a cursor or its fence, in memory and in the store.
+    fn update_cursor(
+        &mut self,
+        key: ProgressKey,
+        batch: &mut WriteBatch,
+        change: impl FnOnce(&mut Progress),
+    ) {
+        let progress = self.queues.entry(key).or_default();
+        change(progress);
+        batch.put(CURSORS, &key.encode(), &progress.encode_cursor());
+    }
+
+    /// Moves the cursor to `offset`, lifts its fence and drops the queue's in-flight and waiting messages.
     pub(crate) fn set_cursor(&mut self, key: ProgressKey, offset: u64, batch: &mut WriteBatch) {
-        self.queues.entry(key).or_default().cursor = offset;
-        batch.put(CURSORS, &key.encode(), &offset.to_be_bytes());
+        self.update_cursor(key, batch, |progress| (progress.cursor, progress.fenced) = (offset, false));
         self.settle_below(key, u64::MAX, batch);
     }
 
@@ -422,11 +433,9 @@ impl Deliveries {
 
     fn raise_one(&mut self, key: ProgressKey, purged: std::ops::Range<u64>, batch: &mut WriteBatch) -> u64 {
         let min = purged.end;
-        let progress = self.queues.entry(key).or_default();
-        let cursor = progress.cursor;
+        let cursor = self.queues.entry(key).or_default().cursor;
         if cursor < min {
-            progress.cursor = min;
-            batch.put(CURSORS, &key.encode(), &min.to_be_bytes());
+            self.update_cursor(key, batch, |progress| progress.cursor = min);
         }
         self.settle_below(key, min, batch) + min.saturating_sub(cursor.max(purged.start))
     }

@@ -37,7 +37,7 @@ fn layout(family: usize) -> Layout {
             vec![("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)],
             Vec::new(),
         ),
-        CURSORS => (progress(), vec![("next", 8)], Vec::new()),
+        CURSORS => (progress(), vec![("next", 8), ("reset_index", 8), ("fenced", 1)], Vec::new()),
         IN_FLIGHT => (
             [&progress()[..], &[("position", 8)]].concat(),
             vec![

@@ -6,7 +6,7 @@
 //! family            key                                       value
 //! topics, groups    id u32                                    TopicRecord, GroupRecord (protobuf)
 //! queues            topic u32, incarnation u32, queue u32     see `topics::QueueTail`
-//! cursors           group u32, incarnation u32, queue key     next queue offset to deliver u64
+//! cursors           group u32, incarnation u32, queue key     see `delivery::progress`
 //! in_flight         cursor key, queue offset u64              see `delivery::in_flight`, `delivery::message_groups`
 //! producers         producer id u64                           see `producers`
 //! producer_results  producer id u64, log index u64            {sequence u64, location}*

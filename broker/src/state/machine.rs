@@ -296,6 +296,12 @@ impl Machine {
             command::COMMIT_OFFSET => decoded(item, |command| {
                 self.commit_offset(&command, batch, effects).unwrap_or_else(code_only)
             }),
+            command::RESET_OFFSET => decoded(item, |command| {
+                self.reset_offset(&command, at, batch, effects).unwrap_or_else(code_only)
+            }),
+            command::PULL_COMMIT => {
+                decoded(item, |command| self.pull_commit(&command, batch).unwrap_or_else(code_only))
+            }
             command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head.offset, batch)),
             command::CONSUMER_MEMBER => decoded(item, |command| self.consumer_member(command, head, batch)),
             command::QUEUE_LOCK => decoded(item, |command| self.queue_lock(command, head, batch)),

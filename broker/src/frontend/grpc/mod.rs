@@ -3,6 +3,7 @@
 mod address;
 mod call;
 mod decode;
+mod inflate;
 mod language;
 mod namespace;
 mod route;

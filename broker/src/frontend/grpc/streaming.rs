@@ -9,7 +9,7 @@ use mq_protocol::v2;
 use tonic::{Request, Response};
 
 use super::call::Call;
-use super::{GrpcFrontend, decode};
+use super::{GrpcFrontend, decode, inflate};
 use crate::cluster::convert::{encode_delivery, signed};
 use crate::model::{BrokerError, Delivery, Error, ErrorCode, Outcome, Resource, Result};
 
@@ -23,7 +23,7 @@ impl GrpcFrontend {
         let (mut call, request) = Call::new(request);
         // Only the node that holds the client's connection can see whether the response is written.
         let tracked = request.auto_renew && call.cx.forwarded_by().is_none();
-        let mut handles = Vec::new();
+        let (mut handles, mut codecs) = (Vec::new(), Vec::new());
         let result = call.run(async {
             let request = decode::pop(request)?;
             self.pending.admit()?;
@@ -32,6 +32,7 @@ impl GrpcFrontend {
             handles.extend(
                 deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
             );
+            codecs = inflate::codecs(&deliveries);
             encode_messages(&topic, deliveries)
         });
         let result = result.await;
@@ -44,7 +45,12 @@ impl GrpcFrontend {
             }
             Poll::Ready(None)
         });
-        let items = self.pending.stream(items, &call.cx).chain(end).boxed();
+        let items = self.pending.stream(items, &call.cx);
+        let items = inflate::stream(&self.service, items, codecs, |item| match &mut item.content {
+            Some(v2::receive_message_response::Content::Message(message)) => Some(message),
+            _ => None,
+        });
+        let items = items.chain(end).boxed();
         call.finish(&self.service.metrics, "ReceiveMessage", items)
     }
 
@@ -54,7 +60,7 @@ impl GrpcFrontend {
     ) -> Items<v2::PullMessageResponse> {
         use v2::pull_message_response::Content;
         let (mut call, request) = Call::new(request);
-        let mut next_offset = None;
+        let (mut next_offset, mut codecs) = (None, Vec::new());
         let result = call.run(async {
             let request = decode::pull(request)?;
             self.pending.admit()?;
@@ -65,6 +71,7 @@ impl GrpcFrontend {
                 let detail = format!("{offset}; continue at {}", pulled.next_offset);
                 return Err(BrokerError::OffsetOutOfRange { detail }.into());
             }
+            codecs = inflate::codecs(&pulled.messages);
             let messages = encode_messages(&topic, pulled.messages)?;
             next_offset = Some(pulled.next_offset);
             Ok(messages)
@@ -75,6 +82,10 @@ impl GrpcFrontend {
         items.extend(next_offset.map(|offset| Content::NextOffset(signed(offset))));
         let items = items.into_iter().map(|content| v2::PullMessageResponse { content: Some(content) });
         let items = self.pending.stream(items.collect(), &call.cx);
+        let items = inflate::stream(&self.service, items, codecs, |item| match &mut item.content {
+            Some(Content::Message(message)) => Some(message),
+            _ => None,
+        });
         call.finish(&self.service.metrics, "PullMessage", items)
     }
 }

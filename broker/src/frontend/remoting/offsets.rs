@@ -1,9 +1,114 @@
-//! Offset requests.
+//! Consumer offsets, queue offsets and resets.
 
-use mq_remoting::Frame;
+use mq_remoting::{Frame, Rejection, request, response};
 
+use super::pull::group_queue;
 use super::{Call, Leader, Result};
+use crate::group::consume::{QueueName, ResetTo, SearchBy};
+use crate::model::{BrokerError, resource};
+use crate::service::validate;
 
-pub(super) async fn execute(call: &Call, _leader: Leader<'_>) -> Result<Frame> {
-    Ok(Frame::error(3, format!("request code {} is not supported", call.request.code)))
+pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    match call.request.code {
+        request::QUERY_CONSUMER_OFFSET => query(call, leader).await,
+        request::UPDATE_CONSUMER_OFFSET => commit(call, leader).await,
+        request::INVOKE_BROKER_TO_RESET_OFFSET => reset(call, leader).await,
+        _ => {
+            // A deposed leader would report an end that consumers have already passed.
+            leader.group.read_barrier(call.cx.respond_by()).await?;
+            let searching =
+                tokio::time::timeout_at(call.cx.respond_by().into(), search(&call.request, leader));
+            searching.await.map_err(|_| BrokerError::ReadTimeout { operation: "offset search" })?
+        }
+    }
+}
+
+async fn query(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame> {
+    let request = &call.request;
+    let only_stored =
+        request.optional_text("setZeroIfNotFound").is_some() && !request.flag("setZeroIfNotFound");
+    Ok(
+        match call
+            .service()
+            .query_pull_offset(&call.cx, group, term, &group_queue(request)?, only_stored)
+            .await?
+        {
+            Some(offset) => Frame::ok().with("offset", offset),
+            None => Frame::error(response::QUERY_NOT_FOUND, "the group has no offset in this queue yet"),
+        },
+    )
+}
+
+async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame> {
+    let (request, source) = (&call.request, group_queue(&call.request)?);
+    // Go commits -1 until it has consumed a message.
+    if request.number::<i64>("commitOffset")? != -1 {
+        let offset = request.number("commitOffset")?;
+        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, !request.one_way).await?;
+    }
+    Ok(Frame::ok())
+}
+
+async fn search(request: &Frame, leader: Leader<'_>) -> Result<Frame> {
+    let consumer = &leader.group.open()?.consumer;
+    let topic = resource("", request.text("topic")?);
+    validate::topic(&topic)?;
+    let name = QueueName { namespace: "", topic: &topic.name, queue: request.number("queueId")? };
+    let offset = match request.code {
+        request::GET_MIN_OFFSET => consumer.search(name, SearchBy::First).await?,
+        request::GET_MAX_OFFSET => consumer.search(name, SearchBy::End).await?,
+        request::GET_EARLIEST_MSG_STORETIME => {
+            let time = consumer.earliest_store_time(name).await?;
+            return Ok(Frame::ok().with("timestamp", time.map_or(-1, i128::from)));
+        }
+        _ => {
+            let time = request.number::<i64>("timestamp")?.max(0).cast_unsigned();
+            if request.optional_text("boundaryType").is_some_and(|text| text.eq_ignore_ascii_case("upper")) {
+                // The last message stored at or before the time.
+                let later = consumer.search(name, SearchBy::Time(time + 1)).await?;
+                later.saturating_sub(1).max(consumer.search(name, SearchBy::First).await?)
+            } else {
+                consumer.search(name, SearchBy::Time(time)).await?
+            }
+        }
+    };
+    Ok(Frame::ok().with("offset", offset))
+}
+
+async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let request = &call.request;
+    let (group, topic) = (resource("", request.text("group")?), resource("", request.text("topic")?));
+    validate::names(&group, &topic)?;
+    // Negative numbers stand for all queues, no offset and the end of the queue.
+    let queue = request.optional::<i32>("queueId")?.and_then(|queue| u32::try_from(queue).ok());
+    let offset = request.optional::<i64>("offset")?.and_then(|offset| u64::try_from(offset).ok());
+    let to = match offset {
+        Some(offset) if queue.is_some() => ResetTo::Offset(offset),
+        Some(_) => return Err(Rejection::invalid("resetting to an offset requires a queueId").into()),
+        None => match u64::try_from(request.number::<i64>("timestamp")?).unwrap_or(u64::MAX) {
+            // The tools leave the flag unset when they reset a single queue.
+            time if request.flag("isForce") || queue.is_some() => ResetTo::StoredAt(time),
+            time => ResetTo::BackTo(time),
+        },
+    };
+    let (service, deadline) = (call.service(), call.cx.respond_by());
+    let queues =
+        service.reset_offsets(leader.group, (&group, &topic), queue, to, leader.term, deadline).await?;
+    let offsets = queues.iter().map(|reset| (reset.queue, reset.after));
+    Ok(Frame::ok().with_body(offset_table(call.broker_group(), &topic.name, offsets)))
+}
+
+/// Encodes the new offsets of a topic's queues. RocketMQ writes the keys of this map as objects, which is not JSON.
+pub(super) fn offset_table(
+    broker_group: &str,
+    topic: &str,
+    offsets: impl Iterator<Item = (u32, u64)>,
+) -> String {
+    let entry = |(queue, offset)| {
+        format!(
+            "{}:{offset}",
+            serde_json::json!({ "brokerName": broker_group, "queueId": queue, "topic": topic })
+        )
+    };
+    format!("{{\"offsetTable\":{{{}}}}}", offsets.map(entry).collect::<Vec<_>>().join(","))
 }

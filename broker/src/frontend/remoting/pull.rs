@@ -1,14 +1,118 @@
 //! Pulls.
 
-use mq_remoting::Frame;
+use std::time::{Duration, Instant};
 
-use super::{Call, Leader, Result};
+use mq_remoting::{Frame, Rejection, request, response};
+
+use super::{Call, Failure, Leader, Result, call, record};
+use crate::model::{ErrorCode, Outcome, resource};
+use crate::service::remoting_pull::{GroupQueue, PullStatus, Pulled, RemotingPull};
 use crate::service::sessions::Session;
 
+const FLAG_COMMIT: u32 = 1;
+const FLAG_SUSPEND: u32 = 2;
+const FLAG_SUBSCRIPTION: u32 = 4;
+const FLAG_CLASS_FILTER: u32 = 8;
+
+/// Maximum stored bytes in a response, unless its first message alone is larger. RocketMQ has the same limit.
+const STORED_BYTES_MAX: u64 = 256 << 10;
+/// The same limit after inflation.
+const INFLATED_BYTES_MAX: usize = 4 << 20;
+/// Clients repeat an empty pull at once, so one that finds no leader takes at least this long.
+const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
+
 pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
-    call.on_leader().await
+    let (pull, started) = (decode(call)?, Instant::now());
+    let _permit = call.service().poll_permit()?;
+    if let Some(pulled) = call.service().pull_on_follower(&call.cx, call.broker_group(), &pull).await {
+        return encode(call, &pull, pulled).await;
+    }
+    match call.on_leader().await {
+        // After an error, a client would wait for 3 s.
+        Err(Failure::Broker(error))
+            if error.code == ErrorCode::HaNotAvailable || error.outcome == Outcome::Unknown =>
+        {
+            tokio::time::sleep_until((started + NO_LEADER_DELAY).into()).await;
+            let response = encode(call, &pull, Pulled::nothing(pull.offset)).await?;
+            Ok(Frame { remark: error.message, ..response })
+        }
+        result => result,
+    }
 }
 
-pub(super) async fn execute(call: &Call, _leader: Leader<'_>) -> Result<Frame> {
-    Ok(Frame::error(3, format!("request code {} is not supported", call.request.code)))
+pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let pull = decode(call)?;
+    let _permit = call.cx.forwarded_by().map(|_| call.service().poll_permit()).transpose()?;
+    let pulled = call.service().pull_on_leader(&call.cx, leader.group, leader.term, &pull).await?;
+    encode(call, &pull, pulled).await
+}
+
+pub(super) fn group_queue(request: &Frame) -> Result<GroupQueue> {
+    let (group, topic) = (resource("", request.text("consumerGroup")?), resource("", request.text("topic")?));
+    Ok(GroupQueue { group, topic, queue: request.number("queueId")? })
+}
+
+fn decode(call: &Call) -> Result<RemotingPull> {
+    let request = &call.request;
+    let flags: u32 = request.number("sysFlag")?;
+    let unsupported = |text| Err(Rejection::new(response::SUBSCRIPTION_PARSE_FAILED, text).into());
+    let sql = match request.optional_text("expressionType") {
+        _ if flags & FLAG_CLASS_FILTER != 0 => {
+            return unsupported("class filters are not supported; use TAG or SQL92");
+        }
+        None | Some("TAG") => false,
+        Some("SQL92") => true,
+        Some(_) => return unsupported("expressionType must be TAG or SQL92"),
+    };
+    let batch = request.number("maxMsgNums")?;
+    if batch == 0 {
+        return Err(Rejection::invalid("maxMsgNums is 0; the minimum is 1").into());
+    }
+    let max_bytes = request.optional::<i64>("maxMsgBytes")?.and_then(|bytes| u64::try_from(bytes).ok());
+    let commit = request.optional::<i64>("commitOffset")?.and_then(|offset| u64::try_from(offset).ok());
+    let expression = request.optional_text("subscription").unwrap_or("*");
+    // The deadline is the end of the poll plus the timeout of a pull that does not wait. A repeated pull keeps it.
+    let poll_end = call.cx.deadline.checked_sub(call::timeout(&Frame::request(request::PULL_MESSAGE)));
+    Ok(RemotingPull {
+        source: group_queue(request)?,
+        offset: request.number("queueOffset")?,
+        batch,
+        max_bytes: max_bytes
+            .filter(|bytes| *bytes > 0)
+            .map_or(STORED_BYTES_MAX, |bytes| bytes.min(STORED_BYTES_MAX)),
+        commit: commit.filter(|_| flags & FLAG_COMMIT != 0),
+        expression: (flags & FLAG_SUBSCRIPTION != 0).then(|| expression.to_owned()),
+        sql,
+        version: request.optional("subVersion")?.unwrap_or(0),
+        poll_until: poll_end.filter(|_| flags & FLAG_SUSPEND != 0).unwrap_or_else(Instant::now),
+    })
+}
+
+async fn encode(call: &Call, pull: &RemotingPull, pulled: Pulled) -> Result<Frame> {
+    let Pulled { status, messages, mut next_offset, range: (min, end) } = pulled;
+    let GroupQueue { group, topic, .. } = &pull.source;
+    let code = match status {
+        PullStatus::Read if !messages.is_empty() => response::SUCCESS,
+        PullStatus::Read if next_offset > pull.offset => response::PULL_RETRY_IMMEDIATELY,
+        PullStatus::Read => response::PULL_NOT_FOUND,
+        PullStatus::Moved => response::PULL_OFFSET_MOVED,
+        PullStatus::NoSubscription => {
+            let text =
+                format!("no member of consumer group {:?} subscribes to topic {:?}", group.name, topic.name);
+            return Err(Rejection::new(response::SUBSCRIPTION_NOT_EXIST, text).into());
+        }
+    };
+    let mut body = Vec::new();
+    for delivery in &messages {
+        let before = body.len();
+        record::encode_readable(delivery, &topic.name, call, &mut body).await?;
+        if before > 0 && body.len() > INFLATED_BYTES_MAX {
+            body.truncate(before);
+            next_offset = delivery.queue_offset;
+            break;
+        }
+    }
+    let response =
+        Frame::error(code, "").with("suggestWhichBrokerId", 0).with("nextBeginOffset", next_offset);
+    Ok(response.with("minOffset", min).with("maxOffset", end).with_body(body))
 }

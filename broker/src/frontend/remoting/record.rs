@@ -1,9 +1,170 @@
-//! Messages in the wire format.
+//! Writes deliveries in the wire's message format.
+
+use std::net::SocketAddr;
+
+use mq_protocol::FormatError;
+use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
+use mq_protocol::message::record::{FLAG_TRANSACTION_PREPARED, PROPERTIES_LIMIT, fill_positions};
+use mq_protocol::message::{Record, RecordBuilder};
+use mq_remoting::compression::{self, Reader};
 
 use super::{Call, Result};
-use crate::model::Delivery;
+use crate::model::{BrokerError, Delivery};
 
-pub(super) fn encode(delivery: &Delivery, _topic: &str, _call: &Call, buffer: &mut Vec<u8>) -> Result<()> {
-    buffer.extend_from_slice(&delivery.record);
+const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
+const CLUSTER: &str = "CLUSTER";
+/// Properties that describe only the stored form.
+const HIDDEN: [&str; 2] = [name::KEY_LENGTHS, "__CRC32#"];
+
+/// Appends a message of a queue of `topic`, in a form that the client of `call` can read.
+///
+/// Inflation can make a message as large as [`compression::INFLATED_MAX`], which leaves no room for another in a frame.
+pub(super) async fn encode_readable(
+    delivery: &Delivery,
+    topic: &str,
+    call: &Call,
+    buffer: &mut Vec<u8>,
+) -> Result<()> {
+    let mut record = Record::parse(&delivery.record).map_err(BrokerError::malformed_record)?;
+    let inflated;
+    if let Some(codec) = Reader::of(&call.request).unreadable(record.system_flag) {
+        inflated = call.service().inflate(codec, delivery.record.slice_ref(record.body)).await;
+        (record.body, record.system_flag) = (&inflated, record.system_flag & !compression::FLAGS);
+    }
+    append(Record { topic, ..record }, delivery, call, buffer)
+}
+
+/// Like [`encode_readable`], but leaves the body as stored.
+pub(super) fn encode(delivery: &Delivery, topic: &str, call: &Call, buffer: &mut Vec<u8>) -> Result<()> {
+    let record = Record::parse(&delivery.record).map_err(BrokerError::malformed_record)?;
+    append(Record { topic, ..record }, delivery, call, buffer)
+}
+
+fn append(record: Record<'_>, delivery: &Delivery, call: &Call, buffer: &mut Vec<u8>) -> Result<()> {
+    let encoded = rewrite(record, delivery, call.store_host(), &call.service().config.cluster);
+    buffer.extend_from_slice(&encoded.map_err(BrokerError::malformed_record)?);
     Ok(())
+}
+
+fn rewrite(
+    record: Record<'_>,
+    delivery: &Delivery,
+    store_host: SocketAddr,
+    cluster: &str,
+) -> Result<Vec<u8>, FormatError> {
+    let mut system_flag = record.system_flag;
+    // A half message reaches a queue only through its commit.
+    if system_flag & FLAG_TRANSACTION_PREPARED != 0 {
+        system_flag = system_flag & !FLAG_TRANSACTION_PREPARED | FLAG_TRANSACTION_COMMITTED;
+    }
+    let builder = RecordBuilder {
+        queue_id: delivery.queue_id,
+        flag: record.flag,
+        system_flag,
+        born_timestamp: record.born_timestamp,
+        born_host: record.born_host,
+        store_host,
+        reconsume_times: match delivery.attempt {
+            0 | 1 => record.reconsume_times,
+            attempt => (attempt - 1).try_into().unwrap_or(i32::MAX),
+        },
+        prepared_offset: 0,
+        body: record.body,
+        topic: record.topic,
+        properties: &merge_properties(record.properties, &delivery.overlay, cluster)?,
+    };
+    let mut encoded = builder.encode()?;
+    fill_positions(&mut encoded, delivery.queue_offset, delivery.physical_offset, delivery.store_time_ms)?;
+    Ok(encoded)
+}
+
+/// Returns the properties that a consumer sees. A reply needs `CLUSTER`.
+fn merge_properties(stored: &[u8], overlay: &[u8], cluster: &str) -> Result<Vec<u8>, FormatError> {
+    let mut merged = Properties::parse(stored)?;
+    merged.overlay(Properties::parse(overlay)?);
+    let visible = merged.iter().filter(|(key, _)| !HIDDEN.contains(key) && *key != CLUSTER);
+    let mut pairs: Vec<_> = visible.chain([(CLUSTER, cluster)]).collect();
+    let size = |(key, value): (&str, &str)| key.len() + value.len() + 2;
+    let mut total: usize = pairs.iter().copied().map(size).sum();
+    // The format cannot hold more, and an error would block the queue.
+    if total > PROPERTIES_LIMIT {
+        pairs.sort_by_key(|pair| size(*pair));
+    }
+    while total > PROPERTIES_LIMIT
+        && let Some(largest) = pairs.pop()
+    {
+        let (message_id, property) =
+            (merged.get(name::UNIQ_KEY), &largest.0[..largest.0.floor_char_boundary(64)]);
+        tracing::warn!(
+            message_id,
+            property,
+            total,
+            limit = PROPERTIES_LIMIT,
+            "omitting a property of a message"
+        );
+        total -= size(largest);
+    }
+    let mut builder = PropertiesBuilder::new();
+    pairs.into_iter().try_for_each(|(key, value)| builder.push(key, value))?;
+    Ok(builder.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored(properties: &str) -> Vec<u8> {
+        let host = SocketAddr::from(([10, 0, 0, 1], 8081));
+        let builder = RecordBuilder {
+            queue_id: 3,
+            flag: 5,
+            system_flag: FLAG_TRANSACTION_PREPARED,
+            born_timestamp: 6,
+            born_host: host,
+            store_host: host,
+            reconsume_times: 2,
+            prepared_offset: 77,
+            body: b"body",
+            topic: "orders",
+            properties: properties.as_bytes(),
+        };
+        builder.encode().expect("within the limits")
+    }
+
+    fn rewritten(stored: &[u8], delivery: &Delivery) -> Vec<u8> {
+        let record = Record { topic: "%RETRY%g", ..Record::parse(stored).expect("valid") };
+        rewrite(record, delivery, "[::1]:10911".parse().expect("an address"), "east").expect("valid")
+    }
+
+    #[test]
+    fn pointer_shows_its_own_queue_attempt_and_overlay() {
+        let stored = stored("a\u{1}old\u{2}CLUSTER\u{1}west\u{2}__KEY_LENGTHS\u{1}1\u{2}TRAN_MSG\u{1}true");
+        let overlay = "a\u{1}new\u{2}".into();
+        let delivery = Delivery {
+            overlay,
+            queue_offset: 8,
+            physical_offset: 900,
+            store_time_ms: 10,
+            attempt: 5,
+            ..Delivery::default()
+        };
+        let encoded = rewritten(&stored, &delivery);
+        let record = Record::parse(&encoded).expect("valid");
+        assert_eq!((record.topic, record.queue_id, record.queue_offset), ("%RETRY%g", 0, 8));
+        assert_eq!((record.physical_offset, record.store_timestamp, record.prepared_offset), (900, 10, 0));
+        assert_eq!((record.reconsume_times, record.flag, record.system_flag), (4, 5, 0x28));
+        assert_eq!(record.store_host.to_string(), "[::1]:10911");
+        let properties: Vec<_> = Properties::parse(record.properties).expect("text").iter().collect();
+        assert_eq!(properties, [("CLUSTER", "east"), ("TRAN_MSG", "true"), ("a", "new")]);
+        let first = rewritten(&stored, &Delivery { attempt: 1, ..delivery });
+        assert_eq!(Record::parse(&first).expect("valid").reconsume_times, 2);
+    }
+
+    #[test]
+    fn full_properties_do_not_block_the_queue() {
+        let stored = stored(&format!("a\u{1}b\u{2}large\u{1}{}", "x".repeat(PROPERTIES_LIMIT - 10)));
+        let encoded = rewritten(&stored, &Delivery::default());
+        let properties = Properties::parse(Record::parse(&encoded).expect("valid").properties).expect("text");
+        assert_eq!(properties.iter().collect::<Vec<_>>(), [("CLUSTER", "east"), ("a", "b")]);
+    }
 }

@@ -88,6 +88,10 @@ impl Filter {
         }
     }
 
+    pub(crate) fn parse(expression: &str, sql: bool) -> Result<Self, BrokerError> {
+        if sql { Self::sql(expression) } else { Self::tags(expression) }
+    }
+
     pub(crate) fn is_all(&self) -> bool {
         self.0 == Kind::All
     }

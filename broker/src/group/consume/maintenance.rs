@@ -1,4 +1,4 @@
-//! Background work on the leader: renews the deliveries of live clients and dead-letters expired ones.
+//! Background work on the leader: stores pulled offsets, renews the deliveries of live clients and dead-letters expired ones.
 //!
 //! Invariant: a delivery is renewed only if its response is known to have reached the client. The first
 //! renewal, half a second after the response (`ConsumeService::confirm`), records this in the log for later
@@ -41,12 +41,17 @@ pub(crate) async fn run(
     let mut leading: Option<(Term, Instant)> = None;
     while tokio::time::timeout(INTERVAL, stopping.cancelled()).await.is_err() {
         let Ok(open) = group.open() else { continue };
-        let Ok(term) = open.consumer.leader_term() else { continue };
+        let term = open.consumer.leader_term();
+        open.consumer.prune_pull_state(term.is_ok());
+        let Ok(term) = term else { continue };
         let since = match leading {
             Some((same, since)) if same == term => since,
             _ => Instant::now(),
         };
         leading = Some((term, since));
+        if let Err(error) = open.consumer.flush_commits(term, Instant::now() + COMMIT_TIMEOUT).await {
+            tracing::debug!(group = group.name, %error, "failed to store consumer offsets");
+        }
         // The next tick retries. A delivery that cannot be renewed is redelivered.
         if let Err(error) = open.consumer.renew(term, since, &seen_within).await {
             tracing::debug!(group = group.name, %error, "failed to renew deliveries");

@@ -6,10 +6,12 @@
 //! a failover.
 
 mod ack;
+mod cursor;
 mod dead_letter;
 mod deliver;
 mod filter;
 pub(crate) mod maintenance;
+mod mode;
 mod monitor;
 mod offset;
 mod pull;
@@ -34,9 +36,11 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 pub use crate::config::ConsumeSection;
 pub(crate) use ack::InvisibleChange;
 pub use filter::Filter;
+pub(crate) use mode::Mode;
 pub(crate) use monitor::{FilterConflict, breaks_fifo_order};
 pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
+pub(crate) use pull::QueueRead;
 pub use receive::Receive;
 
 use crate::model::BrokerError;
@@ -104,6 +108,8 @@ pub struct ConsumeService {
     scans: AtomicU64,
     settings: ConsumeSection,
     monitor: SubscriptionMonitor,
+    modes: mode::Modes,
+    pulls: cursor::PullCursors,
 }
 
 impl std::fmt::Debug for ConsumeService {
@@ -128,6 +134,8 @@ impl ConsumeService {
             raft,
             settings,
             monitor: SubscriptionMonitor::default(),
+            modes: mode::Modes::default(),
+            pulls: cursor::PullCursors::default(),
         })
     }
 
@@ -150,7 +158,7 @@ impl ConsumeService {
     }
 
     /// Returns the current term if this node is the leader and has applied its first entry of that term.
-    fn leader_term(&self) -> Result<Term, BrokerError> {
+    pub(crate) fn leader_term(&self) -> Result<Term, BrokerError> {
         let leadership = self.leadership.borrow();
         match leadership.me && leadership.ready {
             true => Ok(leadership.term),

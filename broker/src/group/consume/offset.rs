@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use mq_protocol::cluster::{CommitOffsetCommand, ItemResult, QueueReset, item_result::Code};
-use mq_protocol::command;
+use mq_protocol::{command, feature_level};
 use mq_store::QueueId;
 use mq_store::item::EncodedItem;
 
@@ -42,6 +42,8 @@ pub enum SearchBy {
 pub enum ResetTo {
     /// The first message stored at or after this time (ms), or the end if there is none.
     StoredAt(u64),
+    /// Like `StoredAt`, but a group that has not reached that message stays where it is.
+    BackTo(u64),
     /// An explicit queue offset.
     Offset(u64),
 }
@@ -57,7 +59,7 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let term = self.leader_term()?;
-        let items = vec![self.commit_item(subscription, queue, offset)?];
+        let items = vec![self.commit_item(command::COMMIT_OFFSET, subscription, queue, offset)?];
         let results = self.propose(term, items, deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
         self.check_commit(subscription, queue, offset, &result)
@@ -74,8 +76,7 @@ impl ConsumeService {
 
     /// Returns the offset in a queue that `by` describes.
     pub async fn search(&self, name: QueueName<'_>, by: SearchBy) -> Result<u64, BrokerError> {
-        let topic = self.topic(name.namespace, name.topic)?;
-        let id = queue_id(&topic, name.queue)?;
+        let id = self.queue_id(name)?;
         let (min, end) = self.view.queue_range(id);
         match by {
             SearchBy::First => Ok(min),
@@ -91,7 +92,8 @@ impl ConsumeService {
     }
 
     /// Atomically resets the group's offset in one queue or in all queues of a topic. In-flight deliveries
-    /// are cancelled, and their receipt handles acknowledge nothing afterwards.
+    /// are cancelled, and their receipt handles acknowledge nothing afterwards. From feature level 4 the
+    /// cursors are fenced against remoting consumers.
     pub async fn reset(
         &self,
         subscription: Subscription<'_>,
@@ -102,26 +104,34 @@ impl ConsumeService {
         let term = self.leader_term()?;
         let topic = self.resolve(subscription)?.topic;
         let queues = queue.map_or(0..topic.queues, |queue| queue..queue.saturating_add(1));
+        self.flush_commits(term, deadline).await?;
         let mut resets = Vec::new();
         for queue in queues {
             let before = self.committed(subscription, queue)?;
             let name = QueueName { namespace: subscription.namespace, topic: subscription.topic, queue };
             let after = match to {
                 ResetTo::StoredAt(time) => self.search(name, SearchBy::Time(time)).await?,
+                ResetTo::BackTo(time) => {
+                    self.search(name, SearchBy::Time(time)).await?.min(before.unwrap_or(u64::MAX))
+                }
                 ResetTo::Offset(offset) => offset,
             };
             resets.push(QueueReset { queue, before, after });
         }
-        let items = resets.iter().map(|reset| self.commit_item(subscription, reset.queue, reset.after));
+        let fences = self.raft.status().feature_level >= feature_level::REMOTING;
+        let kind = if fences { command::RESET_OFFSET } else { command::COMMIT_OFFSET };
+        let items = resets.iter().map(|reset| self.commit_item(kind, subscription, reset.queue, reset.after));
         let results = self.propose(term, items.collect::<Result<_, _>>()?, deadline).await?;
         for (reset, result) in resets.iter().zip(results) {
             self.check_commit(subscription, reset.queue, reset.after, &result)?;
+            self.view.shared().arrivals.queue_notifier(queue_id(&topic, reset.queue)?).notify_waiters();
         }
         Ok(resets)
     }
 
     fn commit_item(
         &self,
+        kind: u8,
         subscription: Subscription<'_>,
         queue: u32,
         offset: u64,
@@ -133,7 +143,7 @@ impl ConsumeService {
             queue: Some(queue_ref(key.queue)),
             offset,
         };
-        Ok(encode_item(command::COMMIT_OFFSET, &command))
+        Ok(encode_item(kind, &command))
     }
 
     fn check_commit(
@@ -144,14 +154,40 @@ impl ConsumeService {
         result: &ItemResult,
     ) -> Result<(), BrokerError> {
         if result.code() == Code::OffsetAboveEnd {
-            let (min, end) = self.view.queue_range(self.progress_key(subscription, queue)?.queue);
-            let detail = format!("{offset}; the queue's range is {min} to {end}");
-            return Err(BrokerError::OffsetOutOfRange { detail });
+            return Err(self.out_of_range(self.progress_key(subscription, queue)?.queue, offset));
         }
         BrokerError::from_result(result, subscription.topic).map_or(Ok(()), Err)
     }
 
-    fn progress_key(&self, subscription: Subscription<'_>, queue: u32) -> Result<ProgressKey, BrokerError> {
+    pub(super) fn out_of_range(&self, id: QueueId, offset: u64) -> BrokerError {
+        let (min, end) = self.view.queue_range(id);
+        BrokerError::OffsetOutOfRange { detail: format!("{offset}; the queue's range is {min} to {end}") }
+    }
+
+    /// Returns the id of a queue that exists.
+    pub(crate) fn queue_id(&self, name: QueueName<'_>) -> Result<QueueId, BrokerError> {
+        queue_id(&*self.topic(name.namespace, name.topic)?, name.queue)
+    }
+
+    /// Returns the store time of a queue's oldest message, or `None` if it is empty.
+    pub(crate) async fn earliest_store_time(&self, name: QueueName<'_>) -> Result<Option<u64>, BrokerError> {
+        let (view, id) = (self.view.clone(), self.queue_id(name)?);
+        let read = move || loop {
+            let (min, end) = view.queue_range(id);
+            let first = if min < end { read::read_at(&view, id, min)? } else { None };
+            // Retention may have purged the message meanwhile.
+            if first.is_some() || view.queue_range(id).0 == min {
+                return Ok(first.map(|(_, stored)| stored.store_time));
+            }
+        };
+        tokio::task::spawn_blocking(read).await?
+    }
+
+    pub(crate) fn progress_key(
+        &self,
+        subscription: Subscription<'_>,
+        queue: u32,
+    ) -> Result<ProgressKey, BrokerError> {
         let resolved = self.resolve(subscription)?;
         Ok(ProgressKey { group: resolved.key().group, queue: queue_id(&resolved.topic, queue)? })
     }

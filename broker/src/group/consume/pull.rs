@@ -38,16 +38,30 @@ pub struct Pull {
     pub deadline: Instant,
 }
 
+/// A read of one queue, independent of who may make it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueRead<'a> {
+    pub offset: u64,
+    pub filter: &'a Filter,
+    /// Maximum messages, capped at [`MAX_BATCH`].
+    pub batch: usize,
+    /// Maximum record bytes, unless the first record alone is larger.
+    pub max_bytes: u64,
+    /// Whether to return instead of waiting if the queue held only skipped messages, so that they can be committed.
+    pub report_skipped: bool,
+    pub poll_until: Instant,
+    pub deadline: Instant,
+}
+
 impl ConsumeService {
     /// Reads messages, waiting until `poll_until` if there are none.
     pub async fn pull(&self, request: Pull) -> Result<PullResponse, BrokerError> {
-        let _permit = self.acquire_permit()?;
-        let Pull { namespace, group_namespace, group, topic, .. } = &request;
-        let mut leadership = self.leadership.clone();
-        let mut topics_changed = self.view.topics_changed();
-        let (mut offset, mut caught_up) = (request.offset, false);
-        loop {
-            leadership.mark_unchanged();
+        let Pull { namespace, group_namespace, group, topic, filter, .. } = &request;
+        let Pull { offset, batch, poll_until, deadline, .. } = request;
+        let max_bytes = MAX_RESPONSE_BYTES;
+        let read =
+            QueueRead { offset, filter, batch, max_bytes, report_skipped: false, poll_until, deadline };
+        let authorize = || {
             self.leader_term()?;
             let resolved =
                 self.resolve_readable(Subscription { namespace, group_namespace, group, topic })?;
@@ -55,39 +69,65 @@ impl ConsumeService {
             if !resolved.group.broadcast_enabled {
                 return Err(BrokerError::NoBroadcast { group: resolved.group.name.clone() });
             }
-            let id = queue_id(&resolved.topic, request.queue)?;
+            queue_id(&resolved.topic, request.queue).map(Some)
+        };
+        self.read_queue(read, authorize).await
+    }
+
+    /// Reads from the applied state of any member, waiting for messages if there are none.
+    ///
+    /// `authorize` runs before each scan and after each change of leadership. It returns the queue, or `None` to end the
+    /// poll.
+    pub(crate) async fn read_queue(
+        &self,
+        read: QueueRead<'_>,
+        authorize: impl Fn() -> Result<Option<QueueId>, BrokerError>,
+    ) -> Result<PullResponse, BrokerError> {
+        let _permit = self.acquire_permit()?;
+        let empty =
+            |next_offset, out_of_range| PullResponse { messages: Vec::new(), next_offset, out_of_range };
+        let mut leadership = self.leadership.clone();
+        let mut topics_changed = self.view.topics_changed();
+        let (mut offset, mut caught_up, mut waited) = (read.offset, false, false);
+        loop {
+            leadership.mark_unchanged();
+            let Some(id) = authorize()? else { return Ok(empty(read.offset, false)) };
             let notifier = self.view.shared().arrivals.queue_notifier(id);
             // Register before scanning, so that a message that arrives in between is not missed.
             let notified = notifier.notified();
             let (min, end) = self.view.queue_range(id);
-            if offset > end && !std::mem::replace(&mut caught_up, true) {
-                // A deposed leader may lack messages that the client has already seen.
-                self.read_barrier(request.deadline).await?;
+            if !(min..=end).contains(&offset) {
+                if std::mem::replace(&mut caught_up, true) {
+                    return Ok(empty(offset.clamp(min, end), true));
+                }
+                // A follower or a deposed leader may lack messages that the client has already seen.
+                self.read_barrier(read.deadline).await?;
                 continue;
             }
-            if !(min..=end).contains(&offset) {
-                let next_offset = offset.clamp(min, end);
-                return Ok(PullResponse { messages: Vec::new(), next_offset, out_of_range: true });
-            }
-            let scanning = self.scan(&request, id, offset);
-            let scanned = tokio::time::timeout_at(request.deadline.into(), scanning).await;
+            let scanned = tokio::time::timeout_at(read.deadline.into(), self.scan(&read, id, offset)).await;
             let (messages, next_offset) = scanned.map_err(|_| READ_TIMEOUT)??;
-            if !messages.is_empty() || Instant::now() >= request.poll_until {
+            if !messages.is_empty() || Instant::now() >= read.poll_until {
                 return Ok(PullResponse { messages, next_offset, out_of_range: false });
             }
             if next_offset > offset {
                 offset = next_offset;
+                // Scans of cached data never wait.
+                tokio::task::coop::consume_budget().await;
                 continue;
             }
+            if read.report_skipped && offset > read.offset && !waited {
+                return Ok(empty(offset, false));
+            }
+            waited = true;
             tokio::select! {
                 () = notified => {}
                 Ok(()) = topics_changed.changed() => {}
-                () = tokio::time::sleep_until(request.poll_until.into()) => {}
+                () = tokio::time::sleep_until(read.poll_until.into()) => {}
                 // The next iteration handles a leadership change. An error means that the Raft group has
                 // stopped.
                 changed = leadership.changed() => {
                     if changed.is_err() {
-                        return Ok(PullResponse { messages: Vec::new(), next_offset: offset, out_of_range: false });
+                        return Ok(empty(offset, false));
                     }
                 }
             }
@@ -97,7 +137,7 @@ impl ConsumeService {
     /// Scans once, starting at `from`. Returns the matching messages and the next offset.
     async fn scan(
         &self,
-        request: &Pull,
+        request: &QueueRead<'_>,
         id: QueueId,
         from: u64,
     ) -> Result<(Vec<Delivery>, u64), BrokerError> {
@@ -108,11 +148,14 @@ impl ConsumeService {
         let mut next = from;
         let (mut matches, mut bytes) = (Vec::new(), 0);
         for (offset, unit) in (from..).zip(&units) {
-            if matches.len() == batch || bytes >= MAX_RESPONSE_BYTES {
+            let candidate = request.filter.may_match(unit.tag_hash);
+            let too_large =
+                candidate && !matches.is_empty() && bytes + u64::from(unit.size) > request.max_bytes;
+            if matches.len() == batch || too_large {
                 break;
             }
             next = offset + 1;
-            if request.filter.may_match(unit.tag_hash) {
+            if candidate {
                 matches.push((offset, unit.offset));
                 bytes += u64::from(unit.size);
             }

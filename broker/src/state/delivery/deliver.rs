@@ -7,7 +7,7 @@ use mq_protocol::cluster::{DeliverCommand, DeliverResult, GroupedOffset, Redeliv
 use mq_store::WriteBatch;
 
 use super::{Deliveries, InFlight, NO_MESSAGE_GROUP, Progress, Rules};
-use crate::state::keys::{CURSORS, IN_FLIGHT, ProgressKey};
+use crate::state::keys::{IN_FLIGHT, ProgressKey};
 use crate::state::types::LogTime;
 
 /// The fields of a command that concern message groups. Below their feature level they are ignored.
@@ -91,8 +91,9 @@ impl Deliveries {
                 self.insert_waiting(key, position, message_group);
                 batch.put(IN_FLIGHT, &key.with_offset(position), &message_group.to_be_bytes());
             }
-            self.queues.entry(key).or_default().cursor = command.next_cursor;
-            batch.put(CURSORS, &key.encode(), &command.next_cursor.to_be_bytes());
+            self.update_cursor(key, batch, |progress| {
+                (progress.cursor, progress.fenced) = (command.next_cursor, false)
+            });
         }
         for &identified in grouping.identified {
             changed |= self.identify(key, identified, batch);

@@ -1,14 +1,22 @@
 //! The progress of one consumer group in one queue.
+//!
+//! A value of family `cursors` is the cursor, u64. After a reset at feature level 4, the log index of that reset follows,
+//! u64, and whether the cursor is still fenced, u8.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{InFlight, MessageGroups, NO_MESSAGE_GROUP};
+use crate::state::keys::KeyReader;
 
 /// The cursor and the unsettled offsets below it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub cursor: u64,
+    /// Log index of the last reset, or 0.
+    pub reset_index: u64,
+    /// No consumer has followed the last reset yet, so commits of remoting consumers are void.
+    pub fenced: bool,
     pub in_flight: BTreeMap<u64, InFlight>,
     /// (invisible end, queue offset) of each in-flight delivery.
     pub due: BTreeSet<(u64, u64)>,
@@ -22,6 +30,23 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    pub(super) fn encode_cursor(&self) -> Vec<u8> {
+        let mut value = self.cursor.to_be_bytes().to_vec();
+        if self.reset_index != 0 {
+            value.extend_from_slice(&self.reset_index.to_be_bytes());
+            value.push(self.fenced.into());
+        }
+        value
+    }
+
+    pub(super) fn decode_cursor(value: &[u8]) -> Option<Self> {
+        let mut reader = KeyReader(value);
+        let cursor = reader.u64()?;
+        let (reset_index, fenced) =
+            if reader.rest().is_empty() { (0, false) } else { (reader.u64()?, reader.u8()? != 0) };
+        Some(Self { cursor, reset_index, fenced, ..Self::default() })
+    }
+
     /// Returns whether a delivery without a known message group is in flight. In an ordered group it blocks
     /// the whole queue.
     pub(crate) fn is_locked(&self) -> bool {

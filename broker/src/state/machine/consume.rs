@@ -1,8 +1,8 @@
-//! Applies consumer commands: deliver, ack, change invisible duration, client termination and commit offset.
+//! Applies consumer commands: deliver, ack, change invisible duration, client termination, commits and resets.
 
 use mq_protocol::cluster::{
     AckCommand, AckResult, ChangeInvisibleCommand, ClientGoneCommand, CommitOffsetCommand, DeliverCommand,
-    ItemResult, QueueRef, item_result::Code,
+    ItemResult, PullCommitCommand, QueueRef, item_result::Code,
 };
 use mq_store::{QueueId, WriteBatch};
 
@@ -105,13 +105,40 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
+        let (key, offset) = self.new_cursor(command)?;
+        self.deliveries.lock().set_cursor(key, offset, batch);
+        effects.wake.insert(key.queue.topic_id);
+        Ok(ItemResult::default())
+    }
+
+    pub(super) fn reset_offset(
+        &mut self,
+        command: &CommitOffsetCommand,
+        at: LogTime,
+        batch: &mut WriteBatch,
+        effects: &mut Effects,
+    ) -> Result<ItemResult, Code> {
+        let (key, offset) = self.new_cursor(command)?;
+        self.deliveries.lock().reset(key, offset, at.index, batch);
+        effects.wake.insert(key.queue.topic_id);
+        Ok(ItemResult::default())
+    }
+
+    /// Resolves the cursor that a command sets, and raises its offset to the queue's minimum.
+    fn new_cursor(&self, command: &CommitOffsetCommand) -> Result<(ProgressKey, u64), Code> {
         let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
         let (min, next) = self.topics.range(key.queue).unwrap_or_default();
-        if command.offset > next {
-            return Err(Code::OffsetAboveEnd);
-        }
-        self.deliveries.lock().set_cursor(key, command.offset.max(min), batch);
-        effects.wake.insert(key.queue.topic_id);
+        if command.offset > next { Err(Code::OffsetAboveEnd) } else { Ok((key, command.offset.max(min))) }
+    }
+
+    pub(super) fn pull_commit(
+        &mut self,
+        command: &PullCommitCommand,
+        batch: &mut WriteBatch,
+    ) -> Result<ItemResult, Code> {
+        let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
+        let range = self.topics.range(key.queue).unwrap_or_default();
+        self.deliveries.lock().pull_commit(key, command, range, batch)?;
         Ok(ItemResult::default())
     }
 }

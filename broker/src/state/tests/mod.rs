@@ -4,6 +4,7 @@ mod dead_letters;
 mod dedup;
 mod deliveries;
 mod describe;
+mod fence;
 mod locks;
 mod members;
 mod message_groups;

@@ -1,0 +1,261 @@
+//! The leader's handling of remoting consumers' offsets: commits, the fence of a reset, and where a new group starts.
+//!
+//! Every pull carries a commit, so these and one-way commits are collected and proposed together. A leader that fails loses the collected
+//! ones, which causes redelivery at worst.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster::PullCommitCommand;
+use mq_protocol::cluster::item_result::Code;
+use mq_protocol::cluster::pull_commit_command::Action;
+use mq_protocol::command;
+use mq_store::item::EncodedItem;
+use mq_store::{QueueId, QueueOffset, Term, Unit};
+use parking_lot::Mutex;
+
+use super::ConsumeService;
+use super::ack::{encode_item, queue_ref};
+use super::read;
+use crate::model::BrokerError;
+use crate::state::SubscriptionGroup;
+use crate::state::keys::ProgressKey;
+
+/// Maximum commits per proposal.
+const FLUSH_BATCH: usize = 1_024;
+/// How long a fence redirects pulls, from the first one. A consumer that manages its own offsets may never follow.
+const REDIRECT_FOR: Duration = Duration::from_secs(60);
+/// A new group starts at offset 0 if that message is this close to the end of the log. RocketMQ asks whether it is
+/// still in memory.
+const RECENT_BYTES: u64 = 4 << 30;
+
+/// A group's position in a queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    /// The first message that is not consumed.
+    pub offset: u64,
+    /// Log index of the last reset, or 0.
+    pub reset_index: u64,
+    /// No consumer has followed the last reset yet.
+    pub fenced: bool,
+    /// POP deliveries are in flight or waiting.
+    pub popped: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Commit {
+    reset_index: u64,
+    offset: u64,
+}
+
+/// Leader state, with at most one entry per group and queue.
+#[derive(Debug, Default)]
+pub(super) struct PullCursors {
+    /// Commits stay here until they are applied.
+    pending: Mutex<BTreeMap<ProgressKey, Commit>>,
+    flushing: tokio::sync::Mutex<()>,
+    /// The reset that pulls are being redirected to, and since when.
+    redirecting: Mutex<BTreeMap<ProgressKey, (u64, Instant)>>,
+}
+
+impl PullCursors {
+    /// Records a redirection, and returns whether they have gone on for too long.
+    fn redirect_expired(&self, key: ProgressKey, reset_index: u64, now: Instant) -> bool {
+        let mut redirecting = self.redirecting.lock();
+        let entry = redirecting.entry(key).or_insert((reset_index, now));
+        if entry.0 != reset_index {
+            *entry = (reset_index, now);
+        }
+        now >= entry.1 + REDIRECT_FOR
+    }
+}
+
+impl ConsumeService {
+    /// Returns the locally applied position, or `None` if the group has none in this queue.
+    pub(crate) fn cursor(&self, key: ProgressKey) -> Option<Cursor> {
+        let shared = self.view.shared();
+        let deliveries = shared.deliveries.lock();
+        deliveries.progress(&key).map(|progress| Cursor {
+            offset: progress.first_unsettled(),
+            reset_index: progress.reset_index,
+            fenced: progress.fenced,
+            popped: progress.unsettled() > 0,
+        })
+    }
+
+    /// Returns the offset that the group will have after the next flush.
+    pub(crate) fn latest_commit(&self, key: ProgressKey) -> Option<u64> {
+        let pending = self.pulls.pending.lock().get(&key).copied();
+        let cursor = self.cursor(key);
+        let pending = pending.filter(|commit| commit.reset_index == cursor.unwrap_or_default().reset_index);
+        pending.map(|commit| commit.offset).max(cursor.map(|cursor| cursor.offset))
+    }
+
+    /// Collects a commit for the next flush. It can only raise the offset.
+    pub(crate) fn collect_commit(&self, key: ProgressKey, offset: u64) {
+        let cursor = self.cursor(key);
+        if cursor.is_some_and(|cursor| cursor.fenced || offset <= cursor.offset)
+            || offset > self.view.queue_range(key.queue).1
+        {
+            return;
+        }
+        let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset };
+        let mut pending = self.pulls.pending.lock();
+        let entry = pending.entry(key).or_insert(commit);
+        *entry = commit.max(*entry);
+    }
+
+    /// Waits until the collected commits are applied.
+    pub(crate) async fn flush_commits(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
+        // One at a time, so that no copy of a commit is still on its way after a flush.
+        let waiting = tokio::time::timeout_at(deadline.into(), self.pulls.flushing.lock());
+        let _flushing = waiting.await.map_err(|_| BrokerError::NoQuorum)?;
+        let commits: Vec<_> = self.pulls.pending.lock().clone().into_iter().collect();
+        for batch in commits.chunks(FLUSH_BATCH) {
+            let items = batch.iter().map(|(key, commit)| commit_item(*key, *commit, Action::Raise));
+            // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
+            self.propose(term, items.collect(), deadline).await?;
+            let mut pending = self.pulls.pending.lock();
+            for (key, commit) in batch {
+                if pending.get(key) == Some(commit) {
+                    pending.remove(key);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Durably stores an offset. A lower one than the stored is ignored unless `may_lower` is set. Returns false if a
+    /// reset voided the commit.
+    pub(crate) async fn commit_pulled(
+        &self,
+        key: ProgressKey,
+        offset: u64,
+        may_lower: bool,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<bool, BrokerError> {
+        // An earlier commit must not overtake this one.
+        if may_lower && self.pulls.pending.lock().contains_key(&key) {
+            self.flush_commits(term, deadline).await?;
+        }
+        let unchanged = || self.cursor(key).is_some_and(|cursor| cursor.offset == offset);
+        // Idle consumers repeat their offsets every few seconds, which must not grow the log.
+        if unchanged() {
+            self.read_barrier(deadline).await?;
+            if unchanged() {
+                return Ok(true);
+            }
+        }
+        let cursor = self.cursor(key).unwrap_or_default();
+        if cursor.fenced {
+            return Ok(false);
+        }
+        let action = if may_lower { Action::Set } else { Action::Raise };
+        let item = commit_item(key, Commit { reset_index: cursor.reset_index, offset }, action);
+        let result = self.propose(term, vec![item], deadline).await?.pop().unwrap_or_default();
+        match result.code() {
+            Code::Rejected => Ok(false),
+            Code::OffsetAboveEnd => Err(self.out_of_range(key.queue, offset)),
+            _ => BrokerError::from_result(&result, "").map_or(Ok(true), Err),
+        }
+    }
+
+    /// Returns the offset to which a reset redirects a pull at `offset`, if any. A pull at that offset lifts the fence.
+    pub(crate) async fn pass_fence(
+        &self,
+        key: ProgressKey,
+        offset: u64,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Option<u64>, BrokerError> {
+        let fenced = || self.cursor(key).filter(|cursor| cursor.fenced);
+        if fenced().is_none() {
+            return Ok(None);
+        }
+        self.read_barrier(deadline).await?;
+        let Some(Cursor { offset: target, reset_index, .. }) = fenced() else { return Ok(None) };
+        if offset != target {
+            if !self.pulls.redirect_expired(key, reset_index, Instant::now()) {
+                return Ok(Some(target));
+            }
+            let (group_id, topic_id, queue) = (key.group.id, key.queue.topic_id, key.queue.queue);
+            tracing::warn!(
+                group = self.name,
+                group_id,
+                topic_id,
+                queue,
+                offset,
+                target,
+                "consumer ignores an offset reset"
+            );
+        }
+        let item = commit_item(key, Commit { reset_index, offset }, Action::Unfence);
+        self.propose(term, vec![item], deadline).await?;
+        self.pulls.redirecting.lock().remove(&key);
+        // Another reset may have come first.
+        Ok(fenced().map(|cursor| cursor.offset).filter(|target| *target != offset))
+    }
+
+    /// Returns where a group without a cursor starts, or `None` if the consumer's own setting decides.
+    pub(crate) async fn initial_offset(
+        &self,
+        group: Option<&SubscriptionGroup>,
+        id: QueueId,
+    ) -> Result<Option<u64>, BrokerError> {
+        let created_at = group.filter(|group| group.from_latest).map(|group| group.created_at);
+        let view = self.view.clone();
+        let find = move || {
+            let (shared, (min, end)) = (view.shared(), view.queue_range(id));
+            let unit = |offset| {
+                read::empty_if_purged(shared.queues.read(id, QueueOffset(offset), 1))
+                    .map(|mut units| units.pop())
+            };
+            if let Some(created_at) = created_at {
+                let is_later = |offset| Ok(unit(offset)?.is_some_and(|unit| unit.offset >= created_at));
+                return read::binary_search(&view, id, is_later).map(Some);
+            }
+            let is_recent =
+                |unit: Unit| shared.index.applied().0.saturating_sub(unit.offset.0) <= RECENT_BYTES;
+            Ok((min == 0 && (end == 0 || unit(0)?.is_some_and(is_recent))).then_some(0))
+        };
+        tokio::task::spawn_blocking(find).await?
+    }
+
+    /// Drops what an earlier term has left, or else the redirections of cursors that are no longer fenced.
+    pub(super) fn prune_pull_state(&self, leads: bool) {
+        self.modes.remove_idle();
+        if !leads {
+            self.pulls.pending.lock().clear();
+        }
+        let is_fenced = |key| self.cursor(key).is_some_and(|cursor| cursor.fenced);
+        self.pulls.redirecting.lock().retain(|key, _| leads && is_fenced(*key));
+    }
+}
+
+fn commit_item(key: ProgressKey, Commit { reset_index, offset }: Commit, action: Action) -> EncodedItem {
+    let command = PullCommitCommand {
+        group_id: key.group.id,
+        group_incarnation: key.group.incarnation,
+        queue: Some(queue_ref(key.queue)),
+        offset,
+        reset_index,
+        action: action as i32,
+    };
+    encode_item(command::PULL_COMMIT, &command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirection_expires_and_restarts_with_each_reset() {
+        let (pulls, start) = (PullCursors::default(), Instant::now());
+        let expired =
+            |reset_index, after| pulls.redirect_expired(ProgressKey::LEAST, reset_index, start + after);
+        assert!(!expired(7, Duration::ZERO) && !expired(7, REDIRECT_FOR / 2));
+        assert!(expired(7, REDIRECT_FOR));
+        assert!(!expired(8, REDIRECT_FOR));
+    }
+}

@@ -1,0 +1,126 @@
+//! Offsets of remoting consumers, and offset resets for all consumers.
+
+use std::time::Instant;
+
+use mq_protocol::cluster::QueueReset;
+use mq_protocol::cluster::consumer_registration::Style;
+use mq_store::Term;
+
+use crate::group::BrokerGroup;
+use crate::group::consume::{Mode, ResetTo};
+use crate::model::{
+    BrokerError, Error, ErrorCode, OffsetsReset, PushCommand, PushRequest, Recipient, RequestContext,
+    Resource, Result,
+};
+use crate::service::remoting_pull::GroupQueue;
+use crate::service::routing::lookup;
+use crate::service::settle::subscription;
+use crate::service::{BrokerService, consumer_group, validate};
+
+impl BrokerService {
+    /// Returns where a group continues in a queue, or `None` if the consumer's own setting decides. With `only_stored`,
+    /// that is the case for every group without an offset.
+    pub(crate) async fn query_pull_offset(
+        &self,
+        cx: &RequestContext,
+        broker: &BrokerGroup,
+        term: Term,
+        source: &GroupQueue,
+        only_stored: bool,
+    ) -> Result<Option<u64>> {
+        source.validate()?;
+        let (consumer, deadline) = (&broker.open()?.consumer, self.commit_by(cx));
+        consumer.flush_commits(term, deadline).await?;
+        broker.read_barrier(deadline).await?;
+        let cursor = source.key(consumer).ok().and_then(|key| consumer.cursor(key));
+        if cursor.is_some() || only_stored {
+            return Ok(cursor.map(|cursor| cursor.offset));
+        }
+        // A queue that does not exist yet is empty. An error would make Java 4 start at its end later.
+        let Ok(id) = consumer.queue_id(source.name()) else { return Ok(Some(0)) };
+        let group = broker.subscription_group(&source.group.namespace, &source.group.name);
+        let finding = tokio::time::timeout_at(deadline.into(), consumer.initial_offset(group.as_deref(), id));
+        Ok(finding.await.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset query" }))?)
+    }
+
+    /// Stores a group's offset in a queue. Unless `durable` is set, a higher offset only joins the next flush.
+    pub(crate) async fn commit_pull_offset(
+        &self,
+        cx: &RequestContext,
+        broker: &BrokerGroup,
+        term: Term,
+        source: &GroupQueue,
+        offset: u64,
+        durable: bool,
+    ) -> Result<()> {
+        let (GroupQueue { group, topic, .. }, open, deadline) = (source, broker.open()?, self.commit_by(cx));
+        validate::subscription(group, topic)?;
+        let known = broker.require_topic(lookup(topic, false, term, deadline)).await?;
+        self.require_consumer_group(broker, group, &known, term, deadline).await?;
+        let (consumer, key) = (&open.consumer, source.key(&open.consumer)?);
+        let _admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
+        // Push consumers never go back by themselves: a lower offset comes from the queue's previous owner.
+        let pusher = source
+            .subscriber(&open.view, &cx.client.id)
+            .filter(|member| member.registration.style() == Style::Push && !member.registration.broadcasting);
+        let lower_than = consumer.latest_commit(key).filter(|latest| offset < *latest);
+        let rejected = |reason: String| {
+            let text = format!("offset {offset} of consumer group {:?} was not stored: {reason}", group.name);
+            Err(Error::new(ErrorCode::PreconditionFailed, text))
+        };
+        match (&pusher, lower_than) {
+            (Some(member), Some(latest)) if member.client_id != cx.client.id => {
+                return rejected(format!("its push consumers are at {latest}; reset the offset instead"));
+            }
+            (Some(_), _) | (_, None) if !durable => consumer.collect_commit(key, offset),
+            _ if consumer.commit_pulled(key, offset, pusher.is_none(), term, deadline).await? => {}
+            _ => return rejected("the offset was reset, and no consumer has pulled from there yet".into()),
+        }
+        Ok(())
+    }
+
+    /// Moves a group's offsets in one queue or all queues of a topic, and tells its remoting consumers.
+    pub(crate) async fn reset_offsets(
+        &self,
+        broker: &BrokerGroup,
+        (group, topic): (&Resource, &Resource),
+        queue: Option<u32>,
+        to: ResetTo,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Vec<QueueReset>> {
+        // Otherwise a consumer group that has not been used here yet would later start at the oldest message.
+        if !broker.has_subscription_group(group, deadline).await?
+            && broker.topic(&topic.namespace, &topic.name).is_some()
+        {
+            let search = self.cluster.search(group, &broker.name, true, deadline).await;
+            if search.found.is_none() {
+                search.require_complete(group)?;
+                return Err(BrokerError::UnknownGroup { group: group.name.clone() }.into());
+            }
+            consumer_group::create(broker, group, search, term, deadline).await?;
+        }
+        let open = broker.open()?;
+        let queues = open.consumer.reset(subscription(group, topic), queue, to, deadline).await?;
+        let found = open.view.group(&group.namespace, &group.name);
+        if found.is_some_and(|found| open.view.latest_member(&found).is_some()) {
+            let reset = OffsetsReset {
+                topic: topic.name.clone(),
+                group: group.name.clone(),
+                timestamp: match to {
+                    ResetTo::StoredAt(time) | ResetTo::BackTo(time) => time.try_into().unwrap_or(-1),
+                    ResetTo::Offset(_) => -1,
+                },
+                offsets: queues.iter().map(|reset| (reset.queue, reset.after)).collect(),
+            };
+            let request = PushRequest {
+                broker_group: broker.name.clone(),
+                recipient: Some(Recipient::ConsumerGroup(group.name.clone())),
+                command: Some(PushCommand::OffsetsReset(reset)),
+            };
+            // The fence redirects a consumer that misses this.
+            let _ = tokio::time::timeout_at(deadline.into(), self.push(request)).await;
+        }
+        Ok(queues)
+    }
+}

@@ -1,0 +1,98 @@
+//! Commits of remoting consumers, and the fence of a reset.
+
+use mq_protocol::cluster::pull_commit_command::Action::{self, Raise, Set, Unfence};
+use mq_protocol::cluster::{CommitOffsetCommand, PullCommitCommand};
+use mq_protocol::feature_level;
+
+use super::super::keys::{CURSORS, GroupRef, ProgressKey};
+use super::*;
+
+const KEY: ProgressKey = ProgressKey {
+    group: GroupRef { id: 1, incarnation: 1 },
+    queue: QueueId { topic_id: 1, incarnation: 1, queue: 0 },
+};
+
+fn fixture() -> Fixture {
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.feature_level = feature_level::REMOTING;
+    fixture.send(6, 0);
+    fixture
+}
+
+fn set_cursor(kind: u8, offset: u64) -> EncodedItem {
+    item(kind, &CommitOffsetCommand { group_id: 1, group_incarnation: 1, queue: queue_ref(0), offset })
+}
+
+fn commit(action: Action, offset: u64, reset_index: u64) -> EncodedItem {
+    let (queue, action) = (queue_ref(0), action as i32);
+    let command = PullCommitCommand { group_id: 1, group_incarnation: 1, queue, offset, reset_index, action };
+    item(command::PULL_COMMIT, &command)
+}
+
+/// Applies an item, restarts, and returns the result, the first unsettled offset and the fence.
+fn step(fixture: &mut Fixture, item: EncodedItem) -> (Code, u64, bool) {
+    let code = fixture.apply_one(item).code();
+    fixture.restart();
+    let deliveries = fixture.machine.deliveries.lock();
+    let progress = deliveries.progress(&KEY).expect("a cursor");
+    (code, progress.first_unsettled(), progress.fenced)
+}
+
+#[test]
+fn only_set_lowers_the_offset() {
+    let fixture = &mut fixture();
+    assert_eq!(step(fixture, commit(Raise, 0, 0)), (Code::Ok, 0, false));
+    assert_eq!(step(fixture, commit(Raise, 4, 0)), (Code::Ok, 4, false));
+    assert_eq!(step(fixture, commit(Raise, 2, 0)), (Code::Ok, 4, false));
+    assert_eq!(step(fixture, commit(Set, 2, 0)), (Code::Ok, 2, false));
+    assert_eq!(step(fixture, commit(Raise, 7, 0)), (Code::OffsetAboveEnd, 2, false));
+}
+
+#[test]
+fn commit_from_before_a_reset_is_void_for_good() {
+    let fixture = &mut fixture();
+    let first = fixture.apply_one(set_cursor(command::RESET_OFFSET, 3)).index;
+    let second = fixture.apply_one(set_cursor(command::RESET_OFFSET, 1)).index;
+    for void in
+        [commit(Raise, 5, 0), commit(Raise, 5, second), commit(Set, 0, second), commit(Unfence, 0, first)]
+    {
+        assert_eq!(step(fixture, void), (Code::Rejected, 1, true));
+    }
+    for _ in 0..2 {
+        assert_eq!(step(fixture, commit(Unfence, 5, second)), (Code::Ok, 1, false));
+    }
+    assert_eq!(step(fixture, commit(Raise, 5, first)), (Code::Rejected, 1, false));
+    assert_eq!(step(fixture, commit(Raise, 2, second)), (Code::Ok, 2, false));
+    assert_eq!(dump(&*super::replay::replay(&fixture.log, 5).0), dump(&*fixture.state));
+}
+
+#[test]
+fn grpc_consumers_lift_the_fence() {
+    let fixture = &mut fixture();
+    assert_eq!(step(fixture, set_cursor(command::RESET_OFFSET, 1)), (Code::Ok, 1, true));
+    assert_eq!(step(fixture, item(command::DELIVER, &deliver(1, 2, &[1], &[]))), (Code::Ok, 1, false));
+    assert_eq!(step(fixture, set_cursor(command::RESET_OFFSET, 3)), (Code::Ok, 3, true));
+    assert_eq!(step(fixture, set_cursor(command::COMMIT_OFFSET, 4)), (Code::Ok, 4, false));
+}
+
+#[test]
+fn commit_settles_only_the_deliveries_below_it() {
+    let fixture = &mut fixture();
+    let index = fixture.apply_one(item(command::DELIVER, &deliver(0, 4, &[0, 1, 2, 3], &[]))).index;
+    fixture.apply_one(ack(&[(1, index), (3, index)]));
+    assert_eq!(step(fixture, commit(Raise, 1, 0)), (Code::Ok, 2, false));
+    assert_eq!(fixture.machine.deliveries.lock().cursors(), [(KEY, 4, 1)]);
+    assert_eq!(step(fixture, commit(Set, 5, 0)), (Code::Ok, 5, false));
+    assert_eq!(fixture.machine.deliveries.lock().total(), 0);
+}
+
+#[test]
+fn earlier_levels_keep_their_commands_and_rows() {
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.send(2, 0);
+    assert_eq!(step(&mut fixture, set_cursor(command::COMMIT_OFFSET, 1)), (Code::Ok, 1, false));
+    for new in [set_cursor(command::RESET_OFFSET, 2), commit(Raise, 2, 0)] {
+        assert_eq!(step(&mut fixture, new), (Code::UnsupportedKind, 1, false));
+    }
+    assert!(dump(&*fixture.state).contains(&(CURSORS, KEY.encode().to_vec(), 1u64.to_be_bytes().to_vec())));
+}
