@@ -34,23 +34,32 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the requests in progress may take once reading has ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Bounds the memory that the connections of a process hold together.
+/// Bounds the memory that the connections of a process hold together, and for how long.
 #[derive(Debug)]
 pub struct Budget {
     /// One permit per byte of large requests.
     requests: Arc<Semaphore>,
     /// One permit per byte of unwritten frames.
     responses: Arc<Semaphore>,
+    idle_timeout: Duration,
+    stall_timeout: Duration,
 }
 
 impl Budget {
     /// Allows `bytes` of requests and as many of responses, but at least one frame of each.
     pub fn new(bytes: u64) -> Arc<Self> {
+        Self::with_timeouts(bytes, IDLE_TIMEOUT, STALL_TIMEOUT)
+    }
+
+    /// Like [`Self::new`], with the time that a connection may be silent, and that a frame may take to pass.
+    pub fn with_timeouts(bytes: u64, idle_timeout: Duration, stall_timeout: Duration) -> Arc<Self> {
         let permits =
             usize::try_from(bytes).unwrap_or(usize::MAX).clamp(codec::FRAME_MAX, Semaphore::MAX_PERMITS);
         Arc::new(Self {
             requests: Arc::new(Semaphore::new(permits)),
             responses: Arc::new(Semaphore::new(permits)),
+            idle_timeout,
+            stall_timeout,
         })
     }
 }
@@ -65,7 +74,7 @@ pub async fn serve<F: Future<Output = Option<Frame>>>(
     handler: impl FnMut(Frame) -> F,
 ) {
     let (input, mut output) = tokio::io::split(stream);
-    let mut reader = Reader::new(input, Arc::clone(&link.budget().requests));
+    let mut reader = Reader::new(input, Arc::clone(link.budget()));
     let finished = CancellationToken::new();
     let requests = async {
         if let Err(error) = run_requests(&mut reader, link, stop, handler).await {

@@ -197,7 +197,11 @@ impl BrokerGroup {
     }
 
     /// Like [`Self::require_topic`], with the number of queues for a new topic.
-    pub(crate) async fn require_topic_with(&self, lookup: Lookup<'_>, queues: u32) -> Result<Arc<Topic>, BrokerError> {
+    pub(crate) async fn require_topic_with(
+        &self,
+        lookup: Lookup<'_>,
+        queues: u32,
+    ) -> Result<Arc<Topic>, BrokerError> {
         let view = &self.open()?.view;
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);

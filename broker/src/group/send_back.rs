@@ -34,7 +34,12 @@ pub(crate) struct SendBack<'a> {
 
 impl BrokerGroup {
     /// Durably schedules the message for the group's retry topic or, past the limit, for its dead-letter topic.
-    pub(crate) async fn send_back(&self, request: &SendBack<'_>, term: Term, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn send_back(
+        &self,
+        request: &SendBack<'_>,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         names::group(request.group)?;
         self.has_subscription_group(&resource("", request.group), deadline).await?;
         let unknown = || BrokerError::UnknownGroup { group: request.group.to_owned() };
@@ -51,7 +56,8 @@ impl BrokerGroup {
             Ok(0) => Some(delay_of_level(FIRST_RETRY_LEVEL + u64::from(retries))),
             level => level.ok().map(delay_of_level),
         };
-        let name = format!("{}{}", if delay_ms.is_some() { RETRY_PREFIX } else { DEAD_LETTER_PREFIX }, group.name);
+        let name =
+            format!("{}{}", if delay_ms.is_some() { RETRY_PREFIX } else { DEAD_LETTER_PREFIX }, group.name);
         let lookup = Lookup { namespace: "", name: &name, create: true, term, deadline };
         let topic = self.require_topic_with(lookup, 1).await?;
         let properties = stored.properties()?;
@@ -76,12 +82,18 @@ impl BrokerGroup {
         let reading = tokio::task::spawn_blocking(move || read::probe(&records, LogOffset(offset)));
         let timed_out = |_| BrokerError::ReadTimeout { operation: "send-back" };
         let stored = tokio::time::timeout_at(deadline.into(), reading).await.map_err(timed_out)???;
-        stored.ok_or_else(|| BrokerError::Invalid { detail: format!("there is no message at offset {offset}") })
+        stored
+            .ok_or_else(|| BrokerError::Invalid { detail: format!("there is no message at offset {offset}") })
     }
 }
 
 /// Encodes the properties that name the message's origin. A message that fails again keeps its first origin.
-fn overlay(properties: &Properties<'_>, topic: &str, fallback_id: &str, is_dead: bool) -> Result<Vec<u8>, BrokerError> {
+fn overlay(
+    properties: &Properties<'_>,
+    topic: &str,
+    fallback_id: &str,
+    is_dead: bool,
+) -> Result<Vec<u8>, BrokerError> {
     let bounded = |key| properties.get(key).filter(|value| value.len() <= names::DERIVED_TOPIC_LIMIT);
     let topic = bounded(name::RETRY_TOPIC).unwrap_or(topic);
     let id = bounded(name::ORIGIN_MESSAGE_ID).or(bounded(name::UNIQ_KEY)).unwrap_or(fallback_id);

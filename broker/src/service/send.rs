@@ -9,11 +9,11 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use mq_protocol::cluster::{ItemRef, MessageResult};
-use mq_protocol::{headers, topic_type};
-use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::message::properties::name;
+use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::placement::rank;
 use mq_protocol::token::{RecallHandle, TransactionId};
+use mq_protocol::{headers, topic_type};
 use mq_store::Term;
 
 use super::placement::{self, message_group};
@@ -23,7 +23,8 @@ use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
 use crate::model::{
     BrokerError, Error, ErrorCode, Forwarding, InvalidRequest, Message, MessageType, RecallRequest,
-    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property, resource,
+    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
+    resource,
 };
 use crate::state::{DEFAULT_QUEUES, WRITE};
 
@@ -190,7 +191,9 @@ impl BrokerService {
             Some(_) => None,
             None => self.queues_to_create(request, group, deadline).await?,
         };
-        let topic = group.require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0)).await?;
+        let topic = group
+            .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
+            .await?;
         self.cluster.check_message_groups(&group.name, &topic, request, term, deadline).await?;
         let produce = Produce {
             topic,
@@ -221,13 +224,20 @@ impl BrokerService {
     }
 
     /// Returns the number of queues with which a send creates its missing topic, or `None` if it must not.
-    async fn queues_to_create(&self, request: &SendRequest, group: &BrokerGroup, deadline: Instant) -> Result<Option<u32>> {
+    async fn queues_to_create(
+        &self,
+        request: &SendRequest,
+        group: &BrokerGroup,
+        deadline: Instant,
+    ) -> Result<Option<u32>> {
         let (name, creates) = (&request.topic, self.config.auto_create_topics);
         let remoting = request.messages.first().and_then(|first| first.remoting.as_ref());
         if remoting.is_some() {
             group.require_remoting()?;
         }
-        if let Some(owner) = name.name.strip_prefix(RETRY_PREFIX).or(name.name.strip_prefix(DEAD_LETTER_PREFIX)) {
+        if let Some(owner) =
+            name.name.strip_prefix(RETRY_PREFIX).or(name.name.strip_prefix(DEAD_LETTER_PREFIX))
+        {
             return Ok(group.has_subscription_group(&resource("", owner), deadline).await?.then_some(1));
         }
         if creates || has_message_group(request) {
@@ -301,7 +311,8 @@ fn split_by_owner(copies: &[Route], messages: &[Message]) -> Option<Vec<Vec<usiz
 /// Builds the result of a stored message. A duplicate gets the handles of the original.
 fn send_result(broker_group: &str, message: &Message, stored: &MessageResult) -> SendResult {
     let queue_offset = Some(stored.queue_offset).filter(|offset| *offset != u64::MAX);
-    let mut result = SendResult { queue_offset, physical_offset: stored.item_offset, ..SendResult::default() };
+    let mut result =
+        SendResult { queue_offset, physical_offset: stored.item_offset, ..SendResult::default() };
     let Some(ItemRef { index, item }) = stored.item else { return result };
     let broker_group = broker_group.to_owned();
     match content_type(message) {

@@ -16,7 +16,10 @@ use tokio::sync::OnceCell;
 use super::BrokerService;
 use crate::group::BrokerGroup;
 use crate::group::transaction::CheckSender;
-use crate::model::{CheckTransactionRequest, ClientCommand, ListProducersRequest, PushCommand, PushRequest, Recipient, Resource, is_from_remoting};
+use crate::model::{
+    CheckTransactionRequest, ClientCommand, ListProducersRequest, PushCommand, PushRequest, Recipient,
+    Resource, is_from_remoting,
+};
 
 /// How long another node may take to list its producers or to pass a check to one.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -122,7 +125,10 @@ impl CheckSender for BrokerService {
                 // The attempt counts checks, and the producer would take it for the number of retries.
                 check.half_message.attempt = 1;
                 let command = Some(PushCommand::CheckTransaction(check));
-                return self.push(PushRequest { broker_group: group.name.clone(), recipient, command }).await.is_some();
+                return self
+                    .push(PushRequest { broker_group: group.name.clone(), recipient, command })
+                    .await
+                    .is_some();
             }
             let cell = self.directories.get(&group.name, &check.topic);
             let directory = cell.get_or_init(|| self.build_directory(group, &check.topic)).await;

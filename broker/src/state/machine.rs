@@ -274,7 +274,9 @@ impl Machine {
             }
             command::POINTER => self.apply_pointer(head, id, item, batch, effects),
             command::RELOCATE => self.relocate(head, item, batch),
-            command::SEND_BACK => try_decoded(item, |command| self.send_back(&command, head, item, batch, effects)),
+            command::SEND_BACK => {
+                try_decoded(item, |command| self.send_back(&command, head, item, batch, effects))
+            }
             command::RECALL => try_decoded(item, |command| self.recall(&command, at, batch)),
             command::DELIVER => {
                 decoded(item, |command| self.deliver(&command, at, batch, effects).unwrap_or_else(code_only))

@@ -155,12 +155,24 @@ impl PinnedRecords {
     }
 
     /// Pins the record, now at `offset`, of a scheduled send-back.
-    pub(super) fn pin_sent_back(&mut self, original: LogOffset, offset: LogOffset, holder: u64, size: u32, batch: &mut WriteBatch) {
+    pub(super) fn pin_sent_back(
+        &mut self,
+        original: LogOffset,
+        offset: LogOffset,
+        holder: u64,
+        size: u32,
+        batch: &mut WriteBatch,
+    ) {
         self.set(RecordPin { offset, holder, original_offset: original, at: ItemId::default(), size }, batch);
     }
 
     /// Unpins a send-back and returns the current offset of its record, which may have other holders.
-    pub(super) fn unpin_sent_back(&mut self, original: LogOffset, holder: u64, batch: &mut WriteBatch) -> Result<LogOffset, MachineError> {
+    pub(super) fn unpin_sent_back(
+        &mut self,
+        original: LogOffset,
+        holder: u64,
+        batch: &mut WriteBatch,
+    ) -> Result<LogOffset, MachineError> {
         let offset = self.resolve(original)?;
         self.unset(key(offset, holder), batch);
         if offset != original && self.between(offset, LogOffset(offset.0 + 1))?.is_empty() {

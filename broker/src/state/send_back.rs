@@ -30,7 +30,8 @@ pub(super) fn id(source_offset: u64, topic_id: u32) -> ItemId {
 
 impl<'a> SentBack<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        [&self.target.encode()[..], &self.holder.to_be_bytes(), &self.attempt.to_be_bytes(), self.overlay].concat()
+        [&self.target.encode()[..], &self.holder.to_be_bytes(), &self.attempt.to_be_bytes(), self.overlay]
+            .concat()
     }
 
     /// Decodes an entry of the schedule, or returns `None` if it is a delayed message.

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{Budget, STALL_TIMEOUT};
+use super::Budget;
 use crate::{Frame, codec};
 
 /// An exhausted budget spares a client with fewer unwritten bytes, so that slow clients cannot starve the others.
@@ -94,7 +94,7 @@ impl Link {
         codec::encode(&request).is_ok_and(|bytes| self.enqueue(bytes))
     }
 
-    pub(super) fn budget(&self) -> &Budget {
+    pub(super) fn budget(&self) -> &Arc<Budget> {
         &self.0.budget
     }
 
@@ -142,18 +142,18 @@ impl Link {
         output: impl AsyncWrite + Unpin,
         finished: &CancellationToken,
     ) -> io::Result<()> {
-        let mut output = BufWriter::new(output);
+        let (mut output, limit) = (BufWriter::new(output), self.0.budget.stall_timeout);
         let writing = async {
             loop {
                 let is_last = finished.is_cancelled();
                 let queue = std::mem::take(&mut self.0.state.lock().queue);
                 for (bytes, _permit) in queue {
                     for part in bytes.chunks(WRITE_BYTES) {
-                        timeout(STALL_TIMEOUT, output.write_all(part)).await??;
+                        timeout(limit, output.write_all(part)).await??;
                     }
                     self.0.backlog.send_modify(|backlog| *backlog -= bytes.len());
                 }
-                timeout(STALL_TIMEOUT, output.flush()).await??;
+                timeout(limit, output.flush()).await??;
                 if is_last {
                     return Ok(());
                 }

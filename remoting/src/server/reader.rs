@@ -7,10 +7,10 @@ use bytes::BytesMut;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
-use super::{IDLE_TIMEOUT, STALL_TIMEOUT};
+use super::Budget;
 use crate::{Frame, codec};
 
 /// The size of a read. Longer frames count against the budget.
@@ -25,7 +25,7 @@ pub(super) struct Received {
 pub(super) struct Reader<R> {
     input: R,
     buffer: BytesMut,
-    budget: Arc<Semaphore>,
+    budget: Arc<Budget>,
     /// Kept across calls, so that a cancelled call does not lose its place in the queue.
     acquiring: Option<BoxFuture<'static, Result<OwnedSemaphorePermit, AcquireError>>>,
     permit: Option<OwnedSemaphorePermit>,
@@ -34,14 +34,15 @@ pub(super) struct Reader<R> {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    pub(super) fn new(input: R, budget: Arc<Semaphore>) -> Self {
+    pub(super) fn new(input: R, budget: Arc<Budget>) -> Self {
         Self { input, buffer: BytesMut::new(), budget, acquiring: None, permit: None, deadline: None }
     }
 
     /// Returns the next frame, or `None` at the end of the input. Cancel safe.
     pub(super) async fn next(&mut self) -> io::Result<Option<Received>> {
         loop {
-            let allowed = if self.buffer.is_empty() { IDLE_TIMEOUT } else { STALL_TIMEOUT };
+            let allowed =
+                if self.buffer.is_empty() { self.budget.idle_timeout } else { self.budget.stall_timeout };
             let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + allowed);
             let len = self.buffer.first_chunk().map(|prefix| codec::frame_len(*prefix));
             let len = len.transpose().map_err(io::Error::other)?.unwrap_or(codec::PREFIX_LEN);
@@ -49,7 +50,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return self.take_frame(len).map(Some);
             }
             if len > CHUNK && self.permit.is_none() {
-                let acquire = || Arc::clone(&self.budget).acquire_many_owned(len as u32).boxed();
+                let acquire = || Arc::clone(&self.budget.requests).acquire_many_owned(len as u32).boxed();
                 let acquired = timeout_at(deadline, self.acquiring.get_or_insert_with(acquire)).await?;
                 (self.permit, self.acquiring) = (Some(acquired.map_err(io::Error::other)?), None);
             }

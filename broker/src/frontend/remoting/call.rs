@@ -92,7 +92,11 @@ impl Call {
 
     /// Executes the request on the leader, waiting through an election. It may be executed more than once.
     pub(super) async fn on_leader(&self) -> Result<Frame> {
-        let frame = self.request.clone().with(ADDRESS_FIELD, &self.port.address).with(STORE_HOST_FIELD, self.store_host());
+        let frame = self
+            .request
+            .clone()
+            .with(ADDRESS_FIELD, &self.port.address)
+            .with(STORE_HOST_FIELD, self.store_host());
         let frame = codec::encode(&frame).map_err(|error| Rejection::invalid(error.to_string()))?;
         let response =
             self.relay(&RemotingRequest { broker_group: self.broker_group().to_owned(), frame }).await?;

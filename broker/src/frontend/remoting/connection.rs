@@ -40,7 +40,8 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
     let channel = Box::new(LinkChannel { link: link.clone(), template: template.clone() });
     let info = SessionInfo { address: address.to_string(), ..SessionInfo::default() };
     let entry = template.service().sessions.open(template.broker_group(), info, channel);
-    let connection = Connection { template, session: Arc::clone(&entry.session), link, sender: Sender::default() };
+    let connection =
+        Connection { template, session: Arc::clone(&entry.session), link, sender: Sender::default() };
     let mut last_ordered = None;
     server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut last_ordered))
         .await;

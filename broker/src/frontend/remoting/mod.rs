@@ -83,7 +83,8 @@ impl RemotingFrontend {
         let frame = frame.map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
         // The client can reach the node that it is connected to, but perhaps not this one.
         let address = frame.optional_text(ADDRESS_FIELD).unwrap_or_default().to_owned();
-        let store_host = frame.optional(STORE_HOST_FIELD).ok().flatten().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let store_host =
+            frame.optional(STORE_HOST_FIELD).ok().flatten().unwrap_or(SocketAddr::from(([0; 4], 0)));
         let port = Arc::new(Port { broker_group: request.broker_group.clone(), address, store_host });
         Call::new(Arc::clone(self), port, frame, cx.clone()).relay(&request).await
     }

@@ -40,7 +40,10 @@ pub(super) async fn receive(call: &Call) -> Result<Frame> {
     };
     let failed = |reason: &str| {
         let requester = &requester[..requester.floor_char_boundary(255)];
-        Rejection::new(response::SYSTEM_ERROR, format!("failed to pass the reply to client {requester:?}: {reason}"))
+        Rejection::new(
+            response::SYSTEM_ERROR,
+            format!("failed to pass the reply to client {requester:?}: {reason}"),
+        )
     };
     let received = service.push(push).await.and_then(|frame| codec::decode(frame).ok());
     match received.ok_or_else(|| failed("it is not connected or did not respond"))? {

@@ -55,7 +55,8 @@ impl Sender {
 }
 
 fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) -> Frame {
-    let ids: Vec<_> = results.iter().map(|result| offset_message_id(call.store_host(), result.physical_offset)).collect();
+    let ids: Vec<_> =
+        results.iter().map(|result| offset_message_id(call.store_host(), result.physical_offset)).collect();
     let response = Frame::ok()
         .with("msgId", ids.join(","))
         .with("transactionId", message_id)
@@ -70,7 +71,10 @@ fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) 
     if first.recall_handle.is_empty() {
         return response;
     }
-    response.with("recallHandle", recall_handle::encode(topic, call.broker_group(), &first.recall_handle, message_id))
+    response.with(
+        "recallHandle",
+        recall_handle::encode(topic, call.broker_group(), &first.recall_handle, message_id),
+    )
 }
 
 pub(super) async fn recall(call: &Call) -> Result<Frame> {

@@ -28,7 +28,9 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         UNKNOWN => return Ok(Frame::ok()),
         COMMIT => End::Commit,
         ROLLBACK => End::Rollback,
-        other => return Err(Rejection::invalid(format!("commitOrRollback is {other}; expected 0, 8 or 12")).into()),
+        other => {
+            return Err(Rejection::invalid(format!("commitOrRollback is {other}; expected 0, 8 or 12")).into());
+        }
     };
     let offset: u64 = request.number("tranStateTableOffset")?;
     let half = HalfRef {

@@ -115,7 +115,8 @@ fn pointer(entry: &Entry) -> Result<EncodedItem, BrokerError> {
         }
         None => target.pointer(Source::Delay, &key),
     };
-    let body = pointer.encode().map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
+    let body =
+        pointer.encode().map_err(|error| internal(format!("failed to encode timer pointer: {error}")))?;
     Ok(EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body]))
 }
 

@@ -70,8 +70,13 @@ fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
         KeyScope::Request => *request_id,
     };
     // A remoting send has no client id. Its queue and born time change between attempts.
-    let sender = format!("{request_id} {position} {} {} {producer_group}", message.flag, message.reconsume_times);
-    send_key(&SendIdentity { client_id: &sender, message_id: &String::from_utf8_lossy(&message.properties), ..identity })
+    let sender =
+        format!("{request_id} {position} {} {} {producer_group}", message.flag, message.reconsume_times);
+    send_key(&SendIdentity {
+        client_id: &sender,
+        message_id: &String::from_utf8_lossy(&message.properties),
+        ..identity
+    })
 }
 
 /// Adds the sender to a half message, for its checks. Returns `None` if it names one already or has no room.

@@ -12,7 +12,8 @@ use crate::group::BrokerGroup;
 use crate::group::consume::read;
 use crate::model::{BrokerError, Error, Message, RETRY_WINDOW};
 
-const NOT_STORED_AGAIN: BrokerError = BrokerError::Unknown { reason: "failed to store a message that was sent again" };
+const NOT_STORED_AGAIN: BrokerError =
+    BrokerError::Unknown { reason: "failed to store a message that was sent again" };
 
 impl BrokerGroup {
     /// Like [`BrokerGroup::produce`].
@@ -36,8 +37,11 @@ impl BrokerGroup {
         }
         if !messages.is_empty() {
             let again = Produce { messages: &messages, topic: request.topic.clone(), ..*request };
-            let mut stored = self.produce_scoped(&again, KeyScope::Request).await.unwrap_or_default().into_iter();
-            indexes.into_iter().for_each(|index| results[index] = stored.next().unwrap_or(Err(NOT_STORED_AGAIN)));
+            let mut stored =
+                self.produce_scoped(&again, KeyScope::Request).await.unwrap_or_default().into_iter();
+            indexes
+                .into_iter()
+                .for_each(|index| results[index] = stored.next().unwrap_or(Err(NOT_STORED_AGAIN)));
         }
         Ok(results)
     }
@@ -51,7 +55,8 @@ impl BrokerGroup {
             return Ok(true);
         }
         let records = view.shared().records.clone();
-        let Some(stored) = read::read(&records, vec![LogOffset(first.item_offset)]).await?.pop().flatten() else {
+        let Some(stored) = read::read(&records, vec![LogOffset(first.item_offset)]).await?.pop().flatten()
+        else {
             return Ok(false);
         };
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;

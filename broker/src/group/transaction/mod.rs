@@ -65,13 +65,16 @@ impl BrokerGroup {
         term: Term,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        let Some(half) = self.half(ItemId { index: named.message.index, item: named.message.item }).await? else {
+        let Some(half) = self.half(ItemId { index: named.message.index, item: named.message.item }).await?
+        else {
             return Ok(());
         };
         let (view, offset) = (&self.open()?.view, half.target.unit.offset);
         let records = view.shared().records.clone();
         let stored = read::read(&records, vec![offset]).await?.pop().flatten();
-        let Some((stored, topic)) = stored.zip(view.topic_by_id(half.target.queue.topic_id)) else { return Ok(()) };
+        let Some((stored, topic)) = stored.zip(view.topic_by_id(half.target.queue.topic_id)) else {
+            return Ok(());
+        };
         if offset.0 != named.physical_offset
             || properties::find(&stored.properties()?, name::PRODUCER_GROUP) != Some(named.producer_group)
         {
@@ -306,7 +309,8 @@ impl TransactionChecker {
         };
         let is_remoting = is_from_remoting(&check.half_message);
         let asked = self.sender.send_check(&self.group, check).await;
-        let command = CheckTransactionCommand { message, checks: half.checks, pause_ms: self.interval_ms, asked };
+        let command =
+            CheckTransactionCommand { message, checks: half.checks, pause_ms: self.interval_ms, asked };
         let item = encode_command(command::CHECK_TRANSACTION, &command);
         Ok(match asked {
             true => CheckOutcome::Sent { item, topic_id },
@@ -317,7 +321,12 @@ impl TransactionChecker {
     }
 
     /// Builds the check, or returns `None` if the record was purged.
-    async fn check_request(&self, topic: &Topic, half: &HalfMessage, id: ItemId) -> Result<Option<CheckTransactionRequest>, BrokerError> {
+    async fn check_request(
+        &self,
+        topic: &Topic,
+        half: &HalfMessage,
+        id: ItemId,
+    ) -> Result<Option<CheckTransactionRequest>, BrokerError> {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();
         let Some(stored) = stored else { return Ok(None) };

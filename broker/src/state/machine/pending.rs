@@ -89,7 +89,9 @@ impl Machine {
             Source::Transaction => self.commit_half(pointer, queue_exists, at, batch),
             Source::DeadLetter if !queue_exists => Ok(Err(Code::UnknownTopic)),
             Source::DeadLetter => Ok(self.end_delivery(pointer, at, batch, effects)),
-            Source::SendBack if decode_time_key(pointer.source_key).is_some_and(|(_, id)| id.index & MARK != 0) => {
+            Source::SendBack
+                if decode_time_key(pointer.source_key).is_some_and(|(_, id)| id.index & MARK != 0) =>
+            {
                 self.end_delay(pointer, batch)
             }
             Source::SendBack => Ok(Err(Code::SourceGone)),

@@ -28,14 +28,20 @@ impl Machine {
         let Some(queue) = queue.filter(|queue| self.topics.range(*queue).is_some()) else {
             return Ok(code_only(Code::UnknownTopic));
         };
-        if command.source_offset.max(command.target_offset) >= head.offset.0 || command.overlay.len() > OVERLAY_MAX {
+        if command.source_offset.max(command.target_offset) >= head.offset.0
+            || command.overlay.len() > OVERLAY_MAX
+        {
             return Ok(code_only(Code::Invalid));
         }
         let id = send_back::id(command.source_offset, queue.topic_id);
         if self.timers.get(id)?.is_some() {
             return Ok(ItemResult::default());
         }
-        let unit = Unit { offset: LogOffset(command.target_offset), size: command.target_size, tag_hash: command.tag_hash };
+        let unit = Unit {
+            offset: LogOffset(command.target_offset),
+            size: command.target_size,
+            tag_hash: command.tag_hash,
+        };
         let record = self.pins.resolve(unit.offset)?;
         // The record may have been purged since the leader read it.
         if record < self.retained.read().floor().offset {
@@ -46,7 +52,8 @@ impl Machine {
         let target = PointerTarget { queue, unit };
         let value = SentBack { target, holder, attempt: command.attempt, overlay: &command.overlay }.encode();
         self.timers.insert(Entry { time: command.due_time, id, value }, batch);
-        effects.timer = Some(effects.timer.map_or(command.due_time, |earliest| earliest.min(command.due_time)));
+        effects.timer =
+            Some(effects.timer.map_or(command.due_time, |earliest| earliest.min(command.due_time)));
         Ok(ItemResult::default())
     }
 

@@ -1,6 +1,6 @@
 //! Relocation of pinned records so that their segment can be purged.
 
-use mq_protocol::cluster::{RetentionCommand, end_transaction_command::Resolution};
+use mq_protocol::cluster::{RetentionCommand, SendBackCommand, end_transaction_command::Resolution};
 use mq_protocol::message::{MessageItem, Relocation};
 use mq_store::item::{ITEM_HEADER_LEN, items};
 
@@ -205,4 +205,57 @@ fn unpinned_or_stale_relocation_is_rejected() {
     let codes: Vec<_> = fixture.frame(&together).iter().map(ItemResult::code).collect();
     assert_eq!(codes, [Code::Ok, Code::Ok]);
     assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (1, 1));
+}
+
+/// Builds the send-back of the message at `offset` to queue 0 of a topic.
+fn send_back(offset: u64, topic_id: u32, due_time: u64) -> EncodedItem {
+    let queue = Some(QueueRef { topic_id, incarnation: 1, queue: 0 });
+    let command = SendBackCommand {
+        source_offset: offset,
+        queue,
+        target_offset: offset,
+        target_size: 96,
+        attempt: 1,
+        due_time,
+        ..SendBackCommand::default()
+    };
+    item(command::SEND_BACK, &command)
+}
+
+#[test]
+fn send_backs_pin_their_record_separately_and_are_scheduled_once() {
+    let mut fixture = Fixture::with_topic_and_group();
+    fixture.feature_level = mq_protocol::feature_level::REMOTING;
+    fixture.frame(&[put_topic("%RETRY%g", Some(1)), put_topic("%RETRY%h", Some(1))]);
+    let offset =
+        fixture.apply_one(message(1, 1, 0, "", Origin::Anonymous)).message.expect("stored").item_offset;
+    let results = fixture.frame(&[
+        send_back(offset, 2, 50),
+        send_back(offset, 2, 60),
+        send_back(offset, 3, 90),
+        send_back(offset, 4, 90),
+    ]);
+    assert_eq!(
+        results.iter().map(ItemResult::code).collect::<Vec<_>>(),
+        [Code::Ok, Code::Ok, Code::Ok, Code::UnknownTopic]
+    );
+    assert_eq!((fixture.machine.timers.len(), rows(&fixture, PINS)), (2, 2));
+    fill_segments(&mut fixture, 2);
+    assert_eq!(purge(&mut fixture, 1), Code::StillNeeded);
+    let copy = relocate_only(&mut fixture, SEGMENT);
+    assert_eq!(purge(&mut fixture, 1), Code::Ok);
+    fixture.restart();
+    // The first pointer is void, which must not drop the relocation that the second needs.
+    fixture.apply_one(delete_topic("%RETRY%g"));
+    let pointers = due_pointers(&fixture, 90);
+    assert_eq!(fixture.frame(&[time(50), pointers[0].clone()])[1].code(), Code::UnknownTopic);
+    assert_eq!(moved_to(&*fixture.state, LogOffset(offset)).expect("in-memory state"), Some(copy));
+    assert_eq!(fixture.apply_one(pointers[1].clone()).code(), Code::NotDue);
+    assert_eq!(fixture.frame(&[time(90), pointers[1].clone()])[1].message.expect("appended").topic_id, 3);
+    assert_eq!(fixture.apply_one(pointers[1].clone()).code(), Code::SourceGone, "once");
+    let left = fixture.machine.retained.read().segments().len();
+    fill_segments(&mut fixture, left + 3);
+    assert_eq!(purge(&mut fixture, left + 3), Code::Ok);
+    assert_eq!((rows(&fixture, PINS), rows(&fixture, RELOCATIONS)), (0, 0));
+    assert_eq!(fixture.apply_one(send_back(offset, 3, 99)).code(), Code::SourceGone, "the record is purged");
 }

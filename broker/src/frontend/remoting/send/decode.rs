@@ -84,7 +84,10 @@ fn illegal(remark: impl Into<String>) -> Rejection {
 pub(super) fn send(header: &Header<'_>, frame: &Frame, limits: &Limits) -> Result<Send> {
     let length = header.producer_group.len();
     if length > PRODUCER_GROUP_MAX {
-        return Err(illegal(format!("the producer group has {length} bytes; the limit is {PRODUCER_GROUP_MAX}")).into());
+        return Err(illegal(format!(
+            "the producer group has {length} bytes; the limit is {PRODUCER_GROUP_MAX}"
+        ))
+        .into());
     }
     names::topic(header.topic)?;
     let dead_letters = header.dead_letter_topic(frame.version);
@@ -112,9 +115,13 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
     let entries = (0..).zip(batch::decode(body.clone(), MESSAGES_MAX)?);
     let convert = |(index, entry): (u32, batch::Entry)| {
         let mut message = message(header, entry.flag, entry.body, &entry.properties, limits)?;
-        let is_pending = [name::TRAN_MSG, name::TIMER_DELIVER_MS].iter().any(|key| crate::model::property(&message, key).is_some());
+        let is_pending = [name::TRAN_MSG, name::TIMER_DELIVER_MS]
+            .iter()
+            .any(|key| crate::model::property(&message, key).is_some());
         match &mut message.remoting {
-            Some(send) if !is_pending && send.delay_ms.is_none() => send.position = first_position.wrapping_add(index),
+            Some(send) if !is_pending && send.delay_ms.is_none() => {
+                send.position = first_position.wrapping_add(index)
+            }
             _ => return Err(illegal("a batch cannot contain delayed or transactional messages").into()),
         }
         Ok(message)
@@ -122,7 +129,13 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
     entries.map(convert).collect()
 }
 
-fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8], limits: &Limits) -> Result<Message> {
+fn message(
+    header: &Header<'_>,
+    flag: i32,
+    body: Bytes,
+    properties: &[u8],
+    limits: &Limits,
+) -> Result<Message> {
     let properties = Properties::parse(properties).map_err(|error| illegal(error.to_string()))?;
     check_limits(&properties, limits)?;
     let delay_ms = delay_ms(&properties)?;
@@ -139,7 +152,8 @@ fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8], limit
         let algorithm = header.system_flag & COMPRESSION_TYPE;
         system_flag |= FLAG_COMPRESSED | if algorithm == 0 { ZLIB } else { algorithm };
     }
-    let immunity_s = properties.get(name::CHECK_IMMUNITY_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
+    let immunity_s =
+        properties.get(name::CHECK_IMMUNITY_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
     let creates = header.template_topic == TEMPLATE_TOPIC && header.template_queues > 0;
     Ok(Message {
         body,
@@ -176,28 +190,38 @@ fn check_limits(properties: &Properties<'_>, limits: &Limits) -> Result<(), Inva
 /// Returns the relative delay. A delay level overrides the timer properties, as in RocketMQ.
 fn delay_ms(properties: &Properties<'_>) -> Result<Option<u64>, Invalid> {
     let number = |key| {
-        let parse = |text: &str| text.parse().map_err(|_| Invalid::new(Field::DeliveryTime, text, Problem::OutOfRange));
-        let value: Option<i64> = properties.get(key).filter(|text| !text.is_empty()).map(parse).transpose()?;
+        let parse = |text: &str| {
+            text.parse().map_err(|_| Invalid::new(Field::DeliveryTime, text, Problem::OutOfRange))
+        };
+        let value: Option<i64> =
+            properties.get(key).filter(|text| !text.is_empty()).map(parse).transpose()?;
         Ok(value.map(|value| u64::try_from(value).unwrap_or(0)))
     };
     if let Some(level @ 1..) = number(name::DELAY_LEVEL)? {
         return Ok(Some(delay_of_level(level)));
     }
-    Ok(number(name::TIMER_DELAY_SEC)?.map(|seconds| seconds.saturating_mul(1_000)).or(number(name::TIMER_DELAY_MS)?))
+    Ok(number(name::TIMER_DELAY_SEC)?
+        .map(|seconds| seconds.saturating_mul(1_000))
+        .or(number(name::TIMER_DELAY_MS)?))
 }
 
 /// Sorts the properties, so that every attempt of a send has the same bytes, and adds a missing message id.
 fn normalize(properties: &Properties<'_>, transaction_of: Option<&str>) -> Result<Bytes, Rejection> {
     let is_kept = |(key, value): &(&str, &str)| {
-        let is_replaced = *key == name::TRAN_MSG || (*key == name::PRODUCER_GROUP && transaction_of.is_some());
+        let is_replaced =
+            *key == name::TRAN_MSG || (*key == name::PRODUCER_GROUP && transaction_of.is_some());
         !key.is_empty() && !value.is_empty() && !is_replaced
     };
     // The Go client gives the messages of a batch no id.
     let is_unnamed = properties.get(name::UNIQ_KEY).is_none_or(str::is_empty);
     let id = is_unnamed.then(|| format!("{:016X}{:016X}", random::u64(), random::u64()));
-    let half = transaction_of.into_iter().flat_map(|group| [(name::TRAN_MSG, "true"), (name::PRODUCER_GROUP, group)]);
+    let half = transaction_of
+        .into_iter()
+        .flat_map(|group| [(name::TRAN_MSG, "true"), (name::PRODUCER_GROUP, group)]);
     let mut builder = PropertiesBuilder::new();
-    for (key, value) in properties.iter().filter(is_kept).chain(half).chain(id.as_deref().map(|id| (name::UNIQ_KEY, id))) {
+    for (key, value) in
+        properties.iter().filter(is_kept).chain(half).chain(id.as_deref().map(|id| (name::UNIQ_KEY, id)))
+    {
         builder.push(key, value).map_err(|error| illegal(error.to_string()))?;
     }
     Ok(builder.finish().into())

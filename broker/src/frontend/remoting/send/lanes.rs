@@ -38,7 +38,11 @@ pub(super) struct Lanes(Mutex<FxHashMap<(String, u32), Arc<Lane>>>);
 
 impl Lanes {
     /// Queues a send, and returns a future of one result per message.
-    pub(super) fn push(&self, call: Call, send: Send) -> impl Future<Output = Result<Vec<SendResult>>> + use<'_> {
+    pub(super) fn push(
+        &self,
+        call: Call,
+        send: Send,
+    ) -> impl Future<Output = Result<Vec<SendResult>>> + use<'_> {
         let key = (send.topic, send.queue);
         let lane = Arc::clone(self.0.lock().entry(key.clone()).or_default());
         let (result, mut receiver) = oneshot::channel();
@@ -73,7 +77,11 @@ impl Lane {
                 continue;
             }
             count += next.messages.len();
-            bytes += next.messages.iter().map(|message| message.body.len() + message.properties.len()).sum::<usize>();
+            bytes += next
+                .messages
+                .iter()
+                .map(|message| message.body.len() + message.properties.len())
+                .sum::<usize>();
             if !taken.is_empty() && (count > MESSAGES_MAX || bytes > COMBINED_BYTES_MAX) {
                 waiting.push_front(next);
                 break;
@@ -98,7 +106,9 @@ async fn store(topic: &str, sends: Vec<Waiting>) {
             }
         }
         // One invalid message must not fail the others.
-        Err(error) if sends.len() > 1 && error.not_applied() && !Failure::from(error.clone()).is_transient() => {
+        Err(error)
+            if sends.len() > 1 && error.not_applied() && !Failure::from(error.clone()).is_transient() =>
+        {
             for send in sends {
                 Box::pin(store(topic, vec![send])).await;
             }
