@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use mq_remoting::server::Link;
 use mq_remoting::{Frame, codec, request};
 
-use super::{Call, transaction};
+use super::{Call, offsets, transaction};
 use crate::model::{OffsetsReset, PushCommand};
 use crate::service::sessions::{CLIENT_TIMEOUT, Channel};
 
@@ -24,7 +24,7 @@ impl Channel for LinkChannel {
                     Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)
                 }
                 PushCommand::OffsetsReset(reset) => offsets_reset(self.template.broker_group(), reset),
-                PushCommand::CheckTransaction(check) => transaction::check(&self.template, check)?,
+                PushCommand::CheckTransaction(check) => transaction::check(&self.template, check).await?,
                 PushCommand::Frame(frame) => {
                     let request = codec::decode(frame.clone()).ok()?;
                     if !request.one_way {
@@ -39,16 +39,11 @@ impl Channel for LinkChannel {
 }
 
 fn offsets_reset(broker_group: &str, reset: &OffsetsReset) -> Frame {
-    // RocketMQ writes the keys of this map as objects, which is not JSON.
-    let entry = |(queue, offset): (&u32, &u64)| {
-        let key = serde_json::json!({ "brokerName": broker_group, "queueId": queue, "topic": reset.topic });
-        format!("{key}:{offset}")
-    };
-    let entries: Vec<_> = BTreeMap::from_iter(&reset.offsets).into_iter().map(entry).collect();
+    let offsets = BTreeMap::from_iter(reset.offsets.clone());
     Frame::request(request::RESET_CONSUMER_CLIENT_OFFSET)
         .with("topic", &reset.topic)
         .with("group", &reset.group)
         .with("timestamp", reset.timestamp)
         .with("isForce", true)
-        .with_body(format!("{{\"offsetTable\":{{{}}}}}", entries.join(",")))
+        .with_body(offsets::offset_table(broker_group, &reset.topic, offsets.into_iter()))
 }

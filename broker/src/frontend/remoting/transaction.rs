@@ -29,7 +29,9 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         COMMIT => End::Commit,
         ROLLBACK => End::Rollback,
         other => {
-            return Err(Rejection::invalid(format!("commitOrRollback is {other}; expected 0, 8 or 12")).into());
+            return Err(
+                Rejection::invalid(format!("commitOrRollback is {other}; expected 0, 8 or 12")).into()
+            );
         }
     };
     let offset: u64 = request.number("tranStateTableOffset")?;
@@ -43,11 +45,11 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 }
 
 /// Encodes a check, or returns `None` if the half message cannot be read.
-pub(super) fn check(call: &Call, check: &CheckTransactionRequest) -> Option<Frame> {
+pub(super) async fn check(call: &Call, check: &CheckTransactionRequest) -> Option<Frame> {
     let (half, id) = (&check.half_message, TransactionId::decode(&check.transaction_id).ok()?);
     let message_id = properties::find(Record::parse(&half.record).ok()?.properties, name::UNIQ_KEY)?;
     let mut body = Vec::new();
-    record::encode(half, &check.topic.name, call, &mut body).ok()?;
+    record::encode_readable(half, &check.topic.name, call, &mut body).await.ok()?;
     let request = Frame::request(request::CHECK_TRANSACTION_STATE)
         .with("topic", &check.topic.name)
         .with("bname", call.broker_group())
