@@ -95,9 +95,10 @@ class Client:
             "java": [*JVM, f"-Duser.home={home}", "-cp", program, "workload.ClientWorkload"],
             "spring": [*JVM, f"-Duser.home={home}", "-cp", program, "workload.SpringWorkload"],
         }[self.family]
+        # Linux divides the CPU among sessions first, and each server has its own. The program ends with its standard input.
         with (home / "stderr").open("w") as stderr:
             self.process = subprocess.Popen([*command, ";".join(name_servers)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True,
-                                            env=os.environ | {"HOME": str(home), "ROCKETMQ_GO_LOG_LEVEL": "warn"})
+                                            env=os.environ | {"HOME": str(home), "ROCKETMQ_GO_LOG_LEVEL": "warn"}, start_new_session=True)
         self.reader = threading.Thread(target=self.read_events, args=(home / "events",), daemon=True)
         self.reader.start()
 

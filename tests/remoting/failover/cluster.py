@@ -79,6 +79,11 @@ class Cluster:
         endpoints = dict(line.split("=", 1) for line in self.script("endpoints").splitlines())
         self.name_servers = endpoints["NAMES"].split(",")
 
+    def spread_leaders(self) -> None:
+        """Do at once what the brokers do by themselves some time after their start."""
+        for group, node in zip(sorted(wire.broker_addresses(self.name_servers[0])), BROKERS, strict=False):
+            self.mqadmin("transfer", "--broker-group", group, "--to", node, check=False)
+
     def await_layout(self) -> None:
         """Wait until the brokers have spread their leaders, then put the balancer or gateway in front of them."""
         if not wait_until(self.find_leaders, TIMEOUT_S):

@@ -17,7 +17,7 @@ import results
 import wire
 from clients import Client
 from cluster import LAYOUTS, Cluster
-from trial import FULL, QUICK, Trial
+from trial import FULL, LIGHT, QUICK, Trial
 
 FAULTS = {
     "kill": "leader killed (SIGKILL) and not restarted",
@@ -47,6 +47,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--fault", nargs="+", choices=FAULTS, help="default: all")
     parser.add_argument("--client", nargs="+", help="default: all")
     parser.add_argument("--trials", type=int, help="default: 3 for kill, 1 for the other faults")
+    parser.add_argument("--light", action="store_true", help="a smaller backlog and half the send rate, for debug binaries or a busy machine")
     parser.add_argument("--keep", action="store_true", help="keep the logs and events of trials that pass, too")
     parser.add_argument("--program", nargs=2, action="append", default=[], help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -75,8 +76,10 @@ def run_trial(arguments: argparse.Namespace, layout: str, fault: str, directory:
         cluster = stack.enter_context(closing(Cluster(layout, arguments.bin, directory)))
         cluster.start(timers="test" if arguments.quick else "lan")
         clients = [stack.enter_context(closing(Client(name, arguments.program[name], cluster.name_servers, directory))) for name in arguments.client]
+        if arguments.quick:
+            cluster.spread_leaders()
         cluster.await_layout()
-        return Trial(cluster, clients, fault, QUICK if arguments.quick else FULL).run()
+        return Trial(cluster, clients, fault, QUICK if arguments.quick else LIGHT if arguments.light else FULL).run()
 
 
 def run_scenario(arguments: argparse.Namespace, layout: str, fault: str) -> list[str]:

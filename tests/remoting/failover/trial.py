@@ -35,6 +35,7 @@ class Load:
 
 
 FULL = Load(send_rate=50, backlog=20_000, complete=True)
+LIGHT = Load(send_rate=25, backlog=1_000, complete=True)
 QUICK = Load(send_rate=25, backlog=1_000, complete=False)
 
 

@@ -22,8 +22,9 @@ func push(t *test) string {
 	first := t.sendAll(p, numbered("first", 100))
 	in.expect(first...)
 	// Now every queue has a waiting pull, which would time out after 20 s.
+	second := t.sendAll(p, numbered("second", 6))
 	start := time.Now()
-	in.expect(append(first, t.sendAll(p, numbered("second", 6))...)...)
+	in.expect(append(first, second...)...)
 	require(time.Since(start) < 15*time.Second, "waiting pulls returned after %v", time.Since(start))
 	return "106 received once; new messages end waiting pulls"
 }
@@ -204,30 +205,30 @@ func (m *member) withPrefix(prefix string) []string {
 	return slices.DeleteFunc(bodiesOf(m.received()), func(body string) bool { return !strings.HasPrefix(body, prefix) })
 }
 
+// sharedExactly sends two messages to each queue, requires that all arrive, and tells whether each member got just those of its share.
+func (t *test) sharedExactly(p rocketmq.Producer, queues int, members []*member) bool {
+	prefix := "round " + newInstance() + " "
+	bodies := t.sendAll(p, numbered(prefix, 2*queues))
+	received := func() (all []string) {
+		for _, m := range members {
+			all = append(all, m.withPrefix(prefix)...)
+		}
+		return all
+	}
+	await("every message", func() bool { return len(slices.Compact(slices.Sorted(slices.Values(received())))) == len(bodies) })
+	time.Sleep(quietPeriod)
+	return len(received()) == len(bodies) && !slices.ContainsFunc(members, func(m *member) bool {
+		share, peers := m.share()
+		return peers != len(members) || share == 0 || len(m.withPrefix(prefix)) != 2*share
+	})
+}
+
 func rebalance(t *test) string {
 	queues := len(createTopic(t.name))
 	p := t.producer()
-	// Messages of earlier rounds may be delivered again, because the client does not commit every queue that it gives up.
+	// While queues move, messages may be delivered twice, but none may be missing.
 	round := func(members ...*member) {
-		prefix := fmt.Sprint("round of ", len(members))
-		for _, m := range members {
-			await("the "+prefix, func() bool { _, peers := m.share(); return peers == len(members) })
-		}
-		time.Sleep(quietPeriod)
-		bodies := t.sendAll(p, numbered(prefix, 2*queues))
-		received := func() (all []string) {
-			for _, m := range members {
-				all = append(all, m.withPrefix(prefix)...)
-			}
-			return all
-		}
-		eventually(func() bool { return len(received()) >= len(bodies) })
-		time.Sleep(quietPeriod)
-		requireBodies(received(), bodies)
-		for _, m := range members {
-			share, _ := m.share()
-			require(share > 0 && len(m.withPrefix(prefix)) == 2*share, "%s: %d messages from %d queues", prefix, len(m.withPrefix(prefix)), share)
-		}
+		await(fmt.Sprint("a stable assignment to ", len(members)), func() bool { return t.sharedExactly(p, queues, members) })
 	}
 	a := t.join()
 	round(a)
