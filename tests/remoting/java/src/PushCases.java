@@ -141,8 +141,9 @@ final class PushCases {
         Check.equal("topic, body, id, tag and property of the dead letter", List.of(MixAll.getDLQTopic(group), "poison", result.getMsgId(), "tag", "值"),
             Arrays.asList(dead.getTopic(), Messages.body(dead), dead.getMsgId(), dead.getTags(), dead.getUserProperty("text")));
         Check.equal("RETRY_TOPIC of the dead letter", topic, dead.getProperty(MessageConst.PROPERTY_RETRY_TOPIC));
-        Check.equal("ORIGIN_MESSAGE_ID of the dead letter", Messages.logOffset(result.getOffsetMsgId()),
-            Messages.logOffset(dead.getProperty(MessageConst.PROPERTY_ORIGIN_MESSAGE_ID)));
+        // RaftMQ names the original by its message id and RocketMQ by its offset message id. Tools look up either.
+        String origin = dead.getProperty(MessageConst.PROPERTY_ORIGIN_MESSAGE_ID);
+        Check.that(result.getMsgId().equals(origin) || result.getOffsetMsgId().equals(origin), "ORIGIN_MESSAGE_ID " + origin + " is no id of " + result);
         Check.equal("reconsume times of the dead letter", 3, dead.getReconsumeTimes());
         c.awaitCommitted(group, topic);
         return "first retry after " + (attempts.get(1).atMillis() - attempts.get(0).atMillis()) + " ms";
