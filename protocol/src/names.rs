@@ -168,7 +168,7 @@ pub enum Problem {
 
 /// A field value that violates a rule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field} `{value}`: {problem}")]
+#[error("{field}{}: {problem}", if value.is_empty() { String::new() } else { format!(" `{value}`") })]
 pub struct Invalid {
     /// The field.
     pub field: Field,

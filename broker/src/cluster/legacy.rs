@@ -121,10 +121,10 @@ impl Leader {
         let entries = response.entries.into_iter().map(|entry| {
             let v2::SendResultEntry { status, offset, recall_handle, transaction_id, .. } = entry;
             let sent = SendResult {
-                physical_offset: 0,
                 queue_offset: offset.try_into().ok(),
                 recall_handle,
                 transaction_id,
+                ..SendResult::default()
             };
             Entry { failure: failure(status), sent: Some(sent) }
         });

@@ -311,8 +311,12 @@ fn split_by_owner(copies: &[Route], messages: &[Message]) -> Option<Vec<Vec<usiz
 /// Builds the result of a stored message. A duplicate gets the handles of the original.
 fn send_result(broker_group: &str, message: &Message, stored: &MessageResult) -> SendResult {
     let queue_offset = Some(stored.queue_offset).filter(|offset| *offset != u64::MAX);
-    let mut result =
-        SendResult { queue_offset, physical_offset: stored.item_offset, ..SendResult::default() };
+    let mut result = SendResult {
+        queue_offset,
+        physical_offset: stored.item_offset,
+        queue_id: stored.queue,
+        ..SendResult::default()
+    };
     let Some(ItemRef { index, item }) = stored.item else { return result };
     let broker_group = broker_group.to_owned();
     match content_type(message) {

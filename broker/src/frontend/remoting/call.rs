@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mq_remoting::{Frame, Rejection, codec, request, response};
 use mq_store::Term;
 
-use super::{ADDRESS_FIELD, Failure, Port, RemotingFrontend, Result, STORE_HOST_FIELD, execute};
+use super::{Failure, Port, RemotingFrontend, Result, execute};
 use crate::group::BrokerGroup;
 use crate::model::{self, RemotingRequest, RequestContext};
 use crate::service::{AdminService, BrokerService};
@@ -92,14 +92,13 @@ impl Call {
 
     /// Executes the request on the leader, waiting through an election. It may be executed more than once.
     pub(super) async fn on_leader(&self) -> Result<Frame> {
-        let frame = self
-            .request
-            .clone()
-            .with(ADDRESS_FIELD, &self.port.address)
-            .with(STORE_HOST_FIELD, self.store_host());
-        let frame = codec::encode(&frame).map_err(|error| Rejection::invalid(error.to_string()))?;
-        let response =
-            self.relay(&RemotingRequest { broker_group: self.broker_group().to_owned(), frame }).await?;
+        let request = RemotingRequest {
+            broker_group: self.broker_group().to_owned(),
+            frame: codec::encode(&self.request).map_err(|error| Rejection::invalid(error.to_string()))?,
+            address: self.port.address.clone(),
+            store_host: self.store_host().to_string(),
+        };
+        let response = self.relay(&request).await?;
         Ok(codec::decode(response)
             .map_err(|error| Rejection::new(response::SYSTEM_ERROR, error.to_string()))?)
     }

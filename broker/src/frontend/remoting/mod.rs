@@ -33,10 +33,6 @@ use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext};
 use crate::service::AdminService;
 use crate::service::sessions::Session;
 
-/// The header fields in which a forwarded request carries the [`Port`] that received it.
-const ADDRESS_FIELD: &str = "raftmqAddress";
-const STORE_HOST_FIELD: &str = "raftmqStoreHost";
-
 /// The broker group that a port serves, and how clients reach the port.
 #[derive(Debug, Clone)]
 pub(crate) struct Port {
@@ -81,10 +77,8 @@ impl RemotingFrontend {
     ) -> model::Result<Bytes> {
         let frame = codec::decode(request.frame.clone());
         let frame = frame.map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
-        // The client can reach the node that it is connected to, but perhaps not this one.
-        let address = frame.optional_text(ADDRESS_FIELD).unwrap_or_default().to_owned();
-        let store_host =
-            frame.optional(STORE_HOST_FIELD).ok().flatten().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let address = request.address.clone();
+        let store_host = request.store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
         let port = Arc::new(Port { broker_group: request.broker_group.clone(), address, store_host });
         Call::new(Arc::clone(self), port, frame, cx.clone()).relay(&request).await
     }

@@ -45,11 +45,11 @@ impl Sender {
                 }
             });
         }
-        let (topic, queue) = (send.topic.clone(), send.queue);
+        let topic = send.topic.clone();
         let stored = self.lanes.push(call.clone(), send);
         Ok(Box::pin(async move {
             let results = stored.await.inspect_err(|_| self.retries.lock().failed(attempt))?;
-            Ok(response(&call, &topic, &message_id, &results).with("queueId", queue))
+            Ok(response(&call, &topic, &message_id, &results))
         }))
     }
 }
@@ -64,6 +64,7 @@ fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) 
         // Whether a client traces is its own setting.
         .with("TRACE_ON", true);
     let Some(first) = results.first() else { return response };
+    let response = response.with("queueId", first.queue_id);
     if let Ok(id) = TransactionId::decode(&first.transaction_id) {
         return response.with("queueOffset", transaction::table_offset(&id));
     }

@@ -75,6 +75,7 @@ async fn message_sent_again_is_stored_again_but_a_retry_is_not() {
     let retried = ok(&mut second, retry).await;
     let offset = |response: &Frame| response.text("msgId").expect("an id")[16..].to_owned();
     assert_eq!((offset(&retried), stored(&configs[0], "t").await), (offset(&original), 1));
+    assert_eq!(retried.number("queueId"), Ok(0), "where the message is");
     for client in [&mut first, &mut second] {
         let mut opaques = Vec::new();
         for number in 0..50 {
