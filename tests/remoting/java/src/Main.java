@@ -24,8 +24,9 @@ public final class Main {
 
     private static final int CASE_SECONDS_MAX = 300;
     private static final Set<String> QUICK = Set.of("send_sync", "send_async", "send_oneway", "send_batch", "send_selector",
-        "compression", "transaction_check", "request_reply", "push", "orderly_locks", "lite_pull_subscribe", "pull", "sql_filter",
-        "restart", "to_grpc", "from_grpc", "tls", "timer");
+        "compression", "transaction_check", "request_reply", "push", "orderly_locks", "lite_pull_subscribe", "pull", "tag_filter",
+        "sql_invalid", "retry_dead_letter", "restart", "to_grpc", "from_grpc", "timer");
+    private static final Set<String> QUICK_OF_4_9_4 = Set.of("send_sync", "send_batch", "push");
     /** 4.9.4 differs from 4.9.8 in that its requests do not name the broker, which these cases cover. */
     private static final Set<String> CASES_OF_4_9_4 = Set.of("send_sync", "send_async", "send_oneway", "send_batch",
         "send_selector", "compression", "push", "restart", "retry_dead_letter", "to_grpc", "from_grpc");
@@ -97,7 +98,8 @@ public final class Main {
         for (String name : wanted) {
             if (!name.equals("quick") && !cases.containsKey(name)) usage("no case '" + name + "'; available: quick " + String.join(" ", cases.keySet()));
         }
-        if (!wanted.isEmpty()) cases.keySet().removeIf(name -> !wanted.contains(name) && !(wanted.contains("quick") && QUICK.contains(name)));
+        Set<String> quick = version.equals("4.9.4") ? QUICK_OF_4_9_4 : QUICK;
+        if (!wanted.isEmpty()) cases.keySet().removeIf(name -> !wanted.contains(name) && !(wanted.contains("quick") && quick.contains(name)));
         String jobs = System.getenv().getOrDefault("REMOTING_JOBS", "12");
         if (!jobs.matches("[1-9][0-9]{0,2}")) usage("REMOTING_JOBS must be a number from 1 to 999, not '" + jobs + "'");
 

@@ -9,6 +9,7 @@ import org.apache.rocketmq.client.consumer.AllocateMessageQueueStrategy;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
+import org.apache.rocketmq.client.impl.consumer.RebalanceImpl;
 import org.apache.rocketmq.common.MixAll;
 import org.apache.rocketmq.common.message.MessageConst;
 import org.apache.rocketmq.common.message.MessageExt;
@@ -19,9 +20,11 @@ import org.apache.rocketmq.common.message.MessageQueue;
 final class OrderlyCases {
     /** Makes every consumer claim every queue, so that only the locks keep them apart. */
     private static final class ClaimAll implements AllocateMessageQueueStrategy {
+        volatile boolean claims = true;
+
         @Override
         public List<MessageQueue> allocate(String group, String clientId, List<MessageQueue> queues, List<String> clientIds) {
-            return queues;
+            return claims ? queues : List.of();
         }
 
         @Override
@@ -64,7 +67,8 @@ final class OrderlyCases {
         List<MessageQueue> queues = c.cluster.queues(topic);
         Inbox ofFirst = new Inbox(), ofSecond = new Inbox();
         DefaultMQPushConsumer first = c.push(group, topic), second = c.push(group, topic);
-        first.setAllocateMessageQueueStrategy(new ClaimAll());
+        ClaimAll strategyOfFirst = new ClaimAll();
+        first.setAllocateMessageQueueStrategy(strategyOfFirst);
         second.setAllocateMessageQueueStrategy(new ClaimAll());
         start(first, ofFirst.orderly());
         List<String> alone = c.fill(topic, "alone", 2);
@@ -77,9 +81,13 @@ final class OrderlyCases {
         List<String> contended = c.fill(topic, "contended", 2);
         ofFirst.await(contended);
         Check.equal("messages of the consumer without locks", List.of(), ofSecond.bodies());
-        // Shutdown unlocks before it commits, which would let the successor start from an older offset.
-        first.getDefaultMQPushConsumerImpl().persistConsumerOffset();
-        c.awaitCommitted(group, topic);
+        // A shutdown alone would not do: it unlocks before it commits, and 5.5.0 may renew the locks afterwards.
+        strategyOfFirst.claims = false;
+        RebalanceImpl rebalance = first.getDefaultMQPushConsumerImpl().getRebalanceImpl();
+        Check.await("the first consumer to release its queues", () -> {
+            rebalance.getmQClientFactory().rebalanceImmediately();
+            return rebalance.getProcessQueueTable().isEmpty();
+        });
         Case.expectExactly(first, ofFirst, Messages.concat(alone, contended));
         long stopped = System.currentTimeMillis();
         List<String> later = c.fill(topic, "later", 2);
