@@ -717,6 +717,7 @@ command_remove_group() {
   rolling_restart b "$BROKER_NODES"
   for b in $BROKER_NODES; do rm -rf "${dir:?}/$b/data/$1"; done
   keep
+  if [ -n "$GATEWAY_NODES" ]; then start_gateway; fi
 }
 
 # Starts the gateway with a port for every broker group, and makes it their stable address.

@@ -76,8 +76,17 @@ fn connections(config: &Config) -> Result<u32, FileLimitError> {
     let reserved = RESERVED + u64::from(STATE_FILES) + config.log.bytes_max / config.log.segment_size;
     let available = open_files::connections(allowed, reserved, 2 * u64::from(wanted), "log.bytes_max")? / 2;
     let available = u32::try_from(available).unwrap_or(wanted);
-    if available < wanted {
+    // Few clusters fill both limits, so a reduction is worth a warning only if their sum falls short of one.
+    if 2 * available < wanted {
         tracing::warn!(
+            allowed,
+            reserved,
+            available,
+            wanted,
+            "open-file limit reduces limits.connections_max"
+        );
+    } else if available < wanted {
+        tracing::info!(
             allowed,
             reserved,
             available,
