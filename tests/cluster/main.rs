@@ -9,6 +9,7 @@ mod mqadmin;
 mod name_servers;
 mod noise;
 mod raw_client;
+mod remoting;
 mod restart;
 mod scale_out;
 mod setup_script;

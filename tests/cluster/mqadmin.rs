@@ -29,18 +29,21 @@ fn inspection_commands() {
 }
 
 fn check_key_value_store(cluster: &Cluster) {
-    assert_eq!(cluster.admin("kv put -s s -k k -v one --expect 0").json()["revision"], 1);
+    // The brokers write their remoting ports, too, so revisions are not consecutive.
+    let revision = |args: &str| cluster.admin(args).json()["revision"].as_u64().expect("a revision");
+    let first = revision("kv put -s s -k k -v one --expect 0");
     let conflict = cluster.admin("kv put -s s -k k -v two --expect 0").exits(1, r#""one""#);
-    assert!(conflict.contains("revision 1"), "{conflict}");
-    cluster.admin("updateKvConfig -s s -k k -v two").exits(0, "revision 2");
+    assert!(conflict.contains(&format!("revision {first}")), "{conflict}");
+    let second = revision("updateKvConfig -s s -k k -v two");
     assert_eq!(cluster.admin("kv get -s s -k k").run(), "two\n");
-    cluster.admin("--json kv list").exits(0, r#""revision":2"#);
+    cluster.admin("--json kv list").exits(0, &format!(r#""revision":{second}"#));
 
-    let watcher = cluster.spawn_admin(&bin_dir(), "watcher", "kv watch --after 1");
-    assert_eq!(cluster.admin("deleteKvConfig -s s -k k --expect 2").json()["revision"], 3);
+    let watcher = cluster.spawn_admin(&bin_dir(), "watcher", &format!("kv watch -s s --after {first}"));
+    let third = revision(&format!("deleteKvConfig -s s -k k --expect {second}"));
+    assert!(first < second && second < third);
     cluster.admin("kv get -s s -k k").exits(3, "key");
     wait_until("the watcher prints both changes", || watcher.stdout().lines().count() >= 2);
-    assert_eq!(watcher.stdout(), "2 s/k = two\n3 s/k deleted\n");
+    assert_eq!(watcher.stdout(), format!("{second} s/k = two\n{third} s/k deleted\n"));
 }
 
 /// Every broker must list a connected consumer exactly once.

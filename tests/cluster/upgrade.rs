@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::{array, raft_groups};
 
 const OLD_LEVEL: u64 = 1;
-const NEW_LEVEL: u64 = 3;
+const NEW_LEVEL: u64 = mq_protocol::feature_level::LATEST as u64;
 const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const INVISIBLE_SECONDS: u64 = 10;
 

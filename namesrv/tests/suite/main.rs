@@ -7,4 +7,5 @@ mod format_fixtures;
 mod health;
 mod identity;
 mod kv;
+mod remoting;
 mod routes;

@@ -1,1 +1,278 @@
-//! Remoting: gateway.
+//! Failover for remoting clients: published addresses, the gateway, recovery and planned stops.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mq_broker::config::PortSection;
+use mq_broker::{Broker, Config, Deps};
+use mq_namesrv::NameServer;
+use mq_protocol::cluster::TransferLeadershipRequest;
+use mq_protocol::v2::MessageType;
+use mq_remoting::{Client, Frame, request, response};
+use mq_runtime::shutdown::Shutdown;
+use mq_store::fs::{File, HeldLock, OpenMode};
+use mq_store::{FileSystem, OsFileSystem};
+use parking_lot::{Condvar, Mutex};
+use serde_json::{Value, json};
+
+use super::routes::{code_over_tls, route_query};
+use super::support::{bodies, connect, ok, pull, send};
+use crate::support::{
+    OK, admin, cluster, deps, free_ports, leader, make_leader, put_topic, start, stop, stored, test_permit,
+    wait_until,
+};
+
+/// One name server and a broker group with the topic `orders`, led by the first broker.
+struct Cluster {
+    dir: tempfile::TempDir,
+    _permit: tokio::sync::SemaphorePermit<'static>,
+    name_server: NameServer,
+    configs: Vec<Config>,
+    brokers: Vec<Broker>,
+}
+
+impl Cluster {
+    async fn start(count: usize) -> Self {
+        let (permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+        let [raft, api] = free_ports().map(|port| format!("127.0.0.1:{port}"));
+        let mut config = mq_namesrv::Config {
+            cluster: "test".into(),
+            node: "n1".into(),
+            data: dir.path().join("n1"),
+            api_listen: api.clone(),
+            raft_listen: raft.clone(),
+            ..Default::default()
+        };
+        config.name.members = vec![mq_namesrv::MemberSection { node: "n1".into(), raft, api: api.clone() }];
+        let name_server = NameServer::start(&config, deps(), Shutdown::new()).await.expect("starts");
+        let mut configs = cluster(dir.path(), count);
+        configs.iter_mut().for_each(|config| config.name.members = vec![api.clone()]);
+        let brokers = start(&configs).await;
+        make_leader(&configs, &brokers, 0).await;
+        put_topic(&configs[0], "orders", MessageType::Normal).await;
+        let cluster = Self { dir, _permit: permit, name_server, configs, brokers };
+        cluster.await_route(&Vec::from_iter(0..count)).await;
+        cluster
+    }
+
+    async fn ask(&self, request: Frame) -> Frame {
+        let client = Client::connect(&self.name_server.api_address().to_string()).await;
+        client.expect("connects").call(request).await.expect("a response")
+    }
+
+    /// Waits until the route lists exactly these brokers, the first as id 0.
+    async fn await_route(&self, indexes: &[usize]) {
+        let id = |index: usize| if index == indexes[0] { 0 } else { index + 1 };
+        let expected =
+            indexes.iter().map(|&index| (id(index).to_string(), json!(self.configs[index].api_listen)));
+        let expected = Value::Object(expected.collect());
+        wait_until(&format!("the route has {expected}"), async || {
+            let route = self.ask(route_query("orders")).await.json::<Value>();
+            route.is_ok_and(|route| route["brokerDatas"][0]["brokerAddrs"] == expected)
+        })
+        .await;
+    }
+
+    /// Starts a gateway that serves the broker group on its API port, and waits until the brokers can know it.
+    async fn gateway(&self) -> (Config, Broker) {
+        let mut config = cluster(&self.dir.path().join("gateway"), 1).remove(0);
+        (config.node, config.name) = ("g1".into(), self.configs[0].name.clone());
+        config.broker.group.clear();
+        let listen = config.api_listen.clone();
+        config.remoting.port = vec![PortSection { group: "broker-a".into(), listen, advertise: None }];
+        let gateway = Broker::start(config.clone(), deps(), Shutdown::new()).await.expect("starts");
+        wait_until("the gateway is ready", async || {
+            gateway.readiness()().ready && self.lists_gateway().await
+        })
+        .await;
+        (config, gateway)
+    }
+
+    async fn lists_gateway(&self) -> bool {
+        self.ask(entry(request::GET_KV_CONFIG, "REMOTING_GATEWAY", "g1")).await.code == response::SUCCESS
+    }
+
+    async fn stop(self) {
+        stop(self.brokers).await;
+        self.name_server.stop().await;
+    }
+}
+
+fn entry(code: i32, namespace: &str, key: &str) -> Frame {
+    Frame::request(code).with("namespace", namespace).with("key", key)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_follow_the_members() {
+    let mut cluster = Cluster::start(3).await;
+    let (names, data) = (cluster.name_server.api_address().to_string(), cluster.dir.path().join("n1"));
+    assert_eq!(code_over_tls(&names, &data, route_query("orders")).await, response::SUCCESS);
+    let response = connect(&cluster.configs[0]).await.call(route_query("orders")).await.expect("a response");
+    assert!(response.code != response::SUCCESS && response.remark.contains(&names), "{response:?}");
+
+    make_leader(&cluster.configs, &cluster.brokers, 1).await;
+    cluster.await_route(&[1, 0, 2]).await;
+    cluster.brokers.remove(2).kill().await;
+    cluster.await_route(&[1, 0]).await;
+    let deleted = cluster.ask(entry(request::DELETE_KV_CONFIG, "REMOTING_PORT", "broker-a/b1")).await;
+    assert_eq!(deleted.code, response::SUCCESS);
+    cluster
+        .brokers
+        .push(Broker::start(cluster.configs[2].clone(), deps(), Shutdown::new()).await.expect("starts"));
+    cluster.await_route(&[1, 0, 2]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_keeps_connections_through_a_leader_kill_without_name_servers() {
+    let cluster = Cluster::start(3).await;
+    let (config, gateway) = cluster.gateway().await;
+    let Cluster { name_server, configs, mut brokers, .. } = cluster;
+    let (mut producer, mut consumer) = (connect(&config).await, connect(&config).await);
+    ok(&mut producer, send("orders", 0, "before", &[])).await;
+    assert_eq!(bodies(&ok(&mut consumer, pull("readers", "orders", 0, 0, 0)).await), ["before"]);
+    let waiting = consumer.send(pull("readers", "orders", 0, 1, 20_000)).await.expect("sent");
+
+    name_server.kill().await;
+    brokers.remove(0).kill().await;
+    ok(&mut producer, send("orders", 0, "after", &[])).await;
+    let mut pulled = consumer.response(waiting).await.expect("a response");
+    if pulled.code == response::PULL_NOT_FOUND {
+        pulled = ok(&mut consumer, pull("readers", "orders", 0, 1, 20_000)).await;
+    }
+    assert_eq!(bodies(&pulled), ["after"], "{}", pulled.remark);
+    assert_eq!(stored(&configs[1], "orders").await, 2);
+    assert!(gateway.readiness()().ready);
+    gateway.stop().await;
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn brokers_reach_the_clients_of_a_gateway_until_it_stops() {
+    let cluster = Cluster::start(1).await;
+    let (config, gateway) = cluster.gateway().await;
+    let mut producer = connect(&config).await;
+    let heartbeat = json!({"clientID": "behind@gateway", "producerDataSet": [{"groupName": "producers"}]});
+    ok(&mut producer, Frame::request(request::HEART_BEAT).with_json(&heartbeat)).await;
+    let list = Frame::request(request::GET_PRODUCER_CONNECTION_LIST).with("producerGroup", "producers");
+    wait_until("the broker sees the gateway's client", async || {
+        let response = connect(&cluster.configs[0]).await.call(list.clone()).await.expect("a response");
+        String::from_utf8_lossy(&response.body).contains("behind@gateway")
+    })
+    .await;
+    gateway.stop().await;
+    assert!(!cluster.lists_gateway().await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_leader_forwards_and_never_leads_again() {
+    let mut cluster = Cluster::start(3).await;
+    let mut client = connect(&cluster.configs[0]).await;
+    ok(&mut client, send("orders", 0, "before", &[])).await;
+    let leaving = cluster.brokers.remove(0);
+    let meanwhile = async {
+        wait_until("another member leads", async || leader(&cluster.brokers).is_some()).await;
+        let next = leader(&cluster.brokers).expect("a leader");
+        cluster.await_route(&[next + 1, 0, 2 - next]).await;
+        assert!(!leaving.readiness()().ready);
+        ok(&mut client, send("orders", 0, "forwarded", &[])).await;
+        let back = TransferLeadershipRequest { group: String::new(), target: 1 };
+        let result = admin(&cluster.configs[next + 1]).transfer_leadership(back).await.expect("a response");
+        assert_ne!(result.into_inner().code, OK);
+        cluster.brokers.remove(next).kill().await;
+        wait_until("the last member leads", async || leader(&cluster.brokers).is_some()).await;
+        ok(&mut client, send("orders", 0, "after an election", &[])).await;
+    };
+    let mut hand_over = Box::pin(leaving.hand_over());
+    tokio::select! {
+        () = &mut hand_over => panic!("stopped serving a connected client"),
+        () = meanwhile => {}
+    }
+    drop(client);
+    tokio::time::timeout(Duration::from_secs(10), hand_over).await.expect("no client is left to wait for");
+    leaving.stop().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_member_stops_without_a_grace_time() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster.configs[0]).await;
+    ok(&mut client, send("orders", 0, "x", &[])).await;
+    assert_eq!(futures::FutureExt::now_or_never(cluster.brokers[0].hand_over()), Some(()));
+    cluster.stop().await;
+}
+
+/// A file system that opens no file under `dir` until it is released.
+#[derive(Debug)]
+struct SlowRecovery {
+    dir: PathBuf,
+    released: Mutex<bool>,
+    changed: Condvar,
+}
+
+macro_rules! delegate {
+    ($($name:ident($($path:ident),+) -> $result:ty;)+) => {$(
+        fn $name(&self, $($path: &Path),+) -> mq_store::Result<$result> {
+            OsFileSystem.$name($($path),+)
+        }
+    )+};
+}
+
+impl FileSystem for SlowRecovery {
+    fn open(&self, path: &Path, mode: OpenMode) -> mq_store::Result<Arc<dyn File>> {
+        if path.starts_with(&self.dir) {
+            self.changed.wait_while_for(
+                &mut self.released.lock(),
+                |released| !*released,
+                Duration::from_secs(60),
+            );
+        }
+        OsFileSystem.open(path, mode)
+    }
+
+    delegate! {
+        create_dir_all(path) -> ();
+        read_dir(path) -> Vec<String>;
+        rename(from, to) -> ();
+        remove_file(path) -> ();
+        remove_dir_all(path) -> ();
+        hard_link(from, to) -> ();
+        copy(from, to) -> ();
+        sync_dir(path) -> ();
+        exists(path) -> bool;
+        len(path) -> u64;
+        lock(path) -> Box<dyn HeldLock>;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_broker_forwards_while_it_recovers() {
+    let mut cluster = Cluster::start(3).await;
+    let config = cluster.configs[0].clone();
+    cluster.brokers.remove(0).kill().await;
+    let fs = Arc::new(SlowRecovery {
+        dir: config.data.join("broker-a"),
+        released: false.into(),
+        changed: Condvar::new(),
+    });
+    let mut starting =
+        Box::pin(Broker::start(config.clone(), Deps { fs: fs.clone(), ..deps() }, Shutdown::new()));
+    let forwarded = wait_until("a send is forwarded", async || {
+        let Ok(mut client) = Client::connect(&config.api_listen).await else { return false };
+        client
+            .call(send("orders", 0, "x", &[]))
+            .await
+            .is_ok_and(|response| response.code == response::SUCCESS)
+    });
+    tokio::select! {
+        started = &mut starting => panic!("recovery was not held up: {started:?}"),
+        () = forwarded => {}
+    }
+    *fs.released.lock() = true;
+    fs.changed.notify_all();
+    cluster.brokers.push(starting.await.expect("starts"));
+    cluster.stop().await;
+}
