@@ -14,11 +14,11 @@ use mq_store::Term;
 
 use super::{AdminService, admin_result, ok};
 use crate::group::BrokerGroup;
-use crate::group::consume::{FilterConflict, ResetTo, Subscription, breaks_fifo_order};
+use crate::group::consume::{FilterConflict, ResetTo, breaks_fifo_order};
 use crate::model::InvalidRequest::BadRequest;
-use crate::model::{BrokerError, RequestContext, Result, resource};
+use crate::model::{RequestContext, Result, resource};
 use crate::service::consumer_group::{self, info};
-use crate::service::{ClusterView, validate};
+use crate::service::{BrokerService, validate};
 use crate::state::{StateView, SubscriptionGroup};
 
 impl AdminService {
@@ -90,7 +90,7 @@ impl AdminService {
         request: &ResetOffsetRequest,
     ) -> Result<ResetOffsetResponse> {
         self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            reset_offset(&self.broker.cluster, &group, request, term, deadline).await
+            reset_offset(&self.broker, &group, request, term, deadline).await
         })
         .await
     }
@@ -153,7 +153,7 @@ fn filter_conflict(found: &FilterConflict) -> ContradictingFilters {
 }
 
 async fn reset_offset(
-    cluster: &ClusterView,
+    service: &BrokerService,
     group: &BrokerGroup,
     request: &ResetOffsetRequest,
     term: Term,
@@ -170,23 +170,7 @@ async fn reset_offset(
         }
         None => return Err(BadRequest("a store time or an offset to reset to is required".into()).into()),
     };
-    // Otherwise a consumer group that has not been used here yet would later start at the oldest message.
-    if !group.has_subscription_group(&name, deadline).await?
-        && group.topic(&request.namespace, &request.topic).is_some()
-    {
-        let search = cluster.search(&name, &group.name, true, deadline).await;
-        if search.found.is_none() {
-            search.require_complete(&name)?;
-            return Err(BrokerError::UnknownGroup { group: name.name }.into());
-        }
-        consumer_group::create(group, &name, search, term, deadline).await?;
-    }
-    let subscription = Subscription {
-        namespace: &request.namespace,
-        group_namespace: &request.namespace,
-        group: &request.subscription_group,
-        topic: &request.topic,
-    };
-    let queues = group.open()?.consumer.reset(subscription, request.queue, to, deadline).await?;
+    let names = (&name, &resource(&request.namespace, &request.topic));
+    let queues = service.reset_offsets(group, names, request.queue, to, term, deadline).await?;
     Ok(ResetOffsetResponse { result: Some(ok(true)), queues })
 }

@@ -13,11 +13,12 @@ use mq_protocol::message::properties::{self, Properties, name};
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
-use super::queues::queue_record;
+use super::queues::queue_records;
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{StoredMessage, read_one};
 use crate::model::{BrokerError, Delivery, InvalidRequest, RequestContext, Result};
+use crate::service::BrokerService;
 use crate::state::{Shared, Topic};
 
 const DEFAULT_PAGE_SIZE: usize = 32;
@@ -33,7 +34,9 @@ impl AdminService {
         cx: &RequestContext,
         request: &FindMessagesRequest,
     ) -> Result<FindMessagesResponse> {
-        let read = |group: Arc<BrokerGroup>, deadline| async move { find(&group, request, deadline).await };
+        let read = |group: Arc<BrokerGroup>, deadline| async move {
+            find(&self.broker, &group, request, deadline).await
+        };
         self.read(cx, &request.group, request.local, request, read).await
     }
 
@@ -71,21 +74,23 @@ impl AdminService {
 }
 
 async fn find(
+    service: &BrokerService,
     group: &BrokerGroup,
     request: &FindMessagesRequest,
     deadline: Instant,
 ) -> Result<FindMessagesResponse> {
     let applied_index = group.open()?.view.applied().index.0;
     let Found { hits, more, .. } = search(group, request, deadline).await?;
-    let message = |hit: Hit| {
-        Ok(FoundMessage {
-            namespace: hit.topic.namespace.clone(),
-            topic: hit.topic.name.clone(),
-            queue: hit.queue,
-            record: Some(queue_record(&hit.stored, hit.stored.physical_offset, hit.queue_offset, false)?),
-        })
+    let stored = hits.iter().map(|hit| (hit.stored.clone(), hit.queue_offset)).collect();
+    let records = queue_records(service, stored, false).await?;
+    let more = more || records.len() < hits.len();
+    let message = |(hit, record): (Hit, _)| FoundMessage {
+        namespace: hit.topic.namespace.clone(),
+        topic: hit.topic.name.clone(),
+        queue: hit.queue,
+        record: Some(record),
     };
-    let messages = hits.into_iter().map(message).collect::<Result<_>>()?;
+    let messages = hits.into_iter().zip(records).map(message).collect();
     let node_id = group.raft.node_id();
     Ok(FindMessagesResponse { result: Some(ok(false)), node_id, applied_index, messages, more })
 }

@@ -53,6 +53,13 @@ impl AdminService {
         for key in keys {
             topics.entry(key.group.id).or_default().insert(key.queue.topic_id);
         }
+        for consumer in view.groups() {
+            for member in view.members(&consumer).iter().filter(|member| !member.registration.broadcasting) {
+                let subscribed = member.registration.subscriptions.iter();
+                let ids = subscribed.filter_map(|subscription| Some(view.topic("", &subscription.topic)?.id));
+                topics.entry(consumer.id).or_default().extend(ids);
+            }
+        }
         topics
     }
 
@@ -63,7 +70,10 @@ impl AdminService {
         let with_offsets: BTreeSet<_> =
             keys.iter().filter(|key| Some(key.queue.topic_id) == id).map(|key| key.group.id).collect();
         let mut groups = view.groups();
-        groups.retain(|group| group.namespace.is_empty() && with_offsets.contains(&group.id));
+        groups.retain(|group| {
+            group.namespace.is_empty()
+                && (with_offsets.contains(&group.id) || view.subscriber(group, "", topic).is_some())
+        });
         let mut names: BTreeSet<_> = groups.iter().map(|group| group.name.clone()).collect();
         self.broker.clients.visit(|_, client| {
             if client.is_consumer() && client.topics.iter().any(|used| used.topic == topic) {
@@ -82,9 +92,18 @@ impl AdminService {
         topics: BTreeSet<u32>,
         current: bool,
     ) -> Vec<Selection> {
-        let _ = (current, ClientSelector::Group);
+        let members = if current { view.members(consumer) } else { Vec::new() };
+        let others = match members.is_empty() {
+            true => Vec::new(),
+            false => self.broker.clients.connected(ClientSelector::Group(&consumer.name), "", usize::MAX).0,
+        };
+        let is_subscribed = |name: &str| {
+            members.is_empty()
+                || members.iter().any(|member| member.subscription(name).is_some())
+                || others.iter().any(|(_, client)| client.topics.iter().any(|used| used.topic == name))
+        };
         let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
-        let topics = topics.filter(|topic| topic.namespace.is_empty());
+        let topics = topics.filter(|topic| topic.namespace.is_empty() && is_subscribed(&topic.name));
         topics.map(|topic| Selection { consumer: Some(Arc::clone(consumer)), topic }).collect()
     }
 

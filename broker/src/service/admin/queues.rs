@@ -10,13 +10,15 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::{Record, fill_positions};
-use mq_store::{LogOffset, QueueId, QueueOffset, QueueTable, StoreError, Unit};
+use mq_remoting::compression::Reader;
+use mq_store::{QueueId, QueueOffset, QueueTable, StoreError, Unit};
 
 use super::{AdminService, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{self, StoredMessage};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
+use crate::service::BrokerService;
 use crate::state::{StateView, Topic};
 
 const RECORDS_MAX: usize = 1_000;
@@ -30,7 +32,8 @@ impl AdminService {
         cx: &RequestContext,
         request: &ReadQueueRequest,
     ) -> Result<ReadQueueResponse> {
-        let read = |group: Arc<BrokerGroup>, _| async move { read_queue(&group, request).await };
+        let read =
+            |group: Arc<BrokerGroup>, _| async move { read_queue(&self.broker, &group, request).await };
         self.read(cx, &request.group, request.local, request, read).await
     }
 
@@ -45,7 +48,11 @@ impl AdminService {
     }
 }
 
-async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<ReadQueueResponse> {
+async fn read_queue(
+    service: &BrokerService,
+    group: &BrokerGroup,
+    request: &ReadQueueRequest,
+) -> Result<ReadQueueResponse> {
     let view = &group.open()?.view;
     let topic = find_topic(view, &request.namespace, &request.topic)?;
     if request.queue >= topic.queues {
@@ -60,9 +67,7 @@ async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<R
         max => RECORDS_MAX.min(max as usize),
     };
     let (page, stored) = read_records(view, id, request.from, limit).await?;
-    let records = stored.into_iter().zip(&page.units).zip(page.first..);
-    let records =
-        records.map(|((stored, unit), offset)| queue_record(&stored, unit.offset, offset, request.raw));
+    let records = queue_records(service, stored.into_iter().zip(page.first..).collect(), request.raw).await?;
     Ok(ReadQueueResponse {
         result: Some(ok(false)),
         node_id: group.raft.node_id(),
@@ -71,7 +76,7 @@ async fn read_queue(group: &BrokerGroup, request: &ReadQueueRequest) -> Result<R
         incarnation: topic.incarnation,
         min_offset: page.min,
         max_offset: page.max,
-        records: records.collect::<Result<_, _>>()?,
+        records,
     })
 }
 
@@ -166,13 +171,31 @@ fn limit_bytes(mut units: Vec<Unit>) -> Vec<Unit> {
     units
 }
 
-/// Converts the message stored at physical offset `log_offset` and queue offset `offset`.
-pub(super) fn queue_record(
-    stored: &StoredMessage,
-    log_offset: LogOffset,
-    offset: u64,
+/// Converts messages with their queue offsets, and inflates the bodies that remoting producers have compressed. Stops
+/// where the inflated bodies would not fit in one response, but not before the second message.
+pub(super) async fn queue_records(
+    service: &BrokerService,
+    messages: Vec<(StoredMessage, u64)>,
     raw: bool,
-) -> Result<QueueRecord, BrokerError> {
+) -> Result<Vec<QueueRecord>, BrokerError> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for (stored, offset) in messages {
+        let mut record = queue_record(&stored, offset, raw)?;
+        let flag = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?.system_flag;
+        if let Some(codec) = Reader::Grpc.unreadable(flag).filter(|_| !raw) {
+            record.body = service.inflate(codec, record.body).await;
+        }
+        bytes += record.body.len() as u64;
+        if bytes > BYTES_MAX && !records.is_empty() {
+            break;
+        }
+        records.push(record);
+    }
+    Ok(records)
+}
+
+fn queue_record(stored: &StoredMessage, offset: u64, raw: bool) -> Result<QueueRecord, BrokerError> {
+    let log_offset = stored.physical_offset;
     let parsed = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
     let encoded = stored.properties()?;
     let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;

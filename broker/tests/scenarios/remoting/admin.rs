@@ -1,11 +1,22 @@
 //! The requests of RocketMQ's admin tools.
 
+use mq_broker::Config;
+use mq_broker::config::{GroupSection, PortSection};
 use mq_protocol::cluster::{ListTopicsRequest, PutSubscriptionGroupRequest};
+use mq_protocol::message::MessagePointer;
+use mq_protocol::message::id::offset_of_message_id;
+use mq_protocol::message::pointer::Source;
+use mq_protocol::{MessageType, command};
 use mq_remoting::{Client, Frame, request, response};
+use mq_store::FRAME_HEADER_LEN;
+use mq_store::item::ITEM_HEADER_LEN;
 use serde_json::{Value, json};
 
-use super::support::{connect, ok};
-use crate::support::{self, OK, admin, code, leader, message, receive, started, stop, wait_until};
+use super::support::{bodies, connect, ok, send};
+use crate::support::{
+    self, OK, admin, cluster, code, free_ports, join, leader, message, receive, started, stop, test_permit,
+    wait_until,
+};
 
 fn put_topic(name: &str, read: i64, write: i64, attributes: &str) -> Frame {
     Frame::request(request::UPDATE_AND_CREATE_TOPIC)
@@ -54,6 +65,12 @@ async fn follower_serves_changes_progress_and_rates() {
         assert_eq!(code(&grpc.ack("g", message).await.status), OK);
     }
     grpc.store(message("t", "d")).await;
+    let online =
+        get(client, Frame::request(request::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", "g")).await;
+    assert_eq!(
+        [&online["connectionSet"][0]["clientId"], &online["subscriptionTable"]["t"]["topic"]],
+        [&*grpc.id, "t"]
+    );
     let stats = text(client, Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g")).await;
     let row = r#"{{"brokerName":"broker-a","queueId":0,"topic":"t"}:{"brokerOffset":4,"consumerOffset":1,"#;
     assert!(stats.contains(row) && stats.contains(r#""pullOffset":3"#), "{stats}");
@@ -134,5 +151,97 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
         let response = client.call(Frame::request(code)).await.expect("a response");
         assert!(response.code == response::REQUEST_CODE_NOT_SUPPORTED && response.remark.contains(remark));
     }
+    stop(brokers).await;
+}
+
+/// Returns the placement that each broker group stores for the topic `t`.
+async fn placements(config: &Config) -> Vec<String> {
+    let mut placements = Vec::new();
+    for group in &config.broker.group {
+        let request = ListTopicsRequest { group: group.name.clone(), with_queues: false };
+        let topics = admin(config).list_topics(request).await.expect("a response").into_inner().topics;
+        placements.extend(topics.iter().map(|topic| topic.placement.concat()));
+    }
+    placements
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_fifo_copy_takes_message_groups_only_while_the_topic_is_empty() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut config = cluster(dir.path(), 1).remove(0);
+    let (names, members) = (["a", "b", "c"], config.broker.group[0].members.clone());
+    config.broker.group =
+        names.map(|name| GroupSection { name: name.into(), members: members.clone() }).into();
+    for (group, port) in names.into_iter().zip(free_ports::<3>()) {
+        let listen = format!("127.0.0.1:{port}");
+        config.remoting.port.push(PortSection { group: group.into(), listen, advertise: None });
+    }
+    let brokers = join(std::slice::from_ref(&config)).await;
+    let create = async |group: usize, attributes| {
+        let mut client = Client::connect(&config.remoting.port[group].listen).await.expect("connects");
+        ok(&mut client, put_topic("t", 2, 2, attributes)).await;
+        topic(&mut client, "t").await
+    };
+    create(0, "+message.type=FIFO").await;
+    assert_eq!(placements(&config).await, ["a"]);
+    create(1, "+message.type=FIFO").await;
+    assert_eq!(placements(&config).await, ["ab", "ab"]);
+
+    let mut ordered = message("t", "first");
+    let system = ordered.system_properties.get_or_insert_default();
+    (system.message_type, system.message_group) = (MessageType::Fifo as i32, Some("order-1".into()));
+    support::Client::for_node(&config).store(ordered).await;
+    // `updateTopicPerm -c` creates the missing copies without naming the type.
+    assert_eq!(create(2, "").await["attributes"]["message.type"], "FIFO");
+    assert_eq!(placements(&config).await, ["ab", "ab", "ab"]);
+    stop(brokers).await;
+}
+
+/// Returns a message body that contains a well-formed pointer item, if the message is alone in its log entry, and the
+/// distance from the message's physical offset to that pointer's.
+fn body_with_a_pointer(target_offset: u64) -> (Vec<u8>, u64) {
+    const BODY_IN_RECORD: usize = 88;
+    let pointer = MessagePointer {
+        topic_id: 1,
+        incarnation: 1,
+        queue: 0,
+        target_size: 100,
+        target_offset,
+        tag_hash: 0,
+        source: Source::Delay,
+        source_key: &[],
+        attempt: 0,
+        overlay: &[],
+    };
+    let pointer = pointer.encode().expect("valid");
+    let length = (pointer.len() as u32).to_le_bytes();
+    let kind = [&[command::POINTER, 0][..], &command::VERSION.to_le_bytes()].concat();
+    let crc = crc32c::crc32c(&[&length[..], &kind, &pointer].concat()).to_le_bytes();
+    let position = ((FRAME_HEADER_LEN + ITEM_HEADER_LEN + BODY_IN_RECORD) as u32).to_le_bytes();
+    ([&length[..], &crc, &position, &kind, &pointer].concat(), (BODY_IN_RECORD + ITEM_HEADER_LEN) as u64)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offset_without_a_message_is_a_miss_and_not_corruption() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, put_topic("t", 1, 1, "")).await;
+    let offset = |sent: Frame| offset_of_message_id(&sent.fields["msgId"]).expect("an offset id");
+    let first = offset(ok(client, send("t", 0, "first", &[("KEYS", "k")])).await);
+    let (body, distance) = body_with_a_pointer(first + 8);
+    let imitation = offset(ok(client, send("t", 0, body, &[])).await) + distance;
+
+    let view = |offset: i64| Frame::request(request::VIEW_MESSAGE_BY_ID).with("offset", offset);
+    let inside = [first + 1, first + 8, imitation].map(u64::cast_signed);
+    for offset in inside.into_iter().chain([i64::MIN, -1, 0, 1 << 40, i64::MAX]) {
+        let response = client.call(view(offset)).await.expect("a response");
+        assert_eq!(response.remark, format!("no queue has a message at offset {offset}"));
+    }
+    assert_eq!(bodies(&ok(client, view(first.cast_signed())).await), ["first"]);
+    let query =
+        Frame::request(request::QUERY_MESSAGE).with("topic", "t").with("key", "k").with("maxNum", 1_000);
+    let until = |end: i64| query.clone().with("beginTimestamp", -1).with("endTimestamp", end);
+    assert_eq!(bodies(&ok(client, until(i64::MAX)).await), ["first"]);
+    assert_eq!(client.call(until(0)).await.expect("a response").code, response::QUERY_NOT_FOUND);
     stop(brokers).await;
 }

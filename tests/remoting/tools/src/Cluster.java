@@ -17,6 +17,8 @@ final class Cluster {
         System.setProperty("rocketmq.namesrv.addr", nameServers);
         admin.setInstanceName("cases");
         admin.start();
+        // The first connection of a JVM can time out while it loads classes.
+        Case.eventually(() -> Case.check(!masters().isEmpty(), "no broker is registered"));
         name = admin.examineBrokerClusterInfo().getClusterAddrTable().keySet().iterator().next();
     }
 

@@ -48,10 +48,15 @@ public final class Main {
         }
         PrintStream results = System.out;
         System.setOut(System.err);
-        Cluster cluster = new Cluster(arguments[0], arguments[1]);
         boolean ok = true;
-        for (String name : selected) {
-            ok &= run(cluster, name, cases.get(name), results);
+        try {
+            Cluster cluster = new Cluster(arguments[0], arguments[1]);
+            for (String name : selected) {
+                ok &= run(cluster, name, cases.get(name), results);
+            }
+        } catch (Exception | Error e) {
+            ok = false;
+            e.printStackTrace();
         }
         // The clients leave threads behind.
         Runtime.getRuntime().halt(ok ? 0 : 1);

@@ -3,7 +3,9 @@
 //! A setting that the broker cannot honour is rejected, unless it has RocketMQ's default value or has no effect in
 //! RocketMQ either. Topics and consumer groups with a namespace have no name in this protocol and are not listed.
 
+mod clients;
 mod groups;
+mod messages;
 mod progress;
 mod queue_map;
 mod settings;
@@ -68,6 +70,15 @@ pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         code::QUERY_TOPIC_CONSUME_BY_WHO => progress::groups_of_topic(call, leader).await,
         code::QUERY_TOPICS_BY_CONSUMER => progress::topics_of_group(call, leader).await,
         code::CLONE_GROUP_OFFSET => progress::clone_offsets(call, leader).await,
+        code::GET_CONSUMER_CONNECTION_LIST => clients::consumers(call, leader).await,
+        code::QUERY_SUBSCRIPTION_BY_CONSUMER => clients::subscription(call, leader).await,
+        code::GET_PRODUCER_CONNECTION_LIST => clients::producers(call).await,
+        code::GET_ALL_PRODUCER_INFO => clients::all_producers(call).await,
+        code::GET_CONSUMER_RUNNING_INFO => clients::running_info(call).await,
+        code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS => clients::offsets(call, leader).await,
+        code::CONSUME_MESSAGE_DIRECTLY => clients::consume_directly(call, leader).await,
+        code::QUERY_MESSAGE => messages::query(call, leader).await,
+        code::VIEW_MESSAGE_BY_ID => messages::view(call, leader).await,
         code::GET_BROKER_CONFIG => settings::describe(call, leader.group),
         code::GET_BROKER_RUNTIME_INFO => statistics::runtime(call, leader.group).await,
         code::VIEW_BROKER_STATS_DATA => statistics::rates(call),
