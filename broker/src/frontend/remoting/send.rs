@@ -15,7 +15,7 @@ pub(super) use self::decode::Header;
 use self::lanes::Lanes;
 use self::retries::Retries;
 use super::{Call, Result, transaction};
-use crate::model::{RecallRequest, SendResult, property, resource};
+use crate::model::{BrokerError, RecallRequest, SendResult, property, resource};
 use crate::service::sessions::Session;
 
 /// The sends of one connection.
@@ -48,8 +48,11 @@ impl Sender {
         let topic = send.topic.clone();
         let stored = self.lanes.push(call.clone(), send);
         Ok(Box::pin(async move {
-            let results = stored.await.inspect_err(|_| self.retries.lock().failed(attempt))?;
-            Ok(response(&call, &topic, &message_id, &results))
+            let results = stored.await;
+            if !self.retries.lock().end(attempt, results.is_ok()) {
+                return Err(BrokerError::Unknown { reason: "a retry of the send has replaced it" }.into());
+            }
+            Ok(response(&call, &topic, &message_id, &results?))
         }))
     }
 }
