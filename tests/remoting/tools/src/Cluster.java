@@ -15,10 +15,9 @@ final class Cluster {
         this.version = version;
         this.nameServers = nameServers;
         System.setProperty("rocketmq.namesrv.addr", nameServers);
+        admin.setNamesrvAddr(nameServers);
         admin.setInstanceName("cases");
         admin.start();
-        // The first connection of a JVM can time out while it loads classes.
-        Case.eventually(() -> Case.check(!masters().isEmpty(), "no broker is registered"));
         name = admin.examineBrokerClusterInfo().getClusterAddrTable().keySet().iterator().next();
     }
 

@@ -44,8 +44,9 @@ final class VersionCases {
              {"groupName": "%1$s_b",
               "groupRetryPolicy": {"type": "EXPONENTIAL", "exponentialRetryPolicy": {"initial": 10, "max": 900, "multiplier": 3}}}]"""
             .formatted(c.group));
-        c.mqadmin("updateTopicList -c %s -f %s", c.cluster.name, topics).has("success");
-        c.mqadmin("updateSubGroupList -c %s -f %s", c.cluster.name, groups).has("success");
+        // With -c, these commands also print their usage.
+        c.attempt("updateTopicList -c %s -f %s", c.cluster.name, topics).has("success").lacks("Exception");
+        c.attempt("updateSubGroupList -c %s -f %s", c.cluster.name, groups).has("success").lacks("Exception");
         for (String address : c.cluster.masters().values()) {
             Case.equal("DELAY", c.admin.examineTopicConfig(address, c.topic + "_a").getTopicMessageType().name(), "the type");
             Case.equal(1, c.admin.examineTopicConfig(address, c.topic + "_b").getWriteQueueNums(), "the number of write queues");
