@@ -54,7 +54,7 @@ async fn message_is_retried_up_to_the_limit_and_then_dead_lettered_across_leader
     }
     assert_eq!(stored(&configs[0], "%RETRY%g").await, 2);
     let all = digests(&configs).await;
-    assert!(all.iter().all(|digest| digest["state"] == all[0]["state"]));
+    assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
     stop(brokers).await;
 }
 
