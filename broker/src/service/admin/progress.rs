@@ -12,7 +12,7 @@ use crate::group::BrokerGroup;
 use crate::group::consume::{ResetTo, Subscription};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
-use crate::service::clients::ClientSelector;
+use crate::service::clients::Client;
 use crate::service::validate;
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{Shared, StateView, SubscriptionGroup, Topic};
@@ -75,36 +75,52 @@ impl AdminService {
                 && (with_offsets.contains(&group.id) || view.subscriber(group, "", topic).is_some())
         });
         let mut names: BTreeSet<_> = groups.iter().map(|group| group.name.clone()).collect();
-        self.broker.clients.visit(|_, client| {
-            if client.is_consumer() && client.topics.iter().any(|used| used.topic == topic) {
+        self.visit_grpc_consumers(|client| {
+            if client.topics.iter().any(|used| used.topic == topic) {
                 names.insert(client.group.clone());
             }
         });
         names
     }
 
-    /// Resolves topic ids. With `current`, omits the topics that the group's remoting consumers have stopped
-    /// subscribing to, whose lag would grow forever.
+    /// Resolves the ids of consumer groups and their topics. With `current`, omits the topics that a group's remoting
+    /// consumers have stopped subscribing to, whose lag would grow forever.
     pub(crate) fn select(
         &self,
         view: &StateView,
-        consumer: &Arc<SubscriptionGroup>,
-        topics: BTreeSet<u32>,
+        consumed: impl IntoIterator<Item = (u32, BTreeSet<u32>)>,
         current: bool,
     ) -> Vec<Selection> {
-        let members = if current { view.members(consumer) } else { Vec::new() };
-        let others = match members.is_empty() {
-            true => Vec::new(),
-            false => self.broker.clients.connected(ClientSelector::Group(&consumer.name), "", usize::MAX).0,
-        };
-        let is_subscribed = |name: &str| {
-            members.is_empty()
-                || members.iter().any(|member| member.subscription(name).is_some())
-                || others.iter().any(|(_, client)| client.topics.iter().any(|used| used.topic == name))
-        };
-        let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
-        let topics = topics.filter(|topic| topic.namespace.is_empty() && is_subscribed(&topic.name));
-        topics.map(|topic| Selection { consumer: Some(Arc::clone(consumer)), topic }).collect()
+        // The leader may not know what gRPC consumers subscribe to.
+        let mut with_grpc = BTreeSet::new();
+        self.visit_grpc_consumers(|client| {
+            with_grpc.insert(client.group.clone());
+        });
+        let mut selections = Vec::new();
+        for (id, topics) in consumed {
+            let Some(consumer) = view.group_by_id(id).filter(|group| group.namespace.is_empty()) else {
+                continue;
+            };
+            let members = match current && !with_grpc.contains(&consumer.name) {
+                true => view.members(&consumer),
+                false => Vec::new(),
+            };
+            let is_subscribed = |name: &str| {
+                members.is_empty() || members.iter().any(|member| member.subscription(name).is_some())
+            };
+            let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
+            let topics = topics.filter(|topic| topic.namespace.is_empty() && is_subscribed(&topic.name));
+            selections.extend(topics.map(|topic| Selection { consumer: Some(Arc::clone(&consumer)), topic }));
+        }
+        selections
+    }
+
+    fn visit_grpc_consumers(&self, mut each: impl FnMut(&Client)) {
+        self.broker.clients.visit(|_, client| {
+            if client.is_consumer() && client.protocol == "gRPC" {
+                each(client);
+            }
+        });
     }
 
     /// Returns the progress of each selection in the local state.

@@ -6,7 +6,7 @@ use mq_protocol::cluster::{ListTopicsRequest, PutSubscriptionGroupRequest};
 use mq_protocol::message::MessagePointer;
 use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::message::pointer::Source;
-use mq_protocol::{MessageType, command};
+use mq_protocol::{MessageType, command, v2};
 use mq_remoting::{Client, Frame, request, response};
 use mq_store::FRAME_HEADER_LEN;
 use mq_store::item::ITEM_HEADER_LEN;
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::support::{bodies, connect, ok, send};
 use crate::support::{
-    self, OK, admin, cluster, code, free_ports, join, leader, message, receive, started, stop, test_permit,
-    wait_until,
+    self, OK, admin, cluster, code, free_ports, join, leader, message, receive, resource, started, stop,
+    test_permit, wait_until,
 };
 
 fn put_topic(name: &str, read: i64, write: i64, attributes: &str) -> Frame {
@@ -65,12 +65,15 @@ async fn follower_serves_changes_progress_and_rates() {
         assert_eq!(code(&grpc.ack("g", message).await.status), OK);
     }
     grpc.store(message("t", "d")).await;
-    let online =
-        get(client, Frame::request(request::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", "g")).await;
-    assert_eq!(
-        [&online["connectionSet"][0]["clientId"], &online["subscriptionTable"]["t"]["topic"]],
-        [&*grpc.id, "t"]
-    );
+    let heartbeat =
+        v2::HeartbeatRequest { group: resource("g"), client_type: v2::ClientType::SimpleConsumer as i32 };
+    let connections = Frame::request(request::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", "g");
+    wait_until("the leader knows the gRPC consumer", async || {
+        grpc.stub.clone().heartbeat(grpc.request(heartbeat.clone())).await.expect("a response");
+        let response = client.call(connections.clone()).await.expect("a response");
+        response.json::<Value>().is_ok_and(|online| online["connectionSet"][0]["clientId"] == *grpc.id)
+    })
+    .await;
     let stats = text(client, Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g")).await;
     let row = r#"{{"brokerName":"broker-a","queueId":0,"topic":"t"}:{"brokerOffset":4,"consumerOffset":1,"#;
     assert!(stats.contains(row) && stats.contains(r#""pullOffset":3"#), "{stats}");

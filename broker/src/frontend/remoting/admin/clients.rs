@@ -31,7 +31,8 @@ impl Consumers {
         let view = current(call, leader).await?;
         let mut remoting = view.group("", group).map(|group| view.members(&group)).unwrap_or_default();
         remoting.sort_by_key(|member| member.index);
-        let (grpc, _) = call.service().clients.connected(ClientSelector::Group(group), "", usize::MAX);
+        let (mut grpc, _) = call.service().clients.connected(ClientSelector::Group(group), "", usize::MAX);
+        grpc.retain(|(_, client)| client.protocol == "gRPC");
         Ok(Self { remoting, grpc })
     }
 

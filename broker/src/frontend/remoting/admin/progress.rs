@@ -67,7 +67,7 @@ pub(super) async fn of_topic(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 fn consumed_by(call: &Call, view: &StateView, group: &str, current: bool) -> Vec<Selection> {
     let Some(consumer) = view.group("", group) else { return Vec::new() };
     let topics = call.admin().consumed_topics(view).remove(&consumer.id).unwrap_or_default();
-    call.admin().select(view, &consumer, topics, current)
+    call.admin().select(view, [(consumer.id, topics)], current)
 }
 
 pub(super) async fn of_group(call: &Call, leader: Leader<'_>) -> Result<Frame> {
@@ -114,12 +114,7 @@ fn consume_stats(
 
 pub(super) async fn of_all_groups(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let view = current(call, leader).await?;
-    let mut selections = Vec::new();
-    for (id, topics) in call.admin().consumed_topics(view) {
-        if let Some(consumer) = view.group_by_id(id).filter(|consumer| consumer.namespace.is_empty()) {
-            selections.extend(call.admin().select(view, &consumer, topics, true));
-        }
-    }
+    let mut selections = call.admin().select(view, call.admin().consumed_topics(view), true);
     if call.request.flag("isOrder") {
         selections.retain(|selection| takes_fifo(selection.topic.message_type));
     }
