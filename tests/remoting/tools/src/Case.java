@@ -102,7 +102,7 @@ final class Case {
 
     /** Runs a command that must succeed. mqadmin has no exit status: it prints the exception. */
     Output mqadmin(String format, Object... values) throws Exception {
-        return attempt(format, values).lacks("Exception").lacks("usage: mqadmin").lacks("not exist.");
+        return attempt(format, values).lacks("\tat ").lacks("usage: mqadmin").lacks("not exist.");
     }
 
     /** Runs a command that the server must reject with a response code and a remark. */
@@ -117,6 +117,7 @@ final class Case {
         PrintStream capture = new PrintStream(bytes, true, StandardCharsets.UTF_8);
         PrintStream log = System.err;
         Commands.clear();
+        long start = System.nanoTime();
         System.setOut(capture);
         System.setErr(capture);
         try {
@@ -124,6 +125,7 @@ final class Case {
         } finally {
             System.setOut(log);
             System.setErr(log);
+            log.printf("%5d ms  mqadmin %s%n", (System.nanoTime() - start) / 1_000_000, line);
         }
         return new Output(line, bytes.toString(StandardCharsets.UTF_8));
     }

@@ -15,8 +15,11 @@ final class ConsumerCases {
         c.awaitConsumed(count);
 
         String version = "V" + c.cluster.version.replace('.', '_');
-        c.mqadmin("consumerConnection -g %s", c.group).hasRows(1, "JAVA", version).has(client, "CONSUME_PASSIVELY", "CLUSTERING",
-            "CONSUME_FROM_FIRST_OFFSET").hasRow(c.topic, "a||b");
+        c.mqadmin("consumerConnection -g %s", c.group).hasRows(1, client).hasRows(1, "JAVA", version)
+            .has("CONSUME_PASSIVELY", "CLUSTERING", "CONSUME_FROM_FIRST_OFFSET").hasRow(c.topic, "a||b");
+        for (String address : c.cluster.masters().values()) {
+            Case.equal(1, c.admin.examineConsumerConnectionInfo(c.group, address).getConnectionSet().size(), "the number of consumers");
+        }
         c.mqadmin("consumerStatus -g %s", c.group).has(client, "Rebalance OK");
         c.mqadmin("consumerStatus -g %s -i %s", c.group, client).has("PROP_CONSUME_TYPE").hasRow(c.topic, first.getKey(), 0, 1);
         var offsets = c.admin.getConsumeStatus(c.topic, c.group, null).get(client);
