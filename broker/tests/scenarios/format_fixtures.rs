@@ -8,6 +8,7 @@ mod generate;
 #[path = "../../../tests/fixtures/generator.rs"]
 mod generator;
 mod level_3;
+mod level_4;
 mod pending;
 mod phase;
 mod topics;
@@ -50,6 +51,9 @@ const KINDS: &[&str] = &[
     "digest_mark",
     "time",
 ];
+/// The kinds that level 4 adds.
+const REMOTING_KINDS: &[&str] =
+    &["consumer_member", "queue_lock", "pull_commit", "reset_offset", "send_back"];
 
 #[derive(Deserialize, Serialize)]
 struct Manifest {
@@ -108,7 +112,8 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 async fn check(level: u32, deleted: &[&str]) {
     let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
-    archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, KINDS);
+    let kinds = [KINDS, if level >= 4 { REMOTING_KINDS } else { &[] }].concat();
+    archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, &kinds);
     let config = config(dir.path());
     for name in deleted {
         std::fs::remove_dir_all(config.data.join("broker-a").join(name)).expect("delete derived files");
@@ -120,6 +125,10 @@ async fn check(level: u32, deleted: &[&str]) {
 
     let broker = start(&config, level, &clock).await;
     digests.assert_reproduced_by(read_digests(&config.api_listen, digests.mark).await);
+    // First, because a queue lock lasts only 60 s.
+    for phase in phases().iter().filter(|_| level >= 4) {
+        level_4::check(phase).await;
+    }
     for phase in phases() {
         topics::check(&phase).await;
         consumers::check(&phase).await;
@@ -136,6 +145,9 @@ async fn check(level: u32, deleted: &[&str]) {
     for phase in phases() {
         consumers::check_after_expiry(&phase).await;
         pending::check_after_expiry(&phase).await;
+        if level >= 4 {
+            level_4::check_after_expiry(&phase).await;
+        }
     }
     broker.stop().await;
 }
@@ -168,4 +180,14 @@ async fn level_3_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_3_queues_and_index_are_rebuilt_from_the_log() {
     check(3, &["consumequeue", "index"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_4_state_is_preserved() {
+    check(4, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_4_queues_and_index_are_rebuilt_from_the_log() {
+    check(4, &["consumequeue", "index"]).await;
 }

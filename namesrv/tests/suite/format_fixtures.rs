@@ -109,3 +109,8 @@ async fn level_2_state_is_preserved() {
 async fn level_3_state_is_preserved() {
     check(3).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_4_state_is_preserved() {
+    check(4).await;
+}

@@ -16,7 +16,7 @@ use mq_runtime::clock::SystemClock;
 use super::archive::{NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, assert_ok, leader_status, wait_for};
 use super::generator::{Generator, HOST, Node, Process};
 use super::phase::{Phase, Tokens};
-use super::{Manifest, SERVER, consumers, level_3, pending, read_digests, topics};
+use super::{Manifest, SERVER, consumers, level_3, level_4, pending, read_digests, topics};
 use crate::support::{free_ports, message};
 
 /// The retention bound after each phase.
@@ -77,7 +77,12 @@ impl Member {
         let response =
             phase.admin().delete_expired_commit_log(DeleteExpiredCommitLogRequest::default()).await;
         assert_eq!(response.expect("DeleteExpiredCommitLog").into_inner().offset, bound);
-        tokio::join!(topics::write(phase), consumers::write(phase), pending::write(phase));
+        let remoting = async {
+            if level >= 4 {
+                level_4::write(phase).await;
+            }
+        };
+        tokio::join!(topics::write(phase), consumers::write(phase), pending::write(phase), remoting);
         if level >= 3 {
             level_3::write(phase).await;
         }
@@ -112,6 +117,9 @@ async fn generate_fixture() {
         let phase = leader.connect(name, &tokens).await;
         consumers::write_before_purge(&phase).await;
         pending::write_before_purge(&phase).await;
+        if generator.level >= 4 {
+            level_4::write_before_purge(&phase).await;
+        }
         leader.pad_log(&phase, end).await;
     }
 

@@ -23,6 +23,8 @@ pub type Tokens = Mutex<BTreeMap<String, String>>;
 pub struct Phase {
     pub prefix: &'static str,
     pub client: Client,
+    /// Also serves the remoting protocol.
+    pub api_address: String,
     api: Channel,
     tokens: Arc<Tokens>,
 }
@@ -31,7 +33,7 @@ impl Phase {
     pub fn new(prefix: &'static str, api: &str, client: &str, tokens: &Arc<Tokens>) -> Self {
         // The client id is part of the deduplication key, so it must not depend on the port.
         let client = Client { id: format!("{prefix}-client"), ..Client::new(client) };
-        Self { prefix, client, api: connect(api), tokens: Arc::clone(tokens) }
+        Self { prefix, client, api_address: api.to_owned(), api: connect(api), tokens: Arc::clone(tokens) }
     }
 
     pub fn name(&self, name: &str) -> String {

@@ -9,6 +9,6 @@ mod pulling;
 mod retries;
 mod routes;
 mod sending;
-mod support;
+pub mod support;
 mod transactions;
 mod transport;
