@@ -42,7 +42,7 @@ impl BrokerService {
             && group.consume_enabled
             && topics.iter().any(|topic| topic.writable());
         let retry_topic = match may_retry {
-            true => self.require_retry_topic(broker, &group, term, deadline).await.map(drop),
+            true => self.require_retry_topic(broker, &group, term, deadline).await,
             false => Ok(()),
         };
         broker.register_member(&group, &member.client_id, registration, term, deadline).await?;
@@ -68,22 +68,22 @@ impl BrokerService {
             .ok_or(BrokerError::UnknownGroup { group: name.name })?)
     }
 
-    /// Returns a consumer group's retry topic, creating it with one queue if it is missing.
-    pub(crate) async fn require_retry_topic(
+    /// Creates a consumer group's retry topic if it is missing.
+    async fn require_retry_topic(
         &self,
         broker: &BrokerGroup,
         group: &SubscriptionGroup,
         term: Term,
         deadline: Instant,
-    ) -> Result<Arc<Topic>> {
+    ) -> Result<()> {
         let name = format!("{RETRY_PREFIX}{}", group.name);
-        if let Some(topic) = broker.topic(&group.namespace, &name) {
-            return Ok(topic);
+        if broker.topic(&group.namespace, &name).is_some() {
+            return Ok(());
         }
         let command = TopicCommand {
             action: topic_command::Action::Create as i32,
             namespace: group.namespace.clone(),
-            name: name.clone(),
+            name,
             queues: Some(1),
             ..TopicCommand::default()
         };
@@ -93,7 +93,7 @@ impl BrokerService {
             let index = if self.cluster.name_servers.is_empty() { 0 } else { result.index };
             broker.members.retry_topic_created(&group.name, index);
         }
-        Ok(broker.topic(&group.namespace, &name).ok_or(BrokerError::UnknownTopic { topic: name })?)
+        Ok(())
     }
 
     /// Returns the sorted ids of a group's members. The read is linearizable, because clients that act on different
@@ -111,7 +111,7 @@ impl BrokerService {
         Ok(members.iter().map(|member| member.client_id.clone()).collect())
     }
 
-    /// Removes a consumer that is shutting down. Its locks stay until it releases them or they expire.
+    /// Removes a consumer that is shutting down, after storing its offsets. Its locks stay until it releases them or they expire.
     pub(crate) async fn unregister_consumer(
         &self,
         broker: &BrokerGroup,
@@ -121,6 +121,7 @@ impl BrokerService {
     ) -> Result<()> {
         names::group(&member.group)?;
         names::client_id(&member.client_id)?;
+        broker.open()?.consumer.flush_commits(term, deadline).await?;
         Ok(broker.remove_members(&[member], "unregistered", term, deadline).await?)
     }
 
@@ -156,6 +157,7 @@ impl BrokerService {
         names::group(&request.member.group)?;
         names::client_id(&request.member.client_id)?;
         let Some(group) = broker.subscription_group("", &request.member.group) else { return Ok(()) };
+        broker.open()?.consumer.flush_commits(term, deadline).await?;
         Ok(broker.unlock_queues(&group, request, term, deadline).await?)
     }
 }

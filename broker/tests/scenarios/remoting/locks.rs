@@ -1,10 +1,11 @@
 //! Queue locks.
 
+use mq_broker::group::consume::Subscription;
 use mq_remoting::{Client, Frame, codec, request, response};
 use serde_json::{Value, json};
 
 use super::members::{Cluster, body, unregister};
-use super::support::ok;
+use super::support::{ok, pull, send};
 use crate::support::{make_leader, put_group, stop};
 
 fn queue(id: i64) -> Value {
@@ -122,5 +123,24 @@ async fn no_lock_is_granted_or_renewed_without_a_quorum() {
     }
     cluster.start_stopped().await;
     assert_eq!(lock(&mut a, "b", &[0, 2]).await, [2]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_in_pulls_are_stored_before_a_queue_is_given_up() {
+    let cluster = Cluster::new(1).await;
+    let mut a = cluster.connect(0).await;
+    for body in ["1", "2", "3"] {
+        ok(&mut a, send("t", 0, body, &[])).await;
+    }
+    assert_eq!(lock(&mut a, "a", &[0]).await, [0]);
+    let consumer =
+        cluster.brokers[0].groups().only().expect("one group").open().expect("open").consumer.clone();
+    let names = Subscription { namespace: "", group_namespace: "", group: "g", topic: "t" };
+    for (offset, request) in [(1, unlock_request("a", &[0])), (2, unregister("a"))] {
+        ok(&mut a, pull("g", "t", 0, offset, 0).with("sysFlag", 5).with("commitOffset", offset)).await;
+        ok(&mut a, request).await;
+        assert_eq!(consumer.committed(names, 0).expect("the queue"), Some(offset));
+    }
     stop(cluster.brokers).await;
 }
