@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -35,6 +35,8 @@ pub(crate) struct Session {
     pub id: u64,
     /// The broker group of the port that the client connected to.
     pub broker_group: String,
+    /// Until when the client gets no notice to rebalance, because it is starting a consumer and does that by itself.
+    pub starting_until: Mutex<Option<Instant>>,
     info: Mutex<SessionInfo>,
     channel: Box<dyn Channel>,
 }
@@ -54,6 +56,10 @@ impl Session {
     }
 
     fn is_recipient(&self, request: &PushRequest) -> bool {
+        let is_starting = || self.starting_until.lock().is_some_and(|until| Instant::now() < until);
+        if matches!(request.command, Some(PushCommand::ConsumersChanged(_))) && is_starting() {
+            return false;
+        }
         let (info, same_group) = (self.info.lock(), self.broker_group == request.broker_group);
         match &request.recipient {
             Some(Recipient::ClientId(id)) => !id.is_empty() && info.client_id == *id,
@@ -95,8 +101,13 @@ impl Sessions {
         channel: Box<dyn Channel>,
     ) -> OpenSession {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let session =
-            Arc::new(Session { id, broker_group: broker_group.to_owned(), info: Mutex::new(info), channel });
+        let session = Arc::new(Session {
+            id,
+            broker_group: broker_group.to_owned(),
+            starting_until: Mutex::default(),
+            info: Mutex::new(info),
+            channel,
+        });
         self.open.lock().insert(id, Arc::clone(&session));
         OpenSession { sessions: Arc::clone(self), session }
     }

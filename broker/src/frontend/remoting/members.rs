@@ -1,6 +1,7 @@
 //! Heartbeats, consumer lists, queue locks and assignments.
 
 mod bodies;
+mod disconnect;
 mod heartbeat;
 mod locks;
 
@@ -14,10 +15,6 @@ use crate::group::consume::Filter;
 use crate::group::members::contacts::MemberId;
 use crate::service::members::Strategy;
 use crate::service::sessions::Session;
-
-/// A field of the unregistration that a node sends for its client: the consumer groups, separated by commas, for which
-/// the client has stopped using one connection.
-const DISCONNECTED_GROUPS: &str = "disconnectedGroups";
 
 pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     if call.request.code == request::HEART_BEAT {
@@ -85,37 +82,15 @@ pub(super) fn observe(call: &Call, session: &Session) {
 /// Tells the leader that a client has closed a connection.
 pub(super) async fn closed(call: &Call, session: &Session) {
     let info = session.info();
-    report_disconnected(call, &info.client_id, &info.consumer_groups).await;
+    disconnect::report(call, &info.client_id, &info.consumer_groups).await;
 }
 
-async fn report_disconnected(call: &Call, client_id: &str, groups: &[String]) {
-    if client_id.is_empty() || groups.is_empty() {
-        return;
-    }
-    let request = Frame::request(request::UNREGISTER_CLIENT)
-        .with("clientID", client_id)
-        .with(DISCONNECTED_GROUPS, groups.join(","));
-    // After a failure the members are removed for their silence.
-    if let Err(error) = call.with_request(request).on_leader().await {
-        tracing::debug!(
-            group = call.broker_group(),
-            client_id,
-            ?error,
-            "failed to report a closed connection"
-        );
-    }
-}
-
-async fn unregister(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
-    let client_id = call.request.text("clientID")?;
-    let member = |group: &str| MemberId { group: group.to_owned(), client_id: client_id.to_owned() };
-    if let Some(group) = call.request.optional_text("consumerGroup") {
-        call.service().unregister_consumer(broker, member(group), term, call.cx.respond_by()).await?;
-    } else {
-        for group in call.request.text(DISCONNECTED_GROUPS)?.split(',') {
-            call.service().consumer_disconnected(broker, member(group))?;
-        }
-    }
+async fn unregister(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let Some(group) = call.request.optional_text("consumerGroup") else {
+        return disconnect::execute(call, leader).await;
+    };
+    let member = MemberId { group: group.to_owned(), client_id: call.request.text("clientID")?.to_owned() };
+    call.service().unregister_consumer(leader.group, member, leader.term, call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }
 

@@ -8,7 +8,7 @@ use rustc_hash::FxHashMap;
 pub(crate) const SILENCE_MS: u64 = 120_000;
 /// How long a member has to reconnect. Clients close a connection after any timeout, and a load balancer does when it
 /// restarts. A running consumer is back within 5 s, when it commits its offsets.
-const RECONNECT_MS: u64 = 6_000;
+pub(crate) const RECONNECT_MS: u64 = 6_000;
 /// How long a reconnected client has to identify itself. Only its next heartbeat does.
 const IDENTIFY_MS: u64 = 40_000;
 /// Beyond this many, a member that closes its connection is removed only for silence.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use mq_store::Term;
 use rustc_hash::FxHashSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::group::BrokerGroup;
@@ -37,6 +37,9 @@ pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, s
 
 /// Follows the applied state instead of the requests, so that a change whose request timed out is announced too. The
 /// first round covers every group, since the previous leader may not have announced its last changes.
+///
+/// Every notice is repeated once: a starting consumer is spared the first, and an ordered one may have asked for a lock
+/// before the previous holder released it.
 async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
     let mut revision = 0;
     let mut repeats: Vec<(Instant, String)> = Vec::new();
@@ -50,19 +53,21 @@ async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
             );
         }
         let now = Instant::now();
-        groups.extend(repeats.extract_if(.., |(due, _)| *due <= now).map(|(_, group)| group));
         for group in broker.members.take_routed() {
             // Java 4 fetches a missing route in one rebalance and takes its queues in the next.
-            repeats.push((now + INTERVAL, group.clone()));
+            repeats.push((now + 2 * INTERVAL, group.clone()));
             groups.insert(group);
         }
+        repeats.extend(groups.iter().map(|group| (now + INTERVAL, group.clone())));
+        groups.extend(repeats.extract_if(.., |(due, _)| *due <= now).map(|(_, group)| group));
         let notify = |group: String| async {
             let recipient = Some(Recipient::ConsumerGroup(group.clone()));
             let command = Some(PushCommand::ConsumersChanged(group));
             service.push(PushRequest { broker_group: broker.name.clone(), recipient, command }).await;
         };
         stream::iter(groups).for_each_concurrent(CONCURRENT_NOTIFICATIONS, notify).await;
-        let _ = timeout(INTERVAL, broker.members.changed.notified()).await;
+        let next = repeats.iter().map(|(due, _)| *due).fold(now + INTERVAL, Instant::min);
+        let _ = timeout_at(next, broker.members.changed.notified()).await;
     }
 }
 
@@ -108,5 +113,10 @@ async fn remove_disconnected(
         }
     };
     let gone = broker.members.contacts.lock().gone(now, presence);
-    broker.evict(gone, now, "disconnected", term).await
+    let result = broker.evict(gone.clone(), now, "disconnected", term).await;
+    if result.is_err() {
+        let mut contacts = broker.members.contacts.lock();
+        gone.into_iter().for_each(|member| contacts.disconnected(member, now));
+    }
+    result
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mq_broker::config::PortSection;
 use mq_broker::{Broker, Config, Deps};
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ListClientsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
@@ -53,7 +54,10 @@ impl Cluster {
     async fn configured(nodes: usize, edit: impl Fn(&mut Config)) -> Self {
         let env = (tempfile::tempdir().expect("a directory"), test_permit().await);
         let mut configs = cluster(env.0.path(), nodes);
-        configs.iter_mut().for_each(edit);
+        for config in &mut configs {
+            config.remoting.stop_grace_ms = 0;
+            edit(config);
+        }
         let mut cluster = Self { configs, brokers: Vec::new(), clock: Arc::default(), _env: env };
         cluster.start_stopped().await;
         make_leader(&cluster.configs, &cluster.brokers, 0).await;
@@ -174,10 +178,12 @@ async fn rebalance_until(client: &mut Client, expected: &[&str]) {
 async fn members_on_any_node_are_listed_and_notified() {
     let cluster = Cluster::new(3).await;
     assert!(cluster.ids("g").await.is_empty() && cluster.ids("unknown").await.is_empty());
+    let started = std::time::Instant::now();
     let mut b = cluster.join(1, "b").await;
     // For joining, and for the retry topic's route, which takes Java two rebalances.
     for _ in 0..2 {
         rebalance_until(&mut b, &["b"]).await;
+        assert!(started.elapsed() >= Duration::from_millis(900), "a starting consumer is left alone");
     }
     assert_eq!(cluster.retry_queues("g"), Some(1));
     let mut a = cluster.join(2, "a").await;
@@ -247,6 +253,18 @@ async fn a_member_leaves_with_its_last_connection() {
     cluster.wait_for_members(&["observer", "two-connections"]).await;
     drop(second);
     cluster.wait_for_members(&["observer"]).await;
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_connection_is_reported_to_the_next_leader() {
+    let mut cluster = Cluster::new(3).await;
+    make_leader(&cluster.configs, &cluster.brokers, 2).await;
+    let (a, mut b) = (cluster.join(1, "a").await, cluster.join(1, "b").await);
+    drop(a);
+    ok(&mut b, list("g")).await;
+    cluster.brokers.pop().expect("the leader").stop().await;
+    cluster.wait_for_members(&["b"]).await;
     stop(cluster.brokers).await;
 }
 
@@ -441,7 +459,9 @@ async fn filters_and_request_modes_are_checked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn assignments_cover_the_queues_of_all_broker_groups() {
     let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
-    let config = crate::support::two_groups(dir.path());
+    let mut config = crate::support::two_groups(dir.path());
+    let port = PortSection { group: "broker-a".into(), listen: config.api_listen.clone(), advertise: None };
+    config.remoting.port.push(port);
     let brokers = crate::support::start(std::slice::from_ref(&config)).await;
     for (group, queues) in [("broker-b", 2), ("broker-a", 3)] {
         let (group, name, queues) = (group.into(), "t".into(), Some(queues));

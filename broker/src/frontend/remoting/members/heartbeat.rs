@@ -1,5 +1,7 @@
 //! The heartbeat, which names a client and all its producer and consumer groups.
 
+use std::time::{Duration, Instant};
+
 use futures::{StreamExt as _, stream};
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
@@ -7,7 +9,7 @@ use mq_protocol::names;
 use mq_remoting::{Frame, Rejection};
 
 use super::bodies::{Consumer, Heartbeat, parse, quote};
-use super::report_disconnected;
+use super::disconnect;
 use crate::frontend::remoting::{Call, Failure, Leader, Result};
 use crate::group::members::contacts::MemberId;
 use crate::model::{ClientType, Outcome, Resource};
@@ -22,6 +24,9 @@ pub(super) const TOOLS_CONSUMER: &str = "TOOLS_CONSUMER";
 const GROUPS_MAX: usize = 1_024;
 const PRODUCER_GROUP_BYTES_MAX: usize = 255;
 const CONCURRENT_GROUPS: usize = 16;
+/// A new push consumer sends a heartbeat to every broker and then rebalances. If it rebalances sooner, Java drops the
+/// heartbeat with its next subscription version. Shorter than the delay with which the leader repeats a notice.
+const STARTING: Duration = Duration::from_millis(900);
 
 fn decode(request: &Frame) -> Result<Heartbeat> {
     let mut heartbeat: Heartbeat = parse(request)?;
@@ -59,6 +64,11 @@ pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     }
     valid().for_each(|consumer| track_consumer(call, &client_id, consumer));
 
+    let known = session.info().consumer_groups;
+    let is_push = |consumer: &Consumer| consumer.decode().is_ok_and(|one| one.style() == Style::Push);
+    if valid().any(|consumer| !known.iter().any(|group| group == consumer.group()) && is_push(consumer)) {
+        *session.starting_until.lock() = Some(Instant::now() + STARTING);
+    }
     // The session comes first, so that the client is notified of its own joining.
     let (previous_id, dropped) = session.update(|info| {
         let groups = valid().map(|consumer| consumer.group().to_owned()).collect();
@@ -69,7 +79,7 @@ pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     });
     // Go does not unregister a consumer that stops. Its group is only missing from later heartbeats.
     let register = async { if consumers.is_empty() { Ok(response()) } else { call.on_leader().await } };
-    tokio::join!(register, report_disconnected(call, &previous_id, &dropped)).0
+    tokio::join!(register, disconnect::report(call, &previous_id, &dropped)).0
 }
 
 /// Describes the sender for listings and metrics.
