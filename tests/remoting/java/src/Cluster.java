@@ -7,6 +7,7 @@ import org.apache.rocketmq.client.exception.MQClientException;
 import org.apache.rocketmq.common.MixAll;
 import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.common.message.MessageQueue;
+import org.apache.rocketmq.remoting.exception.RemotingException;
 import org.apache.rocketmq.tools.admin.DefaultMQAdminExt;
 
 /** Administers the cluster under test through RocketMQ's admin API. */
@@ -16,10 +17,20 @@ final class Cluster {
     final String namesrv;
     final DefaultMQAdminExt admin = new DefaultMQAdminExt(Case.REQUEST_MS);
 
-    Cluster(String namesrv) throws MQClientException {
+    /** Waits for a first response: on a loaded machine, loading classes can exceed the client's fixed connect timeout of 3 s. */
+    Cluster(String namesrv) throws Exception {
         this.namesrv = namesrv;
         admin.setNamesrvAddr(namesrv);
         admin.start();
+        String[] problem = {"no broker is registered"};
+        Check.await(() -> "the cluster at " + namesrv + ": " + problem[0], Case.REQUEST_MS / 1000, () -> {
+            try {
+                return !admin.examineBrokerClusterInfo().getBrokerAddrTable().isEmpty();
+            } catch (RemotingException e) {
+                problem[0] = e.getMessage();
+                return false;
+            }
+        });
     }
 
     /** The address of broker id 0 for each broker name. */

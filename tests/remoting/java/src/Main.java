@@ -103,6 +103,11 @@ public final class Main {
         String jobs = System.getenv().getOrDefault("REMOTING_JOBS", "12");
         if (!jobs.matches("[1-9][0-9]{0,2}")) usage("REMOTING_JOBS must be a number from 1 to 999, not '" + jobs + "'");
 
+        // The client's threads would keep the JVM alive after an error in this one.
+        Thread.currentThread().setUncaughtExceptionHandler((thread, error) -> {
+            System.err.println("error: " + describe(error));
+            Runtime.getRuntime().halt(1);
+        });
         Cluster cluster = new Cluster(namesrv);
         ExecutorService pool = Executors.newFixedThreadPool(Integer.parseInt(jobs));
         List<Future<Boolean>> results = new ArrayList<>();
