@@ -1,7 +1,8 @@
 //! Changes a topic for callers that send the same request to one broker group after another, as RocketMQ's tools do.
 //!
 //! Such a request does not say which other broker groups will get a copy. The first FIFO copy therefore takes all message
-//! groups, and a later one gets its share only while the topic is empty, so that no message is reordered.
+//! groups, and a later one gets its share only while the topic is empty. That check is not atomic with the change,
+//! so producers must wait until the caller has finished.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -43,6 +43,8 @@ pub(crate) struct QueueProgress {
     /// No message from here on has been delivered.
     pub delivered: u64,
     pub end: u64,
+    /// Without an offset, `settled` and `delivered` are where the consumer group would start.
+    has_offset: bool,
 }
 
 impl AdminService {
@@ -164,7 +166,7 @@ impl AdminService {
         Ok(reading.await.map_err(BrokerError::from)??)
     }
 
-    /// On the leader, gives the consumer group `to` the offsets of the selections.
+    /// On the leader, gives the consumer group `to` the offsets of the selections. Its other offsets stay.
     pub(crate) async fn copy_offsets(
         &self,
         group: &BrokerGroup,
@@ -188,7 +190,8 @@ impl AdminService {
             let reset = |(queue, progress): (u32, QueueProgress)| {
                 open.consumer.reset(subscription, Some(queue), ResetTo::Offset(progress.settled), deadline)
             };
-            let resets = stream::iter((0..).zip(queues)).map(reset).buffer_unordered(CONCURRENT_RESETS);
+            let queues: Vec<_> = (0..).zip(queues).filter(|(_, progress)| progress.has_offset).collect();
+            let resets = stream::iter(queues).map(reset).buffer_unordered(CONCURRENT_RESETS);
             resets.try_collect::<Vec<_>>().await?;
         }
         Ok(())
@@ -206,6 +209,7 @@ fn queue_progress(shared: &Shared, selection: &Selection, queue: u32) -> Result<
     });
     // Read after the cursor, so that the lag is never too low.
     let (QueueOffset(min), QueueOffset(end)) = shared.queues.range(queue);
+    let has_offset = known.is_some();
     let (settled, delivered) = match (known, consumer) {
         (Some(known), _) => known,
         (None, Some(consumer)) if consumer.from_latest => {
@@ -222,7 +226,13 @@ fn queue_progress(shared: &Shared, selection: &Selection, queue: u32) -> Result<
         }
         (None, _) => (min, min),
     };
-    Ok(QueueProgress { min, settled: settled.clamp(min, end), delivered: delivered.clamp(min, end), end })
+    Ok(QueueProgress {
+        min,
+        settled: settled.clamp(min, end),
+        delivered: delivered.clamp(min, end),
+        end,
+        has_offset,
+    })
 }
 
 /// Returns the ConsumeQueue unit at an offset, or `None` if that is out of range. Blocks on disk I/O.

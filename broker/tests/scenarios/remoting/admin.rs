@@ -248,3 +248,21 @@ async fn offset_without_a_message_is_a_miss_and_not_corruption() {
     assert_eq!(client.call(until(0)).await.expect("a response").code, response::QUERY_NOT_FOUND);
     stop(brokers).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cloning_leaves_the_queues_in_which_the_source_has_no_offset() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, put_topic("t", 2, 2, "")).await;
+    for (group, queue) in [("from", 0), ("to", 1)] {
+        ok(client, put_group(&json!({ "groupName": group }))).await;
+        ok(client, send("t", queue, "consumed", &[])).await;
+        let commit = Frame::request(request::UPDATE_CONSUMER_OFFSET).with("consumerGroup", group);
+        ok(client, commit.with("topic", "t").with("queueId", queue).with("commitOffset", 1)).await;
+    }
+    ok(client, Frame::request(request::CLONE_GROUP_OFFSET).with("srcGroup", "from").with("destGroup", "to"))
+        .await;
+    let stats = text(client, Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "to")).await;
+    assert_eq!(stats.matches(r#""brokerOffset":1,"consumerOffset":1,"#).count(), 2, "{stats}");
+    stop(brokers).await;
+}
