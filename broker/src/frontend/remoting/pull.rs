@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mq_remoting::{Frame, Rejection, request, response};
 
 use super::{Call, Failure, Leader, Result, call, record};
+use crate::group::consume::MAX_BATCH;
 use crate::model::{ErrorCode, Outcome, resource};
 use crate::service::remoting_pull::{GroupQueue, PullStatus, Pulled, RemotingPull};
 use crate::service::sessions::Session;
@@ -64,10 +65,8 @@ fn decode(call: &Call) -> Result<RemotingPull> {
         Some("SQL92") => true,
         Some(_) => return unsupported("expressionType must be TAG or SQL92"),
     };
-    let batch = request.number("maxMsgNums")?;
-    if batch == 0 {
-        return Err(Rejection::invalid("maxMsgNums is 0; the minimum is 1").into());
-    }
+    // Go's pull consumer sends 0 by default.
+    let batch = Some(request.number("maxMsgNums")?).filter(|batch| *batch > 0).unwrap_or(MAX_BATCH);
     let max_bytes = request.optional::<i64>("maxMsgBytes")?.and_then(|bytes| u64::try_from(bytes).ok());
     let commit = request.optional::<i64>("commitOffset")?.and_then(|offset| u64::try_from(offset).ok());
     let expression = request.optional_text("subscription").unwrap_or("*");

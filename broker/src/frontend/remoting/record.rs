@@ -31,16 +31,7 @@ pub(super) async fn encode_readable(
         inflated = call.service().inflate(codec, delivery.record.slice_ref(record.body)).await;
         (record.body, record.system_flag) = (&inflated, record.system_flag & !compression::FLAGS);
     }
-    append(Record { topic, ..record }, delivery, call, buffer)
-}
-
-/// Like [`encode_readable`], but leaves the body as stored.
-pub(super) fn encode(delivery: &Delivery, topic: &str, call: &Call, buffer: &mut Vec<u8>) -> Result<()> {
-    let record = Record::parse(&delivery.record).map_err(BrokerError::malformed_record)?;
-    append(Record { topic, ..record }, delivery, call, buffer)
-}
-
-fn append(record: Record<'_>, delivery: &Delivery, call: &Call, buffer: &mut Vec<u8>) -> Result<()> {
+    record.topic = topic;
     let encoded = rewrite(record, delivery, call.store_host(), &call.service().config.cluster);
     buffer.extend_from_slice(&encoded.map_err(BrokerError::malformed_record)?);
     Ok(())

@@ -197,6 +197,12 @@ impl ConsumeService {
         Ok(fenced().map(|cursor| cursor.offset).filter(|target| *target != offset))
     }
 
+    /// Returns whether the last reset has reached no pull yet.
+    pub(crate) fn is_reset_unnoticed(&self, key: ProgressKey) -> bool {
+        let redirected = self.pulls.redirecting.lock().get(&key).map(|(reset_index, _)| *reset_index);
+        self.cursor(key).is_some_and(|cursor| cursor.fenced && redirected != Some(cursor.reset_index))
+    }
+
     /// Returns where a group without a cursor starts, or `None` if the consumer's own setting decides.
     pub(crate) async fn initial_offset(
         &self,

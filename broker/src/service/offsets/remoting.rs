@@ -1,13 +1,14 @@
 //! Offsets of remoting consumers, and offset resets for all consumers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use mq_protocol::cluster::QueueReset;
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_store::Term;
 
-use crate::group::BrokerGroup;
 use crate::group::consume::{Mode, ResetTo};
+use crate::group::{BrokerGroup, OpenState};
 use crate::model::{
     BrokerError, Error, ErrorCode, OffsetsReset, PushCommand, PushRequest, Recipient, RequestContext,
     Resource, Result,
@@ -16,6 +17,10 @@ use crate::service::remoting_pull::GroupQueue;
 use crate::service::routing::lookup;
 use crate::service::settle::subscription;
 use crate::service::{BrokerService, consumer_group, validate};
+
+/// How long a reset waits for running consumers to pull, and how often it checks.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
+const NOTICE_INTERVAL: Duration = Duration::from_millis(20);
 
 impl BrokerService {
     /// Returns where a group continues in a queue, or `None` if the consumer's own setting decides. With `only_stored`,
@@ -102,25 +107,54 @@ impl BrokerService {
         }
         let open = broker.open()?;
         let queues = open.consumer.reset(subscription(group, topic), queue, to, deadline).await?;
-        let found = open.view.group(&group.namespace, &group.name);
-        if found.is_some_and(|found| open.view.latest_member(&found).is_some()) {
-            let reset = OffsetsReset {
-                topic: topic.name.clone(),
-                group: group.name.clone(),
-                timestamp: match to {
-                    ResetTo::StoredAt(time) | ResetTo::BackTo(time) => time.try_into().unwrap_or(-1),
-                    ResetTo::Offset(_) => -1,
-                },
-                offsets: queues.iter().map(|reset| (reset.queue, reset.after)).collect(),
-            };
-            let request = PushRequest {
-                broker_group: broker.name.clone(),
-                recipient: Some(Recipient::ConsumerGroup(group.name.clone())),
-                command: Some(PushCommand::OffsetsReset(reset)),
-            };
-            // The fence redirects a consumer that misses this.
-            let _ = tokio::time::timeout_at(deadline.into(), self.push(request)).await;
-        }
+        let reset = OffsetsReset {
+            topic: topic.name.clone(),
+            group: group.name.clone(),
+            timestamp: match to {
+                ResetTo::StoredAt(time) | ResetTo::BackTo(time) => time.try_into().unwrap_or(-1),
+                ResetTo::Offset(_) => -1,
+            },
+            offsets: queues.iter().map(|reset| (reset.queue, reset.after)).collect(),
+        };
+        let notifying = self.notify_reset(&broker.name, open, (group, topic), reset);
+        let _ = tokio::time::timeout_at(deadline.into(), notifying).await;
         Ok(queues)
+    }
+
+    /// Tells the push consumers that the fence does not reach: broadcast consumers, and those that have stopped pulling
+    /// because their buffers are full. Any other would pause for 10 s and then go back a second time.
+    async fn notify_reset(
+        &self,
+        broker_group: &str,
+        OpenState { view, consumer }: &OpenState,
+        (group, topic): (&Resource, &Resource),
+        reset: OffsetsReset,
+    ) {
+        let Some(found) = view.group(&group.namespace, &group.name) else { return };
+        let mut members = view.members(&found);
+        members.retain(|member| {
+            member.registration.style() == Style::Push && member.subscription(&topic.name).is_some()
+        });
+        let is_unnoticed = |queue: u32| {
+            consumer
+                .progress_key(subscription(group, topic), queue)
+                .is_ok_and(|key| consumer.is_reset_unnoticed(key))
+        };
+        let (mut unnoticed, give_up) = (reset.clone(), Instant::now() + NOTICE_TIMEOUT);
+        let clustering = members.iter().any(|member| !member.registration.broadcasting);
+        while clustering && !unnoticed.offsets.is_empty() && Instant::now() < give_up {
+            tokio::time::sleep(NOTICE_INTERVAL).await;
+            unnoticed.offsets.retain(|queue, _| is_unnoticed(*queue));
+        }
+        let requests = members.iter().filter_map(|member| {
+            let reset = if member.registration.broadcasting { &reset } else { &unnoticed };
+            (!reset.offsets.is_empty()).then(|| PushRequest {
+                broker_group: broker_group.to_owned(),
+                recipient: Some(Recipient::ClientId(member.client_id.clone())),
+                command: Some(PushCommand::OffsetsReset(reset.clone())),
+            })
+        });
+        let requests: Vec<_> = requests.collect();
+        join_all(requests.into_iter().map(|request| self.push(request))).await;
     }
 }

@@ -4,12 +4,14 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use mq_broker::Broker;
-use mq_protocol::cluster::{PutSubscriptionGroupRequest, ResetOffsetRequest, reset_offset_request::To};
+use mq_protocol::cluster::{
+    DeleteExpiredCommitLogRequest, PutSubscriptionGroupRequest, ResetOffsetRequest, reset_offset_request::To,
+};
 use mq_protocol::v2;
 use mq_remoting::{Client, Frame, request, response};
 
-use super::pulling::{code, heartbeat, outcome, produce, started, update_group};
-use super::support::{bodies, connect, ok, pull, records};
+use super::pulling::{code, heartbeat, outcome, produce, put_topic, started, update_group};
+use super::support::{bodies, connect, ok, pull, records, send};
 use crate::support::{self, OK, admin, leader, receive, stop, wait_until};
 
 /// Builds a request about queue 0 of `t`.
@@ -37,6 +39,14 @@ fn reset(timestamp: i64, force: bool) -> Frame {
 
 async fn offset(client: &mut Client, request: Frame) -> u64 {
     ok(client, request).await.number("offset").expect("present")
+}
+
+/// Returns the notification of a reset that has completed, if there was one.
+async fn notification(client: &mut Client) -> Option<Frame> {
+    let timeout = std::mem::replace(&mut client.timeout, Duration::from_secs(2));
+    let received = client.server_request(request::RESET_CONSUMER_CLIENT_OFFSET).await;
+    client.timeout = timeout;
+    received.ok()
 }
 
 /// Returns the offset of `g` that a member has applied. Unlike a query, this does not flush.
@@ -140,6 +150,42 @@ async fn new_group_starts_as_in_rocketmq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn retention_moves_consumers_and_fences_to_the_oldest_message() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = support::cluster(dir.path(), 1);
+    let config = &mut configs[0];
+    (config.log.segment_size, config.log.frame_limit, config.limits.body_bytes_max) =
+        (64 << 10, 32 << 10, 16 << 10);
+    (config.retention.file_reserved_s, config.retention.delete_when) = (1, Vec::new());
+    config.retention.clean_interval_ms = 600_000;
+    let brokers = support::start(&configs).await;
+    put_topic(&configs[0], "t", 6).await;
+    support::put_group(&configs[0], "g").await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, reset(0, true)).await;
+    for _ in 0..10 {
+        ok(client, send("t", 0, vec![0; 8 << 10], &[])).await;
+    }
+    let mut min = 0;
+    wait_until("a segment is purged", async || {
+        admin(&configs[0])
+            .delete_expired_commit_log(DeleteExpiredCommitLogRequest::default())
+            .await
+            .expect("a response");
+        min = offset(client, about_queue(request::GET_MIN_OFFSET)).await;
+        min > 0
+    })
+    .await;
+    assert_eq!(code(client, query("new")).await, response::QUERY_NOT_FOUND);
+    for group in ["g", "TOOLS_CONSUMER"] {
+        assert_eq!(outcome(client, pull(group, "t", 0, 0, 0)).await, (response::PULL_OFFSET_MOVED, min));
+    }
+    assert_eq!(outcome(client, pull("g", "t", 0, min, 0)).await, (response::SUCCESS, 10));
+    ok(client, commit(10)).await;
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn queue_offsets_are_found_by_position_and_time() {
     let (_env, configs, brokers) = started(1).await;
     let client = &mut connect(&configs[0]).await;
@@ -177,13 +223,14 @@ async fn reset_holds_against_a_running_consumer_and_a_failover() {
     produce(client, &["a", "b", "c"]).await;
     ok(client, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
     ok(client, committing_pull(2, 2)).await;
+    let second = &mut connect(&configs[(old + 2) % 3]).await;
+    ok(second, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
 
     let table = br#"{"offsetTable":{{"brokerName":"broker-a","queueId":0,"topic":"t"}:0}}"#;
     assert_eq!(ok(tool, reset(0, true)).await.body, table[..]);
-    assert_eq!(
-        client.server_request(request::RESET_CONSUMER_CLIENT_OFFSET).await.expect("notified").body,
-        table[..]
-    );
+    let (first, second) = tokio::join!(notification(client), notification(second));
+    let notifications: Vec<_> = first.into_iter().chain(second).map(|frame| frame.body).collect();
+    assert_eq!(notifications, [&table[..]], "a client that does not pull is told once");
     brokers.remove(old).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     client.send(commit(3).into_one_way()).await.expect("sends");
@@ -206,14 +253,12 @@ async fn every_kind_of_reset_reaches_the_consumer() {
     let (_env, configs, brokers) = started(1).await;
     let client = &mut connect(&configs[0]).await;
     produce(client, &["a", "b", "c"]).await;
-    ok(client, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
     ok(client, commit(1)).await;
     let single = |offset: u64| reset(0, false).with("queueId", 0).with("offset", offset);
     for (request, expected) in
         [(reset(-1, false), 1), (reset(-1, true), 3), (reset(0, false), 0), (single(2), 2), (single(3), 3)]
     {
         ok(client, request).await;
-        client.server_request(request::RESET_CONSUMER_CLIENT_OFFSET).await.expect("notified");
         assert_eq!(offset(client, query("g")).await, expected);
     }
     assert_ne!(code(client, single(4)).await, 0);
@@ -222,19 +267,28 @@ async fn every_kind_of_reset_reaches_the_consumer() {
         response::SUBSCRIPTION_GROUP_NOT_EXIST
     );
 
+    ok(client, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
     let held = client.send(pull("g", "t", 0, 3, 25_000)).await.expect("sends");
     let consumer = &brokers[0].groups().only().expect("one group").open().expect("open").consumer;
     wait_until("the pull waits", async || consumer.receives() == 1).await;
     let to = Some(To::StoreTime(0));
     let native =
         ResetOffsetRequest { topic: "t".into(), subscription_group: "g".into(), to, ..Default::default() };
-    admin(&configs[0]).reset_offset(native).await.expect("a response");
-    client.timeout = Duration::from_secs(10);
-    client.server_request(request::RESET_CONSUMER_CLIENT_OFFSET).await.expect("notified");
-    assert_eq!(client.response(held).await.expect("the poll ends").code, response::PULL_NOT_FOUND);
-    assert_eq!(outcome(client, pull("g", "t", 0, 3, 0)).await, (response::PULL_OFFSET_MOVED, 0));
+    let (mut tool, start) = (admin(&configs[0]), Instant::now());
+    let consume = async {
+        assert_eq!(client.response(held).await.expect("the poll ends").code, response::PULL_NOT_FOUND);
+        assert_eq!(outcome(client, pull("g", "t", 0, 3, 0)).await, (response::PULL_OFFSET_MOVED, 0));
+        start.elapsed()
+    };
+    let (result, noticed_after) = tokio::join!(tool.reset_offset(native.clone()), consume);
+    assert_eq!(result.expect("a response").into_inner().queues[0].after, 0);
+    assert!(noticed_after < Duration::from_secs(10), "the reset must end the poll");
+    // On a slow machine, the broker may rightly take the consumer for stalled.
+    assert!(notification(client).await.is_none() || noticed_after >= Duration::from_millis(900));
 
     ok(client, heartbeat("c1", "BROADCASTING", ("TAG", "*", 1))).await;
+    tool.reset_offset(native).await.expect("a response");
+    client.server_request(request::RESET_CONSUMER_CLIENT_OFFSET).await.expect("notified");
     assert_eq!(
         bodies(&ok(client, pull("g", "t", 0, 2, 0)).await),
         ["c"],

@@ -110,6 +110,7 @@ async fn pull_returns_messages_and_offsets() {
     let lite = Frame { code: request::LITE_PULL_MESSAGE, ..pull("g", "t", 0, 0, 0) };
     assert_eq!(outcome(client, lite.with("maxMsgNums", 2)).await, (0, 2));
     assert_eq!(outcome(client, pull("g", "t", 0, 0, 0).with("maxMsgBytes", 1)).await, (0, 1));
+    assert_eq!(outcome(client, pull("g", "t", 0, 0, 0).with("maxMsgNums", 0)).await, (0, 3));
     assert_eq!(outcome(client, pull("g", "t", 0, 4, 0)).await, (response::PULL_OFFSET_MOVED, 3));
     for _ in 0..3 {
         ok(client, send("t", 0, vec![b'x'; 100 << 10], &[])).await;
@@ -129,7 +130,7 @@ async fn bad_and_forbidden_pulls_are_rejected() {
         ("topic", "%RETRY%other", response::INVALID_PARAMETER),
         ("queueId", "1", response::INVALID_PARAMETER),
         ("queueOffset", "-1", response::INVALID_PARAMETER),
-        ("maxMsgNums", "0", response::INVALID_PARAMETER),
+        ("maxMsgNums", "-1", response::INVALID_PARAMETER),
         ("subscription", "||", response::SUBSCRIPTION_PARSE_FAILED),
         ("expressionType", "XPATH", response::SUBSCRIPTION_PARSE_FAILED),
         ("sysFlag", "0", response::SUBSCRIPTION_NOT_EXIST),
