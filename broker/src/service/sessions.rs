@@ -25,8 +25,8 @@ const GROUPS_MAX: usize = 1_024;
 /// The way to a connected client.
 pub(crate) trait Channel: Send + Sync {
     /// Returns the client's encoded response, empty bytes for a one-way command, or `None` if the client is gone or
-    /// is not reading.
-    fn push<'a>(&'a self, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>>;
+    /// is not reading. The command is about `broker_group`, which need not be that of the connection.
+    fn push<'a>(&'a self, broker_group: &'a str, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>>;
 }
 
 /// One remoting connection.
@@ -133,14 +133,17 @@ impl Sessions {
         let Some(command) = &request.command else { return sessions.first().map(|_| Bytes::new()) };
         match request.recipient {
             Some(Recipient::ConsumerGroup(_)) => {
-                let pushed = join_all(sessions.iter().map(|session| session.channel.push(command))).await;
+                let pushed = join_all(
+                    sessions.iter().map(|session| session.channel.push(&request.broker_group, command)),
+                )
+                .await;
                 pushed.into_iter().flatten().next()
             }
             Some(Recipient::ProducerGroup(_)) => {
                 let turn = self.next_producer.fetch_add(1, Ordering::Relaxed) % sessions.len().max(1);
                 sessions.rotate_left(turn);
                 for session in &sessions {
-                    if let Some(response) = session.channel.push(command).await {
+                    if let Some(response) = session.channel.push(&request.broker_group, command).await {
                         return Some(response);
                     }
                 }
@@ -149,7 +152,7 @@ impl Sessions {
             _ => {
                 let newest =
                     sessions.iter().max_by_key(|session| session.broker_group == request.broker_group)?;
-                newest.channel.push(command).await
+                newest.channel.push(&request.broker_group, command).await
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Consumer offsets, queue offsets and resets.
 
+use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::{Frame, Rejection, request, response};
 
 use super::pull::group_queue;
@@ -41,6 +42,10 @@ async fn query(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame>
 
 async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame> {
     let (request, source) = (&call.request, group_queue(&call.request)?);
+    // `cloneGroupOffset` also copies the offset in the source group's retry topic, which no other group can consume.
+    if source.topic.name.strip_prefix(RETRY_PREFIX).is_some_and(|owner| owner != source.group.name) {
+        return Ok(Frame::ok());
+    }
     // Go commits -1 until it has consumed a message.
     if request.number::<i64>("commitOffset")? != -1 {
         let offset = request.number("commitOffset")?;

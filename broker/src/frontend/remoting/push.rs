@@ -17,13 +17,13 @@ pub(super) struct LinkChannel {
 }
 
 impl Channel for LinkChannel {
-    fn push<'a>(&'a self, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>> {
+    fn push<'a>(&'a self, broker_group: &'a str, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>> {
         Box::pin(async move {
             let request = match command {
                 PushCommand::ConsumersChanged(group) => {
                     Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)
                 }
-                PushCommand::OffsetsReset(reset) => offsets_reset(self.template.broker_group(), reset),
+                PushCommand::OffsetsReset(reset) => offsets_reset(broker_group, reset),
                 PushCommand::CheckTransaction(check) => transaction::check(&self.template, check).await?,
                 PushCommand::Frame(frame) => {
                     let request = codec::decode(frame.clone()).ok()?;

@@ -13,6 +13,7 @@ use crate::model::{BrokerError, Delivery};
 
 const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 const CLUSTER: &str = "CLUSTER";
+const REGION: (&str, &str) = ("MSG_REGION", "DefaultRegion");
 /// Properties that describe only the stored form.
 const HIDDEN: [&str; 2] = [name::KEY_LENGTHS, "__CRC32#"];
 
@@ -69,12 +70,13 @@ fn rewrite(
     Ok(encoded)
 }
 
-/// Returns the properties that a consumer sees. A reply needs `CLUSTER`.
+/// Returns the properties that a consumer sees. A reply needs the cluster, and a trace the region.
 fn merge_properties(stored: &[u8], overlay: &[u8], cluster: &str) -> Result<Vec<u8>, FormatError> {
     let mut merged = Properties::parse(stored)?;
     merged.overlay(Properties::parse(overlay)?);
     let visible = merged.iter().filter(|(key, _)| !HIDDEN.contains(key) && *key != CLUSTER);
     let mut pairs: Vec<_> = visible.chain([(CLUSTER, cluster)]).collect();
+    pairs.extend(merged.get(REGION.0).is_none().then_some(REGION));
     let size = |(key, value): (&str, &str)| key.len() + value.len() + 2;
     let mut total: usize = pairs.iter().copied().map(size).sum();
     // The format cannot hold more, and an error would block the queue.
@@ -146,7 +148,7 @@ mod tests {
         assert_eq!((record.reconsume_times, record.flag, record.system_flag), (4, 5, 0x28));
         assert_eq!(record.store_host.to_string(), "[::1]:10911");
         let properties: Vec<_> = Properties::parse(record.properties).expect("text").iter().collect();
-        assert_eq!(properties, [("CLUSTER", "east"), ("TRAN_MSG", "true"), ("a", "new")]);
+        assert_eq!(properties, [("CLUSTER", "east"), REGION, ("TRAN_MSG", "true"), ("a", "new")]);
         let first = rewritten(&stored, &Delivery { attempt: 1, ..delivery });
         assert_eq!(Record::parse(&first).expect("valid").reconsume_times, 2);
     }
@@ -156,6 +158,6 @@ mod tests {
         let stored = stored(&format!("a\u{1}b\u{2}large\u{1}{}", "x".repeat(PROPERTIES_LIMIT - 10)));
         let encoded = rewritten(&stored, &Delivery::default());
         let properties = Properties::parse(Record::parse(&encoded).expect("valid").properties).expect("text");
-        assert_eq!(properties.iter().collect::<Vec<_>>(), [("CLUSTER", "east"), ("a", "b")]);
+        assert_eq!(properties.iter().collect::<Vec<_>>(), [("CLUSTER", "east"), REGION, ("a", "b")]);
     }
 }

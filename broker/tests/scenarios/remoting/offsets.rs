@@ -66,6 +66,7 @@ async fn commits_reach_the_cursor() {
     let client = &mut connect(&configs[0]).await;
     produce(client, &["a"; 6]).await;
     ok(client, commit(-1)).await;
+    ok(client, commit(1).with("topic", "%RETRY%other")).await;
     assert_eq!(applied(&brokers[0]), None);
     ok(client, commit(1)).await;
     assert_eq!(applied(&brokers[0]), Some(1));
