@@ -13,7 +13,7 @@ use mq_store::Term;
 use super::routing::lookup;
 use super::settle::subscription;
 use super::{BrokerService, validate};
-use crate::group::consume::{ConsumeService, Filter, Mode, QueueName, QueueRead};
+use crate::group::consume::{ConsumeService, Filter, Mode, QueueName, QueueRead, ResetTo};
 use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
 use crate::state::keys::ProgressKey;
@@ -109,7 +109,7 @@ enum Selection {
         text: String,
         sql: bool,
     },
-    /// The client has changed its subscription, and its heartbeat has not arrived yet.
+    /// The heartbeat with the client's current subscription has not arrived yet.
     Outdated,
     Missing,
 }
@@ -254,13 +254,8 @@ impl BrokerService {
         }
         let range = view.queue_range(id);
         if response.out_of_range {
-            // A push consumer is past the end only if the topic was recreated. It has seen none of the new messages.
-            let restart = attempt.key.filter(|_| attempt.is_push && pull.offset > response.next_offset);
-            let restart = restart.map(|key| consumer.cursor(key).map_or(range.0, |cursor| cursor.offset));
-            return Ok(Pulled {
-                next_offset: restart.unwrap_or(response.next_offset),
-                ..unmoved(PullStatus::Moved)
-            });
+            let next_offset = attempt.correct_offset(response.next_offset, range.0).await?;
+            return Ok(Pulled { next_offset, ..unmoved(PullStatus::Moved) });
         }
         let GroupQueue { group, topic, .. } = &pull.source;
         if let Some(topic) =
@@ -337,10 +332,41 @@ impl<'a> Attempt<'a> {
         let Some(member) = self.subscriber() else { return Selection::Missing };
         let Some(found) = member.subscription(&source.topic.name) else { return Selection::Missing };
         let is_own = member.client_id == self.cx.client.id;
-        match *version == 0 || found.version == *version || is_own && found.version > *version {
+        let is_current = match *version {
+            // Go names no version, and does not say whether it could check the filter itself.
+            0 => is_own || found.sql || self.all_members_use(&found.expression),
+            version => found.version == version || is_own && found.version > version,
+        };
+        match is_current {
             true => Selection::Expression { text: found.expression.clone(), sql: found.sql },
             false => Selection::Outdated,
         }
+    }
+
+    /// Returns where a pull outside the queue continues. `nearest` is the nearest valid offset.
+    async fn correct_offset(&self, nearest: u64, min: u64) -> Result<u64, BrokerError> {
+        let (GroupQueue { group, topic, queue }, consumer) = (&self.pull.source, &self.open.consumer);
+        let Some(key) = self.key.filter(|_| self.is_push && self.pull.offset > nearest) else {
+            return Ok(nearest);
+        };
+        // A push consumer is past the end only if the topic was recreated. It has seen none of the new messages, and
+        // commits its old offset for another 10 s, so this needs a fence and therefore the leader.
+        let restart = consumer.cursor(key).map_or(min, |cursor| cursor.offset);
+        consumer
+            .reset(subscription(group, topic), Some(*queue), ResetTo::Offset(restart), self.cx.respond_by())
+            .await?;
+        Ok(restart)
+    }
+
+    /// Returns whether all members that subscribe to the topic use this expression.
+    fn all_members_use(&self, expression: &str) -> bool {
+        let (GroupQueue { group, topic, .. }, view) = (&self.pull.source, &self.open.view);
+        let members =
+            view.group(&group.namespace, &group.name).map(|group| view.members(&group)).unwrap_or_default();
+        members
+            .iter()
+            .filter_map(|member| member.subscription(&topic.name))
+            .all(|found| found.expression == expression)
     }
 
     /// Returns the offset to store for a group that has none, if the pull shows where the group starts. Retention and a

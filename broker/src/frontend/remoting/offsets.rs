@@ -49,7 +49,9 @@ async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame
     // Go commits -1 until it has consumed a message.
     if request.number::<i64>("commitOffset")? != -1 {
         let offset = request.number("commitOffset")?;
-        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, !request.one_way).await?;
+        // Go never reads the response, although it does not mark the request as one-way.
+        let durable = !request.one_way && request.language != "GO";
+        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, durable).await?;
     }
     Ok(Frame::ok())
 }

@@ -64,7 +64,7 @@ impl BrokerService {
         self.require_consumer_group(broker, group, &known, term, deadline).await?;
         let (consumer, key) = (&open.consumer, source.key(&open.consumer)?);
         let _admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
-        // Push consumers never go back by themselves: a lower offset comes from the queue's previous owner.
+        // Among push consumers, a lower offset is a late commit of the queue's previous owner.
         let pusher = source
             .subscriber(&open.view, &cx.client.id)
             .filter(|member| member.registration.style() == Style::Push && !member.registration.broadcasting);
@@ -74,10 +74,10 @@ impl BrokerService {
             Err(Error::new(ErrorCode::PreconditionFailed, text))
         };
         match (&pusher, lower_than) {
-            (Some(member), Some(latest)) if member.client_id != cx.client.id => {
+            (Some(_), Some(latest)) => {
                 return rejected(format!("its push consumers are at {latest}; reset the offset instead"));
             }
-            (Some(_), _) | (_, None) if !durable => consumer.collect_commit(key, offset),
+            (_, None) if !durable => consumer.collect_commit(key, offset),
             _ if consumer.commit_pulled(key, offset, pusher.is_none(), term, deadline).await? => {}
             _ => return rejected("the offset was reset, and no consumer has pulled from there yet".into()),
         }

@@ -94,7 +94,7 @@ async fn commits_reach_the_cursor() {
     // Go does not read the responses when it shuts down.
     let mut leaving = connect(&configs[0]).await;
     for offset in 4..=6 {
-        leaving.send(commit(offset)).await.expect("sends");
+        leaving.send(Frame { language: "GO", ..commit(offset) }).await.expect("sends");
     }
     drop(leaving);
     wait_until("the last commit is stored", async || applied(&brokers[0]) == Some(6)).await;
@@ -109,7 +109,7 @@ async fn late_commit_of_a_push_consumer_does_not_lower_the_offset() {
     ok(old, heartbeat("old", "CLUSTERING", ("TAG", "*", 1))).await;
     ok(new, heartbeat("new", "CLUSTERING", ("TAG", "*", 2))).await;
     ok(new, commit(3)).await;
-    ok(old, commit(1)).await;
+    assert_eq!(code(old, commit(1)).await, response::SYSTEM_ERROR);
     old.send(commit(2).into_one_way()).await.expect("sends");
     assert_eq!(offset(old, query("g")).await, 3);
     let tool = connect(&configs[0]).await.call(commit(0)).await.expect("a response");
@@ -119,6 +119,8 @@ async fn late_commit_of_a_push_consumer_does_not_lower_the_offset() {
         (response::PULL_OFFSET_MOVED, 3),
         "skips nothing"
     );
+    new.send(commit(4).into_one_way()).await.expect("sends");
+    assert_eq!(offset(new, query("g")).await, 3, "void until the consumer has followed");
     stop(brokers).await;
 }
 

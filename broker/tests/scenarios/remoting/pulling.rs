@@ -203,6 +203,8 @@ async fn filters_come_from_the_pull_or_the_current_subscription() {
     assert_eq!(bodies(&ok(other, subscribed("TAG", 0)).await), ["b"], "Go names neither type nor version");
     let reconnected = &mut connect(&configs[0]).await;
     assert_eq!(bodies(&ok(reconnected, subscribed("TAG", 10)).await), ["a"]);
+    ok(&mut connect(&configs[0]).await, heartbeat("c3", "CLUSTERING", ("TAG", "c", 30))).await;
+    assert_eq!(bodies(&ok(reconnected, subscribed("TAG", 0)).await), ["a", "b", "c"], "it may be any member");
 
     // The pull is ahead of the heartbeat.
     assert_eq!(bodies(&ok(client, subscribed("TAG", 11)).await), ["a", "b", "c"]);
