@@ -17,8 +17,8 @@ use super::BrokerService;
 use crate::group::BrokerGroup;
 use crate::group::members::LockRequest;
 use crate::group::members::contacts::MemberId;
-use crate::model::{BrokerError, Resource, Result};
-use crate::state::{SubscriptionGroup, Topic};
+use crate::model::{BrokerError, Result, resource};
+use crate::state::SubscriptionGroup;
 
 impl BrokerService {
     /// Records a consumer's heartbeat for one group, creating the group and its retry topic if necessary.
@@ -31,16 +31,13 @@ impl BrokerService {
         deadline: Instant,
     ) -> Result<()> {
         let names = registration.subscriptions.iter().map(|subscription| subscription.topic.as_str());
-        let topics: Vec<_> = names
-            .filter(|name| !name.starts_with(RETRY_PREFIX))
-            .filter_map(|name| broker.topic("", name))
-            .collect();
+        let topics: Vec<_> = names.filter(|name| !name.starts_with(RETRY_PREFIX)).collect();
         let group = self.group_of(broker, member, &topics, term, deadline).await?;
         // Clients send heartbeats to every broker group that they know. A retry topic must not appear in one that is
         // being drained, or for a consumer group that is being deleted. A send-back creates it anyway.
         let may_retry = !registration.broadcasting
             && group.consume_enabled
-            && topics.iter().any(|topic| topic.writable());
+            && topics.iter().filter_map(|name| broker.topic("", name)).any(|topic| topic.writable());
         let retry_topic = match may_retry {
             true => self.require_retry_topic(broker, &group, term, deadline).await,
             false => Ok(()),
@@ -54,14 +51,21 @@ impl BrokerService {
         &self,
         broker: &BrokerGroup,
         member: &MemberId,
-        topics: &[Arc<Topic>],
+        topics: &[&str],
         term: Term,
         deadline: Instant,
     ) -> Result<Arc<SubscriptionGroup>> {
         names::group(&member.group)?;
         names::client_id(&member.client_id)?;
-        let name = Resource { namespace: String::new(), name: member.group.clone() };
-        let order_matters = topics.iter().any(|topic| takes_fifo(topic.message_type));
+        if let Some(group) = broker.subscription_group("", &member.group) {
+            return Ok(group);
+        }
+        let name = resource("", &member.group);
+        // The topics may be in other broker groups only.
+        let order_matters = topics
+            .iter()
+            .flat_map(|topic| self.known_routes(&resource("", topic)))
+            .any(|route| takes_fifo(route.topic_type));
         self.copy_or_create_group(broker, &name, order_matters, term, deadline).await?;
         Ok(broker
             .subscription_group("", &member.group)
@@ -141,7 +145,7 @@ impl BrokerService {
         term: Term,
         deadline: Instant,
     ) -> Result<Vec<bool>> {
-        let topics: Vec<_> = request.queues.iter().filter_map(|(topic, _)| broker.topic("", topic)).collect();
+        let topics: Vec<_> = request.queues.iter().map(|(topic, _)| topic.as_str()).collect();
         let group = self.group_of(broker, &request.member, &topics, term, deadline).await?;
         Ok(broker.lock_queues(&group, request, term, deadline).await?)
     }

@@ -34,7 +34,11 @@ pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     let Some(group) = consumer.filter(|group| *group != heartbeat::TOOLS_CONSUMER) else {
         return Ok(Frame::ok());
     };
+    names::group(group)?;
+    names::client_id(client_id)?;
     call.service().clients.unregistered(client_id, group);
+    // Clients do not retry this request, and it can overtake the heartbeat with which they join.
+    disconnect::report(call, client_id, &[group.to_owned()]).await;
     call.on_leader().await
 }
 

@@ -326,6 +326,21 @@ async fn the_consumer_list_gets_no_response_without_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_leaves_even_if_its_unregistration_fails() {
+    let mut cluster = Cluster::new(3).await;
+    let mut a = cluster.join(0, "a").await;
+    stop(cluster.brokers.split_off(1)).await;
+    // After this the leader knows that it has no quorum, and proposes nothing.
+    a.timeout = Duration::from_secs(4);
+    a.call(list("g")).await.expect_err("no response");
+    a.timeout = Duration::from_secs(30);
+    assert_ne!(a.call(unregister("a")).await.expect("a response").code, response::SUCCESS);
+    cluster.start_stopped().await;
+    cluster.wait_for_members(&[]).await;
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_bad_group_does_not_block_the_others() {
     let cluster = Cluster::configured(1, |config| config.auto_create_groups = false).await;
     put_group(&cluster.configs[0], "h").await;
