@@ -114,8 +114,8 @@ impl Broker {
         let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone()));
         services.service.metrics.open_files_max(connections.files);
         services.spawn_routing_tasks();
-        ports.publish(&services.service);
-        let started = CancellationToken::new();
+        let (started, leaving) = (CancellationToken::new(), tasks.token().child_token());
+        ports.publish(&services.service, &leaving);
         let listeners = ports.serve(&services.admin, connections, &security, &started);
         if let Err(error) = start::start_groups(&config, &deps, &transport, &services).await {
             // Release the files and ports of the groups that did start.
@@ -134,7 +134,7 @@ impl Broker {
             admin: Arc::clone(&services.admin),
             transport,
             listeners,
-            leaving: tasks.token().child_token(),
+            leaving,
             tasks,
             _lock: lock,
         })

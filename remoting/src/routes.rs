@@ -213,25 +213,35 @@ fn computed(registry: &impl Registry, topic: &str) -> Result<Vec<Queues>, Reject
     } else if topic == reply_topic(registry) {
         (1, READ | WRITE)
     } else if topic.strip_prefix(RETRY_PREFIX).is_some_and(|group| !group.is_empty()) {
-        // Tools find a consumer group's brokers through this route. A consumer sends its heartbeat to all of them,
-        // which creates exactly these queues. Without write permission, a producer looks the topic up again.
+        // Tools find a consumer group's brokers through this route. A new consumer caches it until its next query, so it
+        // has the queue that its first heartbeat may create. Without write permission, a producer asks again.
         (1, READ)
     } else {
         return Ok(Vec::new());
     };
     let mut groups = registry.groups();
-    if groups.iter().any(|group| !group.down) {
-        groups.retain(|group| !group.down);
+    prefer(&mut groups, |group| !group.down);
+    if topic == AUTO_CREATE_TOPIC {
+        // A producer falls back to this route when its topic's query fails, and must not get past a missing port that way.
+        groups.iter().try_for_each(require_address)?;
+        groups.retain(|group| group.auto_create_topics);
     }
-    // A producer falls back to `TBW102` when its topic's query fails, and must not get past a missing port that way.
-    groups.iter().try_for_each(require_address)?;
-    groups.retain(|group| group.auto_create_topics || topic != AUTO_CREATE_TOPIC);
+    prefer(&mut groups, |group| !group.addresses.is_empty());
     let copy = |group| Queues { group, read: queues, write: queues, permission, ordered: false };
     Ok(groups.into_iter().map(copy).collect())
 }
 
+/// Keeps only the groups that meet `condition`, if there are any.
+fn prefer(groups: &mut Vec<BrokerGroup>, condition: fn(&BrokerGroup) -> bool) {
+    if groups.iter().any(condition) {
+        groups.retain(condition);
+    }
+}
+
+/// Leaves out the groups that serve only gRPC, so that tools work with the others.
 fn cluster_info(registry: &impl Registry, quoted: bool) -> Result<String, Rejection> {
     let mut groups = registry.groups();
+    prefer(&mut groups, |group| !group.addresses.is_empty());
     groups.sort_by(|a, b| a.name.cmp(&b.name));
     let entry = |group: &BrokerGroup| {
         Ok(format!("{}:{}", Value::from(group.name.as_str()), broker_data(registry, group, quoted)?))
@@ -372,16 +382,16 @@ mod tests {
     }
 
     #[test]
-    fn group_without_a_port_fails_the_query() {
-        let registry = registry(|r| {
-            r.copies[0].group.addresses.clear();
-            r.copies[1].group.auto_create_topics = true;
-        });
-        for result in [
-            route(&registry, "orders", true),
-            route(&registry, "TBW102", true),
-            cluster_info(&registry, true),
-        ] {
+    fn group_without_a_port_fails_only_the_queries_that_would_hide_queues() {
+        let no_port = |r: &mut Fixed| r.copies[0].group.addresses.clear();
+        assert_eq!(permissions("prod_REPLY_TOPIC", no_port), "a6");
+        assert_eq!(permissions("%RETRY%readers", no_port), "a4");
+        let mut registry = registry(no_port);
+        registry.copies[1].group.auto_create_topics = true;
+        assert!(cluster_info(&registry, true).expect("one group is served").ends_with(r#"{"prod":["a"]}}"#));
+        let routes = ["orders", "TBW102"].map(|topic| route(&registry, topic, true));
+        registry.copies.truncate(1);
+        for result in routes.into_iter().chain([cluster_info(&registry, true)]) {
             let Rejection { code, remark } = result.expect_err("queues would be hidden");
             assert_eq!(code, response::SYSTEM_ERROR);
             assert!(remark.contains("broker group b") && remark.contains("[[remoting.port]]"), "{remark}");

@@ -29,11 +29,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 type Entries = BTreeMap<String, Option<Bytes>>;
 
 /// Publishes `port` for this node's member of `group`, or withdraws an earlier one, until `stop` is cancelled.
+/// Once `leaving` is cancelled, it withdraws the port as soon as this member does not lead.
 pub(crate) async fn run_member(
     servers: Arc<NameServers>,
     groups: Arc<Groups>,
     (group, node): (String, String),
     port: Option<MemberPort>,
+    leaving: CancellationToken,
     stop: CancellationToken,
 ) {
     let value = port.and_then(|port| serde_json::to_vec(&port).ok()).map(Bytes::from);
@@ -42,7 +44,9 @@ pub(crate) async fn run_member(
     let publish = async {
         loop {
             // A member that is still recovering already forwards.
-            let wanted = groups.named(&group).map_or_else(|| own.clone(), |group| wanted(group, &own));
+            let wanted = groups
+                .named(&group)
+                .map_or_else(|| own.clone(), |group| wanted(group, &own, leaving.is_cancelled()));
             if (wanted != stored || verified.elapsed() >= VERIFY_INTERVAL)
                 && reconcile(&servers, &wanted).await.is_some()
             {
@@ -54,7 +58,7 @@ pub(crate) async fn run_member(
     stop.run_until_cancelled(publish).await;
 }
 
-fn wanted(group: &BrokerGroup, own: &Entries) -> Entries {
+fn wanted(group: &BrokerGroup, own: &Entries, leaving: bool) -> Entries {
     let status = group.raft.status();
     if matches!(status.quorum, Quorum::Lost | Quorum::Removed) || group.has_stopped() || group.is_retired() {
         return Entries::new();
@@ -70,6 +74,8 @@ fn wanted(group: &BrokerGroup, own: &Entries) -> Entries {
         };
         let unreachable = status.members.iter().filter(|member| !is_reachable(&member.node));
         entries.extend(unreachable.map(|member| (member_key(&group.name, &member.node), None)));
+    } else if leaving {
+        entries.values_mut().for_each(|value| *value = None);
     }
     entries
 }

@@ -69,7 +69,7 @@ impl Ports {
     }
 
     /// Spawns the tasks that make the remoting ports known and find the leaders behind them.
-    pub(super) fn publish(&self, service: &BrokerService) {
+    pub(super) fn publish(&self, service: &BrokerService, leaving: &CancellationToken) {
         let BrokerService { config, cluster, tasks, .. } = service;
         if !cluster.routes.has_name_servers() {
             return;
@@ -80,7 +80,8 @@ impl Ports {
             let auto_create_topics = config.auto_create_topics;
             let port = own.map(|own| MemberPort { address: own.port.address.clone(), auto_create_topics });
             let member = (group.name.clone(), config.node.clone());
-            let run = published::run_member(servers(), groups(), member, port, tasks.token());
+            let run =
+                published::run_member(servers(), groups(), member, port, leaving.clone(), tasks.token());
             tasks.spawn("remoting address", OnError::StopProcess, run);
         }
         if config.is_gateway() {

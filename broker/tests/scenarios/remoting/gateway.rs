@@ -175,7 +175,7 @@ async fn stopping_leader_forwards_and_never_leads_again() {
     let meanwhile = async {
         wait_until("another member leads", async || leader(&cluster.brokers).is_some()).await;
         let next = leader(&cluster.brokers).expect("a leader");
-        cluster.await_route(&[next + 1, 0, 2 - next]).await;
+        cluster.await_route(&[next + 1, 2 - next]).await;
         assert!(!leaving.readiness()().ready);
         ok(&mut client, send("orders", 0, "forwarded", &[])).await;
         let back = TransferLeadershipRequest { group: String::new(), target: 1 };
