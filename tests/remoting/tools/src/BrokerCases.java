@@ -34,7 +34,10 @@ final class BrokerCases {
         c.mqadmin("getBrokerConfig -b %s", address).hasRow("maxMessageSize", "=", 4 << 20);
         c.rejected(3, "queryMsgByOffset", "queryCq -b %s -t %s -q 0 -i 0", address, c.topic);
         c.rejected(3, "not supported", "updateNamesrvConfig -k orderMessageEnable -v true");
-        if (c.isVersion5) c.rejected(3, "mqadmin status", "haStatus -b %s", address);
+        if (c.isVersion5) {
+            c.rejected(3, "mqadmin status", "haStatus -b %s", address);
+            c.rejected(29, "gRPC client", "setConsumeMode -b %s -t %s -g %s -m POP", address, c.topic, c.group);
+        }
     }
 
     static void keyValues(Case c) throws Exception {

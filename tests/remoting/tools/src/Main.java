@@ -12,7 +12,7 @@ import java.util.concurrent.TimeoutException;
 /** Runs the cases one after another, because mqadmin keeps its state and output in static fields. */
 public final class Main {
     private static final int CASE_SECONDS_MAX = 240;
-    private static final List<String> QUICK = List.of("cluster", "topics", "groups", "messages", "consumers", "unsupported");
+    private static final List<String> QUICK = List.of("cluster", "groups", "consumers", "unsupported");
 
     interface Body {
         void run(Case c) throws Exception;

@@ -107,9 +107,7 @@ fn unsupported(request: i32) -> Rejection {
         code::GET_ALL_CONSUMER_OFFSET | code::QUERY_CORRECTION_OFFSET => "; use consumerProgress",
         code::QUERY_CONSUME_QUEUE => "; use queryMsgByOffset or printMsgByQueue",
         code::RESUME_CHECK_HALF_MESSAGE => "; an expired transaction cannot be resumed",
-        code::SET_MESSAGE_REQUEST_MODE | code::POP_MESSAGE..=200_199 => {
-            "; POP is available to gRPC clients only"
-        }
+        code::POP_MESSAGE..=200_199 => "; POP is available to gRPC clients only",
         // Replication state, epochs and the controller.
         906..=908 | 1_001..=1_011 => "; Raft replaces it, see RaftMQ's mqadmin status",
         code::PUT_KV_CONFIG..=code::GET_BROKER_CLUSTER_INFO => "; this is a broker, not a name server",
