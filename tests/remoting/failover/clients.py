@@ -3,8 +3,8 @@
 A program reads commands from its standard input and runs each in the background:
 
     produce ID MODE TOPIC RATE     MODE: sync, selector (Java) or async (Go); bodies are 1 KiB and start with a key
-    consume ID MODE TOPIC GROUP    MODE: push, orderly (claims every queue, so that only the locks separate consumers)
-                                   or retry (sends every first delivery back)
+    consume ID MODE TOPIC GROUP    MODE: push, orderly (claims every queue, so that only the locks separate consumers),
+                                   retry (sends every first delivery back) or alone (Go: push, but claims every queue)
     stop ID                        waits for the sends in flight, or shuts the consumer down
 
 It prints events, each after the time in milliseconds since 1970:

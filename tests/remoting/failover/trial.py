@@ -203,7 +203,8 @@ class Trial:
             cluster.start_all()
 
     def start_late_consumers(self) -> None:
-        self.restarted = [client.consume("restarted", "push", "backlog", "backlog") for client in self.clients]
+        # Go does not unregister, so a consumer that stopped just before the fault can stay in its group until its heartbeats are missed.
+        self.restarted = [client.consume("restarted", "alone" if client.family == "go" else "push", "backlog", "backlog") for client in self.clients]
         for client, mode in list(self.groups):
             if mode == "orderly" or (mode == "push" and self.fault == "no-majority"):
                 self.join(client, mode)

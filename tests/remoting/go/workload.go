@@ -104,12 +104,12 @@ func consume(id, mode, topic, group string) func() {
 		emit("received", id, strings.TrimSpace(string(message.Body)), message.Queue.BrokerName, message.Queue.QueueId, message.QueueOffset)
 		return consumer.ConsumeSuccess, nil
 	}
-	var options []consumer.Option
-	if mode == "orderly" {
+	options := []consumer.Option{consumer.WithConsumerOrder(mode == "orderly")}
+	if mode == "orderly" || mode == "alone" {
 		claimAll := func(_, _ string, queues []*primitive.MessageQueue, _ []string) []*primitive.MessageQueue {
 			return queues
 		}
-		options = append(options, consumer.WithConsumerOrder(true), consumer.WithStrategy(claimAll))
+		options = append(options, consumer.WithStrategy(claimAll))
 	}
 	c := must(rocketmq.NewPushConsumer(consumerOptions(group, options...)...))
 	check(c.Subscribe(topic, everything, listener))
