@@ -9,7 +9,7 @@ A program reads commands from its standard input and runs each in the background
 
 It prints events, each after the time in milliseconds since 1970:
 
-    ready -
+    ready -                        Java waits for the topic `backlog` first
     started ID
     stopped ID
     acked ID KEY BROKER_GROUP

@@ -3,6 +3,7 @@
 import json
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,8 @@ SCRIPT = Path(__file__).resolve().parents[3] / "deploy" / "cluster.sh"
 LAYOUTS = {
     "three-groups": "Three broker groups",
     "one-group": "One broker group",
-    "stable-address": "One broker group behind HAProxy",
+    "stable-address": "One broker group behind a balancer that passes resets on",
+    "haproxy": "One broker group behind HAProxy",
     "gateway": "One broker group behind a gateway",
 }
 BROKERS = ("b1", "b2", "b3")
@@ -21,7 +23,7 @@ GATEWAY = "b4"
 # The faults hit the leader of this group.
 TARGET = "broker-a"
 TIMEOUT_S = 120
-# `nolinger` passes a reset on, which makes Java 4 fail its pending requests at once.
+# HAProxy 2.6 turns a reset into an orderly close, even with `option nolinger`, so Java 4 waits for its pending requests to time out.
 HAPROXY = """
 global
     maxconn 1000
@@ -29,7 +31,6 @@ listen brokers
     mode tcp
     bind fd@{descriptor}
     balance roundrobin
-    option nolinger
     option redispatch 1
     retries 3
     timeout connect 500ms
@@ -93,7 +94,7 @@ class Cluster:
         self.surviving_addresses = self.leader_addresses | {TARGET: follower_addresses[0]}
         if self.layout == "gateway":
             self.script("add-gateway", GATEWAY)
-        elif self.layout == "stable-address":
+        elif self.layout in ("stable-address", "haproxy"):
             self.start_balancer(members["0"], follower_addresses)
 
     def find_leaders(self) -> bool:
@@ -110,12 +111,15 @@ class Cluster:
         return all(len(nodes.get(name, ())) == len(BROKERS) and nodes[name].get(self.leader_addresses[name]) == node for name, node in leaders.items())
 
     def start_balancer(self, leader: str, followers: list[str]) -> None:
-        # The weights put nearly every connection on the leader, which is the worst case.
-        servers = [f"leader {leader} weight 256", *(f"follower{index} {address} weight 1" for index, address in enumerate(followers))]
-        configuration = self.directory / "haproxy.cfg"
-        with socket.create_server(("127.0.0.1", 0)) as listener, (self.directory / "haproxy.log").open("w") as log:
-            configuration.write_text(HAPROXY.format(descriptor=listener.fileno()) + "".join(f"    server {server}\n" for server in servers))
-            self.balancer = subprocess.Popen(["haproxy", "-db", "-f", configuration], pass_fds=[listener.fileno()], stdout=log, stderr=log)
+        """Start a balancer that prefers the leader, which is the worst case."""
+        with socket.create_server(("127.0.0.1", 0)) as listener, (self.directory / "balancer.log").open("w") as log:
+            command = [sys.executable, str(Path(__file__).with_name("balancer.py")), str(listener.fileno()), leader, *followers]
+            if self.layout == "haproxy":
+                servers = [f"leader {leader} weight 256", *(f"follower{index} {address} weight 1" for index, address in enumerate(followers))]
+                configuration = self.directory / "haproxy.cfg"
+                configuration.write_text(HAPROXY.format(descriptor=listener.fileno()) + "".join(f"    server {server}\n" for server in servers))
+                command = ["haproxy", "-db", "-f", str(configuration)]
+            self.balancer = subprocess.Popen(command, pass_fds=[listener.fileno()], stdout=log, stderr=log)
             address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.mqadmin("kv", "put", "--namespace", "CLASSIC_ADDRESS", "--key", TARGET, "--value", address)
 

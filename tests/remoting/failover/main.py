@@ -28,7 +28,7 @@ FAULTS = {
 }
 # The layouts of each fault unless --layout is given.
 DEFAULT_LAYOUTS = {
-    "kill": list(LAYOUTS),
+    "kill": ["three-groups", "one-group", "stable-address", "gateway"],
     "freeze": ["three-groups", "gateway"],
     "stop": ["one-group"],
     "gateway-restart": ["gateway"],
@@ -43,7 +43,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="run.sh", description=__doc__)
     parser.add_argument("bin", type=Path, help="directory of mqbroker, mqnamesrv and mqadmin")
     parser.add_argument("quick", nargs="?", choices=["quick"], help="one leader kill with a light load; does not assert on times")
-    parser.add_argument("--layout", nargs="+", choices=LAYOUTS, help="default: all for kill, one or two for the other faults")
+    parser.add_argument("--layout", nargs="+", choices=LAYOUTS, help="default: all but haproxy for kill, one or two for the other faults")
     parser.add_argument("--fault", nargs="+", choices=FAULTS, help="default: all")
     parser.add_argument("--client", nargs="+", help="default: all")
     parser.add_argument("--trials", type=int, help="default: 3 for kill, 1 for the other faults")
@@ -66,8 +66,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"--trials must be at least 1, not {arguments.trials}")
     if not (arguments.bin / "mqbroker").is_file():
         parser.error(f"no mqbroker in {arguments.bin}")
-    if any(layout == "stable-address" for layout, _ in arguments.scenarios) and not shutil.which("haproxy"):
-        parser.error("the layout stable-address needs haproxy on the PATH")
+    if any(layout == "haproxy" for layout, _ in arguments.scenarios) and not shutil.which("haproxy"):
+        parser.error("the layout haproxy needs haproxy on the PATH")
     return arguments
 
 

@@ -1,6 +1,5 @@
 package workload;
 
-import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.concurrent.TimeUnit;
@@ -18,13 +17,11 @@ import org.apache.rocketmq.common.message.MessageQueue;
 
 /** The workloads of rocketmq-client, with its default settings. */
 public final class ClientWorkload extends Workload {
-    private final String nameServers;
-
     private ClientWorkload(String nameServers) {
-        this.nameServers = nameServers;
+        super(nameServers);
     }
 
-    public static void main(String[] arguments) throws IOException {
+    public static void main(String[] arguments) throws Exception {
         new ClientWorkload(arguments[0]).serve();
     }
 

@@ -1,6 +1,5 @@
 package workload;
 
-import java.io.IOException;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.spring.annotation.RocketMQMessageListener;
 import org.apache.rocketmq.spring.core.RocketMQListener;
@@ -27,13 +26,11 @@ public final class SpringWorkload extends Workload {
         }
     }
 
-    private final String nameServers;
-
     private SpringWorkload(String nameServers) {
-        this.nameServers = nameServers;
+        super(nameServers);
     }
 
-    public static void main(String[] arguments) throws IOException {
+    public static void main(String[] arguments) throws Exception {
         // Applications that start at the same time would race to set up the logging.
         System.setProperty(LoggingSystem.SYSTEM_PROPERTY, LoggingSystem.NONE);
         new SpringWorkload(arguments[0]).serve();

@@ -1,7 +1,6 @@
 package workload;
 
 import java.io.BufferedReader;
-import java.io.IOException;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
@@ -11,6 +10,8 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
+import org.apache.rocketmq.client.exception.MQClientException;
+import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.SendStatus;
 import org.apache.rocketmq.common.message.MessageExt;
@@ -25,17 +26,44 @@ abstract class Workload {
         void stop() throws Exception;
     }
 
+    private static final int WARM_UP_ATTEMPTS = 400;
+
+    final String nameServers;
     private final Map<String, Stoppable> running = new ConcurrentHashMap<>();
+
+    Workload(String nameServers) {
+        this.nameServers = nameServers;
+    }
 
     abstract Sender startProducer(String group, String mode, String topic) throws Exception;
 
     abstract Stoppable startConsumer(String id, String mode, String topic, String group) throws Exception;
 
-    void serve() throws IOException {
+    void serve() throws Exception {
+        warmUp();
         emit("ready", "-", "");
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         input.lines().forEach(line -> new Thread(() -> execute(line.split(" "))).start());
         Runtime.getRuntime().halt(0);
+    }
+
+    /** Fetches a route. On a busy machine, loading the classes for the first one can exceed its timeout, which fails a consumer's start. */
+    private void warmUp() throws MQClientException, InterruptedException {
+        DefaultMQProducer producer = new DefaultMQProducer("warm-up");
+        producer.setNamesrvAddr(nameServers);
+        producer.start();
+        for (int attempt = 1; ; attempt++) {
+            try {
+                producer.fetchPublishMessageQueues("backlog");
+                break;
+            } catch (MQClientException notYet) {
+                if (attempt == WARM_UP_ATTEMPTS) {
+                    throw notYet;
+                }
+                Thread.sleep(500);
+            }
+        }
+        producer.shutdown();
     }
 
     private void execute(String[] words) {
