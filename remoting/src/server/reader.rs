@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -13,8 +13,10 @@ use tokio::time::{Instant, timeout_at};
 use super::Budget;
 use crate::{Frame, codec};
 
-/// The size of a read. Longer frames count against the budget.
+/// The smallest read.
 const CHUNK: usize = 16 << 10;
+/// A frame counts against the budget once more than this has arrived, so a prefix alone reserves nothing.
+const FREE_BYTES: usize = 256 << 10;
 
 pub(super) struct Received {
     pub frame: Frame,
@@ -49,14 +51,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if len <= self.buffer.len() {
                 return self.take_frame(len).map(Some);
             }
-            if len > CHUNK && self.permit.is_none() {
+            if self.buffer.len() >= FREE_BYTES && self.permit.is_none() {
                 let acquire = || Arc::clone(&self.budget.requests).acquire_many_owned(len as u32).boxed();
                 let acquired = timeout_at(deadline, self.acquiring.get_or_insert_with(acquire)).await?;
                 (self.permit, self.acquiring) = (Some(acquired.map_err(io::Error::other)?), None);
             }
             let was_empty = self.buffer.is_empty();
-            self.buffer.reserve(len.max(CHUNK) - self.buffer.len());
-            if timeout_at(deadline, self.input.read_buf(&mut self.buffer)).await?? == 0 {
+            let wanted =
+                if self.permit.is_some() { len } else { len.clamp(CHUNK, FREE_BYTES) } - self.buffer.len();
+            self.buffer.reserve(wanted);
+            if timeout_at(deadline, self.input.read_buf(&mut (&mut self.buffer).limit(wanted))).await?? == 0 {
                 return if was_empty { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
             }
             if was_empty {

@@ -125,12 +125,12 @@ async fn silence_a_stalled_frame_and_a_malformed_frame_end_the_connection() {
 async fn large_frames_share_a_budget_that_small_ones_bypass() {
     let budget = Budget::with_timeouts(0, NEVER, NEVER);
     let (mut stalled, mut other) = (connect(&budget), connect(&budget));
-    // The write exceeds the stream's buffer, so the server has read the prefix when it returns.
-    let start = [&(codec::FRAME_MAX as u32 - 4).to_be_bytes()[..], &[0; 100_000]].concat();
+    // The write returns once all but the stream's buffer has been read.
+    let start = [&(codec::FRAME_MAX as u32 - 4).to_be_bytes()[..], &vec![0; 400_000]].concat();
     stalled.stream.write_all(&start).await.expect("open");
-    other.send(1, request()).await;
+    other.send(1, request().with_body(vec![0; 200_000])).await;
     assert!(other.receive().await.is_some());
-    other.send(2, request().with_body(vec![0; 50_000])).await;
+    other.send(2, request().with_body(vec![0; 300_000])).await;
     assert!(timeout(SHORT, other.receive()).await.is_err());
     drop(stalled);
     assert_eq!(other.receive().await.map(|response| response.opaque), Some(2));

@@ -1,6 +1,7 @@
 //! Serves one connection: keeps its session, orders the requests that depend on each other, and records metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures::FutureExt as _;
@@ -13,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::push::LinkChannel;
 use super::send::{self, Sender};
-use super::{Call, Port, RemotingFrontend, Result, call, members, receive};
+use super::{Call, Failure, Port, RemotingFrontend, Result, call, members, receive};
 use crate::model::{ClientInfo, RequestContext, SessionInfo};
 use crate::service::sessions::Session;
 
@@ -23,6 +24,8 @@ struct Connection {
     session: Arc<Session>,
     link: Link,
     sender: Sender,
+    /// Whether a failed send-back has been logged. The client may get no response that could tell it.
+    has_warned: AtomicBool,
 }
 
 pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, accepted: RemotingConnection) {
@@ -40,8 +43,13 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
     let channel = Box::new(LinkChannel { link: link.clone(), template: template.clone() });
     let info = SessionInfo { address: address.to_string(), ..SessionInfo::default() };
     let entry = template.service().sessions.open(template.broker_group(), info, channel);
-    let connection =
-        Connection { template, session: Arc::clone(&entry.session), link, sender: Sender::default() };
+    let connection = Connection {
+        template,
+        session: Arc::clone(&entry.session),
+        link,
+        sender: Sender::default(),
+        has_warned: AtomicBool::new(false),
+    };
     let mut last_ordered = None;
     server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut last_ordered))
         .await;
@@ -78,6 +86,7 @@ impl Connection {
         last_ordered: &mut Option<oneshot::Receiver<()>>,
     ) -> BoxFuture<'_, Option<Frame>> {
         let (code, started, call) = (request.code, Instant::now(), self.call(request));
+        let language = call.request.language;
         members::observe(&call, &self.session);
         let polls = matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE);
         let handling: BoxFuture<'_, Result<Frame>> = if send::is_send(code) {
@@ -101,7 +110,14 @@ impl Connection {
                 result = handling => result,
                 () = self.link.closed(), if polls => return None,
             };
-            let response = result.map_or_else(|failure| failure.into_response(code), Some);
+            if let Err(failure @ Failure::Broker(error)) = &result
+                && code == request::CONSUMER_SEND_MSG_BACK
+                && !failure.is_transient()
+                && !self.has_warned.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!(client = self.session.info().client_id, %error, "failed to schedule a consumer's retry");
+            }
+            let response = result.map_or_else(|failure| failure.into_response(code, language), Some);
             let outcome = response.as_ref().map(|response| response.code);
             self.template.service().metrics.remoting_rpc(
                 metric_name(code),

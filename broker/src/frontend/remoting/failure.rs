@@ -41,12 +41,14 @@ impl Failure {
     }
 
     /// Returns the response to the request with this code, or `None` if it must time out instead.
-    pub(super) fn into_response(self, request: i32) -> Option<Frame> {
+    pub(super) fn into_response(self, request: i32, language: &str) -> Option<Frame> {
         let is_silent = match request {
             // Java 4 takes an error for "no offset" and skips to the end of the queue. Go takes it for an empty group.
             request::QUERY_CONSUMER_OFFSET | request::GET_CONSUMER_LIST_BY_GROUP => self.is_transient(),
             // Go 2.1.2 takes any response for success, and drops the message.
-            request::CONSUMER_SEND_MSG_BACK => matches!(self, Self::Broker(_)),
+            request::CONSUMER_SEND_MSG_BACK => {
+                self.is_transient() || (language == "GO" && matches!(self, Self::Broker(_)))
+            }
             _ => false,
         };
         match self {

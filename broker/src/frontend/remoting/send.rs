@@ -37,7 +37,7 @@ impl Sender {
         let attempt = self.retries.lock().begin(&mut send);
         let message_id = send.messages.first().and_then(|first| property(first, name::UNIQ_KEY));
         let message_id = message_id.unwrap_or_default().to_owned();
-        if send.messages.iter().any(|message| property(message, name::TRAN_MSG).is_some()) {
+        if send.is_half() {
             // The first check can be due before the producer's first heartbeat.
             session.update(|info| {
                 if !info.producer_groups.iter().any(|group| group == header.producer_group) {

@@ -51,15 +51,16 @@ impl BrokerGroup {
         let Some(send) = &message.remoting else { return Ok(true) };
         let view = &self.open()?.view;
         let age_ms = self.raft.due_time().max(view.due_time()).saturating_sub(first.store_time);
-        if send.may_be_retry && u128::from(age_ms) < RETRY_WINDOW.as_millis() {
-            return Ok(true);
-        }
         let records = view.shared().records.clone();
         let Some(stored) = read::read(&records, vec![LogOffset(first.item_offset)]).await?.pop().flatten()
         else {
             return Ok(false);
         };
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
-        Ok(record.prepared_offset == send.request_id.cast_signed())
+        let first_id = record.prepared_offset.cast_unsigned();
+        // The high half of a request id identifies the connection.
+        let is_other_connection = first_id >> 32 != send.request_id >> 32;
+        let is_young = u128::from(age_ms) < RETRY_WINDOW.as_millis();
+        Ok(first_id == send.request_id || (send.may_be_retry && is_other_connection && is_young))
     }
 }

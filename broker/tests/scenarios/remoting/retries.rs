@@ -96,7 +96,8 @@ async fn send_back_that_is_not_stored_gets_no_response() {
         send_back(u64::MAX, 1),
         send_back(offset, 1).with("group", "absent"),
     ] {
-        opaques.push(client.send(request).await.expect("open"));
+        assert_ne!(client.call(request.clone()).await.expect("other clients handle an error").code, 0);
+        opaques.push(client.send(Frame { language: "GO", ..request }).await.expect("open"));
     }
     ok(&mut client, send_back(offset, 18)).await;
     assert_eq!(

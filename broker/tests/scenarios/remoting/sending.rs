@@ -215,3 +215,21 @@ async fn send_through_the_template_topic_creates_the_topic() {
     assert_eq!(response.code, response::TOPIC_NOT_EXIST);
     stop(brokers).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_object_sent_to_several_queues_keeps_its_place_in_each() {
+    let (_env, configs, brokers) = started(1).await;
+    put_topic(&configs[0], "t", MessageType::Normal).await;
+    put_group(&configs[0], "g").await;
+    let mut client = connect(&configs[0]).await;
+    let mut frames = Vec::new();
+    // The first send of `same` waits behind another, so that the second is stored before it.
+    for (queue, body) in [(0, "1"), (0, "same"), (1, "same"), (0, "2"), (0, "same"), (0, "3")] {
+        let request = send("t", queue, body, &[("UNIQ_KEY", body)]).into_one_way();
+        frames.extend_from_slice(&mq_remoting::codec::encode(&request).expect("valid"));
+    }
+    client.send_bytes(&frames).await.expect("open");
+    assert_eq!(read(&mut client, "t", 0, 5).await, ["1", "same", "2", "same", "3"]);
+    assert_eq!(read(&mut client, "t", 1, 1).await, ["same"]);
+    stop(brokers).await;
+}

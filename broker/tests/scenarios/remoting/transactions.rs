@@ -109,3 +109,16 @@ async fn reply_reaches_the_requester_on_another_node() {
     assert!(failed.code == response::SYSTEM_ERROR && failed.remark.contains("absent@1"), "{failed:?}");
     stop(brokers).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn half_message_sent_again_after_a_rollback_is_a_new_transaction() {
+    let (_env, configs, brokers) = started(1).await;
+    put_topic(&configs[0], "t", MessageType::Normal).await;
+    for decision in [ROLLBACK, COMMIT] {
+        let mut client = connect(&configs[0]).await;
+        let sent = ok(&mut client, half("same")).await;
+        ok(&mut client, end_sent(&sent, decision)).await;
+    }
+    assert_eq!(stored(&configs[0], "t").await, 1);
+    stop(brokers).await;
+}

@@ -11,7 +11,7 @@ use mq_runtime::random;
 
 use super::super::Result;
 use crate::config::Limits;
-use crate::model::{Message, RemotingSend, delay_of_level};
+use crate::model::{Message, RemotingSend, delay_of_level, property};
 use crate::service::validate::MESSAGES_MAX;
 
 /// The system flag's bits for the compression algorithm. 0 and 3 both mean zlib.
@@ -45,6 +45,12 @@ pub(super) struct Send {
     pub topic: String,
     pub queue: u32,
     pub messages: Vec<Message>,
+}
+
+impl Send {
+    pub(super) fn is_half(&self) -> bool {
+        self.messages.iter().any(|message| property(message, name::TRAN_MSG).is_some())
+    }
 }
 
 impl<'a> Header<'a> {
@@ -115,9 +121,8 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
     let entries = (0..).zip(batch::decode(body.clone(), MESSAGES_MAX)?);
     let convert = |(index, entry): (u32, batch::Entry)| {
         let mut message = message(header, entry.flag, entry.body, &entry.properties, limits)?;
-        let is_pending = [name::TRAN_MSG, name::TIMER_DELIVER_MS]
-            .iter()
-            .any(|key| crate::model::property(&message, key).is_some());
+        let is_pending =
+            [name::TRAN_MSG, name::TIMER_DELIVER_MS].iter().any(|key| property(&message, key).is_some());
         match &mut message.remoting {
             Some(send) if !is_pending && send.delay_ms.is_none() => {
                 send.position = first_position.wrapping_add(index)

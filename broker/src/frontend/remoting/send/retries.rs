@@ -14,8 +14,9 @@ use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use super::decode::Send;
 use crate::model::{RETRY_WINDOW, property};
 
-/// Bounds each table. Beyond it, a retry is stored as a new message.
-const ENTRIES_MAX: usize = 16_384;
+/// Beyond this many failed sends, a retry is stored as a new message.
+const FAILED_MAX: usize = 16_384;
+const RECENT_MAX: usize = 3_072;
 /// Clients time out after 3 s by default. The born times of two attempts show that, however late the broker reads them.
 const TIMED_OUT_MS: i64 = 2_500;
 
@@ -25,13 +26,17 @@ pub(super) struct Attempt {
     message: u64,
     request_id: u64,
     may_be_retry: bool,
+    /// Known not to be the retry of an earlier send with the same content.
+    is_distinct: bool,
     born_ms: i64,
 }
 
 pub(super) struct Retries {
     connected: Instant,
-    /// The messages that were sent while the connection was new.
-    early: FxHashSet<u64>,
+    /// The high half identifies the connection, and the low half counts its sends.
+    last_request_id: u64,
+    /// The messages of the latest sends, in two generations.
+    recent: [FxHashSet<u64>; 2],
     /// The last attempt of each message, while it is in progress.
     pending: FxHashMap<u64, Attempt>,
     /// The request ids and born times of the attempts in progress that a retry has replaced.
@@ -41,8 +46,9 @@ pub(super) struct Retries {
 
 impl Default for Retries {
     fn default() -> Self {
-        let (early, pending, replaced, failed) = Default::default();
-        Self { connected: Instant::now(), early, pending, replaced, failed }
+        let (recent, pending, replaced, failed) = Default::default();
+        let last_request_id = (random::u64() | 1) << 32;
+        Self { connected: Instant::now(), last_request_id, recent, pending, replaced, failed }
     }
 }
 
@@ -53,19 +59,40 @@ impl Retries {
         let id = first.and_then(|first| property(first, name::UNIQ_KEY));
         let message = FxBuildHasher.hash_one((&send.topic, id));
         let born_ms = first.and_then(|first| first.born_timestamp).unwrap_or(0);
-        let attempt = match self.failed.remove(&message).or_else(|| self.replace_timed_out(message, born_ms))
-        {
-            Some(previous) => Attempt { born_ms, ..previous },
-            None => {
-                let may_be_retry = self.is_first_early_send(message);
-                Attempt { message, request_id: random::u64().max(1), may_be_retry, born_ms }
+        let attempt = if send.is_half() {
+            // The transaction of an earlier attempt may have been rolled back, and this one's commit would be lost.
+            Attempt { may_be_retry: false, is_distinct: true, ..self.new_attempt(message, born_ms) }
+        } else {
+            match self.failed.remove(&message).or_else(|| self.replace_timed_out(message, born_ms)) {
+                Some(previous) => Attempt { born_ms, ..previous },
+                None => self.new_attempt(message, born_ms),
             }
         };
         self.pending.insert(message, attempt);
         for send in send.messages.iter_mut().filter_map(|message| message.remoting.as_mut()) {
             (send.request_id, send.may_be_retry) = (attempt.request_id, attempt.may_be_retry);
+            if attempt.is_distinct {
+                // Without this, the leader would need a second proposal, which later sends would overtake.
+                send.position ^= FxBuildHasher.hash_one(attempt.request_id) as u32;
+            }
         }
         attempt
+    }
+
+    fn new_attempt(&mut self, message: u64, born_ms: i64) -> Attempt {
+        let is_new = self.recent[1].is_empty() && self.connected.elapsed() < RETRY_WINDOW;
+        let is_distinct = !self.recent[0].insert(message) || self.recent[1].contains(&message);
+        if self.recent[0].len() >= RECENT_MAX {
+            self.recent[1] = std::mem::take(&mut self.recent[0]);
+        }
+        self.last_request_id = self.last_request_id.wrapping_add(1).max(1);
+        Attempt {
+            message,
+            request_id: self.last_request_id,
+            may_be_retry: is_new && !is_distinct,
+            is_distinct,
+            born_ms,
+        }
     }
 
     /// Records the outcome. Returns false if a retry has replaced the attempt, which must then not be acknowledged.
@@ -77,7 +104,7 @@ impl Retries {
             self.pending.remove(&attempt.message);
         }
         if !stored {
-            if self.failed.len() >= ENTRIES_MAX {
+            if self.failed.len() >= FAILED_MAX {
                 self.failed.clear();
             }
             self.failed.insert(attempt.message, attempt);
@@ -91,14 +118,6 @@ impl Retries {
             previous.filter(|previous| born_ms.saturating_sub(previous.born_ms) >= TIMED_OUT_MS)?;
         self.replaced.insert((previous.request_id, previous.born_ms));
         Some(previous)
-    }
-
-    fn is_first_early_send(&mut self, message: u64) -> bool {
-        if self.connected.elapsed() >= RETRY_WINDOW {
-            self.early = FxHashSet::default();
-            return false;
-        }
-        self.early.len() < ENTRIES_MAX && self.early.insert(message)
     }
 }
 
