@@ -8,6 +8,18 @@ final class BrokerCases {
 
     static void cluster(Case c) throws Exception {
         var masters = c.cluster.masters();
+        // Leader balancing changes the broker ids in a new cluster.
+        Case.eventually(() -> clusterList(c));
+        String address = masters.lastEntry().getValue();
+        Output status = c.mqadmin("brokerStatus -b %s", address);
+        long boot = Long.parseLong(status.after("bootTimestamp"));
+        Case.check(boot > 1_600_000_000_000L && boot < System.currentTimeMillis(), "bootTimestamp is " + boot);
+        Output config = c.mqadmin("getBrokerConfig -b %s", address);
+        config.hasRow("brokerName", "=", masters.lastKey()).hasRow("maxMessageSize", "=", 4 << 20);
+        if (c.isRaftMq) config.hasRow("raftmq.cluster", "=", c.cluster.name);
+    }
+
+    private static void clusterList(Case c) throws Exception {
         Output list = c.mqadmin("clusterList");
         Output totals = c.mqadmin("clusterList -m");
         for (var broker : c.admin.examineBrokerClusterInfo().getBrokerAddrTable().values()) {
@@ -18,13 +30,6 @@ final class BrokerCases {
             }
             totals.hasRows(addresses.size(), c.cluster.name, broker.getBrokerName());
         }
-        String address = masters.lastEntry().getValue();
-        Output status = c.mqadmin("brokerStatus -b %s", address);
-        long boot = Long.parseLong(status.after("bootTimestamp"));
-        Case.check(boot > 1_600_000_000_000L && boot < System.currentTimeMillis(), "bootTimestamp is " + boot);
-        Output config = c.mqadmin("getBrokerConfig -b %s", address);
-        config.hasRow("brokerName", "=", masters.lastKey()).hasRow("maxMessageSize", "=", 4 << 20);
-        if (c.isRaftMq) config.hasRow("raftmq.cluster", "=", c.cluster.name);
     }
 
     static void unsupported(Case c) throws Exception {

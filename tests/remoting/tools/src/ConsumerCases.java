@@ -28,7 +28,9 @@ final class ConsumerCases {
         Case.eventually(() -> c.mqadmin("producerConnection -g %s -t %s", c.producerGroup, c.topic).hasRows(1, producer));
         Case.eventually(() -> c.mqadmin("producer -b %s", first.getValue()).has("(" + c.producerGroup + ")", producer));
 
-        MessageCases.hasBody(MessageCases.byId(c, sent.getOffsetMsgId(), ""), "m-0").has(c.group, "trackType=CONSUMED,");
+        // The track compares the store host with the master's address, which differ while the leader changes.
+        Case.eventually(() ->
+            MessageCases.hasBody(MessageCases.byId(c, sent.getOffsetMsgId(), ""), "m-0").has(c.group, "trackType=CONSUMED,"));
         MessageCases.byId(c, sent.getOffsetMsgId(), " -g " + c.group + " -d " + client).has("CR_SUCCESS");
         Case.equal(2, Collections.frequency(c.received, "m-0"), "the number of deliveries");
 
