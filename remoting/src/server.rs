@@ -23,8 +23,8 @@ pub use self::link::Link;
 use self::reader::{Reader, Received};
 use crate::{Frame, Rejection, codec, response};
 
-/// Reading pauses while a connection has this many requests in progress.
-const REQUESTS_MAX: usize = 4_096;
+/// Reading pauses while a connection has this many requests in progress. A consumer has a waiting pull for each queue.
+const REQUESTS_MAX: usize = 32_768;
 /// Reading also pauses at this many bytes of requests in progress or of unwritten responses.
 const PAUSE_BYTES: usize = 8 << 20;
 /// How long a started frame may take to arrive, and a write to make progress.

@@ -61,6 +61,12 @@ pub(super) async fn forward(mut peer: Peer, payload: Payload) -> tonic::Result<F
         MessagingServiceClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let leader = Leader { peer, client };
     match payload {
+        // The old release would store the message without its delay or its transaction checks.
+        Payload::Send(request) if request.messages.iter().any(|message| message.remoting.is_some()) => {
+            let detail = "the leader runs a release without the remoting protocol".to_owned();
+            let failure = model::Error::from(model::BrokerError::Unsupported { detail }).into();
+            Ok(ForwardResponse { failure: Some(failure), ..ForwardResponse::default() })
+        }
         Payload::Send(request) => leader.send(request).await,
         // The old release cannot watch. This shows that it responds and has the topic.
         Payload::Pop(request) if request.watch => {

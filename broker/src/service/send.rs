@@ -17,7 +17,7 @@ use mq_protocol::{headers, topic_type};
 use mq_store::Term;
 
 use super::placement::{self, message_group};
-use super::routing::lookup;
+use super::routing::{Target, lookup};
 use super::{BrokerService, serve, validate};
 use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
@@ -164,6 +164,10 @@ impl BrokerService {
     async fn send_to(&self, cx: &RequestContext, request: &SendRequest) -> Sent {
         let (topic, name) = (&request.topic, request.broker_group.as_deref());
         let target = self.cluster.topic_target(cx, topic, name).await?;
+        // A leader of an earlier release would not check this.
+        if let (Target::Local(group), true) = (&target, validate::is_remoting(request)) {
+            group.require_remoting()?;
+        }
         let store = |group, term| self.store(cx, request, group, term);
         let sent = self.cluster.on_leader(cx, &target, request, store).await;
         // While other copies take messages, this one is being created or drained, and its message groups wait.

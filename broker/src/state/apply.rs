@@ -21,7 +21,7 @@ use mq_store::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::dispatch::{Dispatch, Rebuild};
+use super::dispatch::{self, Dispatch, Rebuild};
 use super::keys::FAMILIES;
 use super::machine::{Effects, Machine, Skipped, Windows};
 use super::pointers::TIMER_FAMILIES;
@@ -122,8 +122,7 @@ fn open_parts(
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
     let records = RecordReader::new(log.clone(), &store.state());
-    let index =
-        super::dispatch::index(fs, &dir, log.clone(), records.clone(), (meta.segment_size, applied_end))?;
+    let index = dispatch::index(fs, &dir, log.clone(), records.clone(), (meta.segment_size, applied_end))?;
     let applied = store.applied()?.unwrap_or_default();
     machine.catalog.write().opened_at(applied.index.0);
     let floor = machine.retained.read().floor();

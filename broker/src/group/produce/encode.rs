@@ -62,7 +62,7 @@ fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
         incarnation: topic.incarnation,
         body: &message.body,
     };
-    let Some(RemotingSend { producer_group, request_id, position, .. }) = &message.remoting else {
+    let Some(RemotingSend { producer_group, request_id, salt, .. }) = &message.remoting else {
         return send_key(&identity);
     };
     let request_id = match scope {
@@ -70,8 +70,7 @@ fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
         KeyScope::Request => *request_id,
     };
     // A remoting send has no client id. Its queue and born time change between attempts.
-    let sender =
-        format!("{request_id} {position} {} {} {producer_group}", message.flag, message.reconsume_times);
+    let sender = format!("{request_id} {salt} {} {} {producer_group}", message.flag, message.reconsume_times);
     send_key(&SendIdentity {
         client_id: &sender,
         message_id: &String::from_utf8_lossy(&message.properties),

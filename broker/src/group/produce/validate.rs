@@ -91,8 +91,9 @@ pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release,
             _ if delay_ms == 0 => Ok(Release::AtOnce),
             due if due <= limits.latest => Ok(Release::Due(due)),
             _ => Err(InvalidRequest::BadRequest(format!(
-                "the delay is {delay_ms} ms; the limit is {} ms",
-                limits.latest - limits.now
+                "the delay is {} s; the limit is {} s",
+                delay_ms.div_ceil(1_000),
+                (limits.latest - limits.now) / 1_000
             ))),
         };
     }

@@ -117,7 +117,7 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
         return Err(illegal("a batch cannot be compressed").into());
     }
     // A message of another batch is never a duplicate, or a part of this one would be stored apart from the rest.
-    let first_position = rustc_hash::FxBuildHasher.hash_one(body) as u32;
+    let first_salt = rustc_hash::FxBuildHasher.hash_one(body) as u32;
     let entries = (0..).zip(batch::decode(body.clone(), MESSAGES_MAX)?);
     let convert = |(index, entry): (u32, batch::Entry)| {
         let mut message = message(header, entry.flag, entry.body, &entry.properties, limits)?;
@@ -125,7 +125,7 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
             [name::TRAN_MSG, name::TIMER_DELIVER_MS].iter().any(|key| property(&message, key).is_some());
         match &mut message.remoting {
             Some(send) if !is_pending && send.delay_ms.is_none() => {
-                send.position = first_position.wrapping_add(index)
+                send.salt = first_salt.wrapping_add(index)
             }
             _ => return Err(illegal("a batch cannot contain delayed or transactional messages").into()),
         }

@@ -73,7 +73,7 @@ impl Retries {
             (send.request_id, send.may_be_retry) = (attempt.request_id, attempt.may_be_retry);
             if attempt.is_distinct {
                 // Without this, the leader would need a second proposal, which later sends would overtake.
-                send.position ^= FxBuildHasher.hash_one(attempt.request_id) as u32;
+                send.salt ^= FxBuildHasher.hash_one(attempt.request_id) as u32;
             }
         }
         attempt
