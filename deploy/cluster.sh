@@ -743,6 +743,7 @@ command_add_gateway() {
   load
   [ -z "$GATEWAY_NODES" ] || fail $FAILED "$GATEWAY_NODES is the gateway already"
   [[ $1 == b[4-6] ]] || fail $USAGE "a gateway is called b4 to b6, not '$1'"
+  speaks_remoting "$BIN" || fail $FAILED "$BIN/mqbroker is too old to be a gateway; name a newer one with --bin"
   new_node "$1"
   GATEWAY_NODES=$1
   mkdir -p "$dir/$1"
