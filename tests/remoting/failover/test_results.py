@@ -4,7 +4,7 @@ import unittest
 from unittest.mock import Mock
 
 import results
-from clients import Ack, Delivery, Failure, Workload
+from clients import Ack, Failure, Workload
 
 FAULT_TIME = 10.0
 
