@@ -26,6 +26,7 @@ use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
 use serde::{Deserialize, Serialize};
 
+use crate::remoting::support as remoting;
 use crate::support::{cluster, deps, test_permit};
 use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, connect, wait_for};
 use phase::{HOUR_MS, Phase, Tokens};
@@ -190,4 +191,19 @@ async fn level_4_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_4_queues_and_index_are_rebuilt_from_the_log() {
     check(4, &["consumequeue", "index"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remoting_requests_are_rejected_below_level_4() {
+    let _permit = test_permit().await;
+    let (dir, Manifest { stopped_at_ms, .. }) = archive::extract(3, SERVER);
+    let config = config(dir.path());
+    let clock = FixtureClock { origin_ms: stopped_at_ms, started: Instant::now(), skipped_ms: 0.into() };
+    let broker = start(&config, 3, &Arc::new(clock)).await;
+    let mut client = remoting::connect(&config).await;
+    for request in [remoting::send("t", 0, "x", &[]), remoting::pull("g", "t", 0, 0, 0)] {
+        let response = client.call(request).await.expect("a response");
+        assert!(response.code != 0 && response.remark.contains("feature-level raise"), "{response:?}");
+    }
+    broker.stop().await;
 }
