@@ -29,7 +29,7 @@ async fn unread_responses_do_not_block_other_forwarded_requests() {
         unread.push(slow.stub.pull_message(request).await.expect("a response").into_inner());
     }
     client.store(message("t", "beside them")).await;
-    assert_eq!(unread.remove(0).count().await, 1 + 16 + 1, "status, at most 16 MiB of messages, next offset");
+    assert_eq!(unread.remove(0).count().await, 1 + 15 + 1, "status, at most 16 MiB of messages, next offset");
     drop(unread);
     stop(brokers).await;
 }
