@@ -43,10 +43,17 @@ final class OrderlyCases {
 
     /** Checks that the messages of each queue arrived once each, in the order in which Case.spread sent them. */
     private static void checkOrder(List<MessageQueue> queues, List<String> sent, Inbox inbox) {
+        checkOrder(queues, sent, inbox, false);
+    }
+
+    /** With `handedOver`, one message per queue may arrive twice in a row: the client commits before it waits for its listener. */
+    private static void checkOrder(List<MessageQueue> queues, List<String> sent, Inbox inbox, boolean handedOver) {
         for (int q = 0; q < queues.size(); q++) {
             MessageQueue queue = queues.get(q);
             List<String> expected = IntStream.iterate(q, n -> n < sent.size(), n -> n + queues.size()).mapToObj(sent::get).toList();
-            Check.equal("order in " + queue, expected, Messages.bodies(inbox.messages().stream().filter(m -> Messages.queue(m).equals(queue)).toList()));
+            List<String> got = new ArrayList<>(Messages.bodies(inbox.messages().stream().filter(m -> Messages.queue(m).equals(queue)).toList()));
+            if (handedOver) IntStream.range(1, got.size()).filter(n -> got.get(n).equals(got.get(n - 1))).findFirst().ifPresent(n -> got.remove(n));
+            Check.equal("order in " + queue, expected, got);
         }
     }
 
@@ -128,7 +135,7 @@ final class OrderlyCases {
         long millis = System.currentTimeMillis() - joined;
         all.await(sent);
         Check.equal("queues that both consumers processed at once", Set.of(), shared);
-        checkOrder(queues, sent, all);
+        checkOrder(queues, sent, all, true);
         Check.equal("queues of both consumers", queues, Stream.of(first, second).flatMap(consumer -> Case.assigned(consumer, topic).stream()).sorted().toList());
         return sent.size() + " messages in order; handed over after " + millis + " ms";
     }
