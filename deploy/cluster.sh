@@ -107,9 +107,10 @@ port_of() {
   fi
 }
 
-# remoting_port NODE GROUP: 0, for any free port, once the node's range is used up
+# remoting_port NODE GROUP: 0, for any free port, once the node's range is used up or if the group was added by hand
 remoting_port() {
   local slot=0 group offsets=(2 7 8 15 9 14 5 6 13)
+  if [[ ",$PORT_GROUPS," != *",$2,"* ]]; then printf 0; return 0; fi
   for group in ${PORT_GROUPS//,/ }; do
     if [ "$group" = "$2" ]; then break; fi
     slot=$((slot + 1))
