@@ -140,7 +140,7 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
     metrics.register(|registry| broker.register_metrics(registry));
     admin_http::serve(&lifecycle.tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
     if dev.is_some() {
-        // The API port answers route queries, too.
+        // The API port serves route queries, too.
         let routes = routes_port.as_ref().map_or(broker.api_address(), Bound::address);
         if let Some(port) = routes_port {
             broker.serve_routes(port);
@@ -150,6 +150,6 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
             () = lifecycle.shutdown_requested() => {}
         }
     }
-    lifecycle.prepare_shutdown(broker.hand_over()).await;
+    lifecycle.prepare_shutdown(broker.prepare_stop()).await;
     Ok(lifecycle.run(STOP_TIMEOUT, broker.stop()).await)
 }

@@ -1,7 +1,7 @@
 //! Starts a broker's layers bottom-up and stops them top-down. The [`Broker`] owns every task.
 
 mod addresses;
-mod hand_over;
+mod planned_stop;
 mod ports;
 mod start;
 
@@ -150,7 +150,7 @@ impl Broker {
         self.api_address
     }
 
-    /// Answers the route queries of remoting clients on another port, as a name server would.
+    /// Serves the route queries of remoting clients on another port, as a name server would.
     pub fn serve_routes(&mut self, port: Bound) {
         self.listeners.all.push(port.serve_remoting(self.listeners.routes.clone()));
     }

@@ -1,4 +1,4 @@
-//! Answers name server queries from a [`Registry`]. Name servers use it, and so do brokers that have none.
+//! Serves name server queries from a [`Registry`]. Name servers use it, and so do brokers that have none.
 //!
 //! Invariants:
 //! - A route lists every broker group that has the topic, or the query fails. Clients keep their cached route after a
@@ -92,7 +92,7 @@ pub trait Registry {
     fn order_config(&self, topic: &str) -> Option<String>;
 }
 
-/// Returns whether [`answer`] serves a request code.
+/// Returns whether [`respond`] serves a request code.
 #[must_use]
 pub fn is_query(code: i32) -> bool {
     matches!(
@@ -108,8 +108,8 @@ pub fn is_query(code: i32) -> bool {
     )
 }
 
-/// Answers a query for which [`is_query`] holds.
-pub fn answer(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejection> {
+/// Serves a query for which [`is_query`] holds.
+pub fn respond(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejection> {
     let topics = |topics: Vec<String>| json!({ "topicList": topics }).to_string();
     let body = match query.code {
         request::GET_ROUTEINFO_BY_TOPIC => route(registry, query.text("topic")?, quotes_ids(query))?,
@@ -131,7 +131,7 @@ pub fn answer(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejectio
     Ok(Frame::ok().with_body(body.into_bytes()))
 }
 
-/// Answers `DELETE_TOPIC_IN_NAMESRV`. Routes follow the brokers, so it only checks that they have deleted the topic.
+/// Serves `DELETE_TOPIC_IN_NAMESRV`. Routes follow the brokers, so it only checks that they have deleted the topic.
 pub fn confirm_deletion(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejection> {
     let topic = query.text("topic")?;
     let here = query.optional_text("clusterName").is_none_or(|name| name == registry.cluster());
@@ -341,7 +341,7 @@ mod tests {
             let query = Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", "orders");
             let mut query = query.with("acceptStandardJsonOnly", standard);
             query.version = version;
-            let response = answer(&registry(|_| ()), &query).expect("a route");
+            let response = respond(&registry(|_| ()), &query).expect("a route");
             String::from_utf8_lossy(&response.body).into_owned()
         };
         assert!(body(400, "false").starts_with(r#"{"brokerDatas":[{"brokerAddrs":{0:"a1:1",2:"a2:1"},"#));

@@ -97,15 +97,15 @@ impl RemotingApi {
     }
 
     async fn query(&self, query: &Frame, context: RequestContext) -> Result<Frame, Rejection> {
-        let answer = || self.read(|registry| routes::answer(registry, query));
+        let respond = || self.read(|registry| routes::respond(registry, query));
         let is_missing = |result: &Result<Frame, Rejection>| {
             result.as_ref().is_err_and(|rejection| rejection.code == response::TOPIC_NOT_EXIST)
         };
-        let mut result = self.node.check_fresh().map_err(Rejection::from).and_then(|()| answer());
+        let mut result = self.node.check_fresh().map_err(Rejection::from).and_then(|()| respond());
         if is_missing(&result) {
             // This node may only be lagging.
             result =
-                self.node.barrier(context.deadline).await.map_err(Rejection::from).and_then(|()| answer());
+                self.node.barrier(context.deadline).await.map_err(Rejection::from).and_then(|()| respond());
         }
         if query.code == request::GET_ROUTEINFO_BY_TOPIC {
             self.node.metrics.count_route_query(match &result {

@@ -1,4 +1,4 @@
-//! Answers name server queries on a broker that has no name servers.
+//! Serves name server queries on a broker that has no name servers.
 //!
 //! Every member forwards, so routes list only this node, under id 0.
 
@@ -36,7 +36,7 @@ pub(super) fn serves(code: i32) -> bool {
 }
 
 pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
-    Ok(LocalRegistry(&call.frontend).answer(&call.request).await?)
+    Ok(LocalRegistry(&call.frontend).respond(&call.request).await?)
 }
 
 impl RemotingFrontend {
@@ -48,7 +48,7 @@ impl RemotingFrontend {
             Box::pin(async move {
                 let (link, registry) = (Link::new(Arc::clone(&frontend.budget)), LocalRegistry(&frontend));
                 let handle = |request: Frame| async move {
-                    Some(registry.answer(&request).await.unwrap_or_else(Frame::from))
+                    Some(registry.respond(&request).await.unwrap_or_else(Frame::from))
                 };
                 server::serve(stream, &link, &stop, handle).await;
             })
@@ -61,7 +61,7 @@ impl RemotingFrontend {
 struct LocalRegistry<'a>(&'a RemotingFrontend);
 
 impl<'a> LocalRegistry<'a> {
-    async fn answer(self, request: &Frame) -> Result<Frame, Rejection> {
+    async fn respond(self, request: &Frame) -> Result<Frame, Rejection> {
         let unsupported = |remark: String| Err(Rejection::new(response::REQUEST_CODE_NOT_SUPPORTED, remark));
         let name_servers = &self.0.admin.broker.config.name.members;
         match request.code {
@@ -73,11 +73,11 @@ impl<'a> LocalRegistry<'a> {
             }
             code if routes::is_query(code) => {
                 self.require_open()?;
-                match routes::answer(&self, request) {
+                match routes::respond(&self, request) {
                     Err(missing) if missing.code == response::TOPIC_NOT_EXIST => self.catch_up().await?,
                     result => return result,
                 }
-                routes::answer(&self, request)
+                routes::respond(&self, request)
             }
             request::DELETE_TOPIC_IN_NAMESRV => {
                 self.catch_up().await?;

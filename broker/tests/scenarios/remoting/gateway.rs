@@ -185,13 +185,13 @@ async fn stopping_leader_forwards_and_never_leads_again() {
         wait_until("the last member leads", async || leader(&cluster.brokers).is_some()).await;
         ok(&mut client, send("orders", 0, "after an election", &[])).await;
     };
-    let mut hand_over = Box::pin(leaving.hand_over());
+    let mut preparing = Box::pin(leaving.prepare_stop());
     tokio::select! {
-        () = &mut hand_over => panic!("stopped serving a connected client"),
+        () = &mut preparing => panic!("stopped serving a connected client"),
         () = meanwhile => {}
     }
     drop(client);
-    tokio::time::timeout(Duration::from_secs(10), hand_over).await.expect("no client is left to wait for");
+    tokio::time::timeout(Duration::from_secs(10), preparing).await.expect("no client is left to wait for");
     leaving.stop().await;
     cluster.stop().await;
 }
@@ -201,7 +201,7 @@ async fn only_member_stops_without_a_grace_time() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster.configs[0]).await;
     ok(&mut client, send("orders", 0, "x", &[])).await;
-    assert_eq!(futures::FutureExt::now_or_never(cluster.brokers[0].hand_over()), Some(()));
+    assert_eq!(futures::FutureExt::now_or_never(cluster.brokers[0].prepare_stop()), Some(()));
     cluster.stop().await;
 }
 

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Broker {
     /// Gives up leadership for good and keeps serving for `remoting.stop_grace_ms`. Returns early once no remoting
     /// client is connected that could move to another member. Call [`Broker::stop`] afterwards.
-    pub async fn hand_over(&self) {
+    pub async fn prepare_stop(&self) {
         let service = self.service();
         let grace = Duration::from_millis(service.config.remoting.stop_grace_ms);
         let any_in_use = |condition: fn(&GroupStatusView) -> bool| {
