@@ -126,11 +126,12 @@ remoting_ports() {
   local group names ports=""
   if grep -qF '[[remoting.port]]' "$dir/$1/config.toml"; then return 0; fi
   names=$(sed -n '/^\[\[broker\.group\]\]$/{n;s/^name = "\(.*\)"$/\1/p}' "$dir/$1/config.toml")
-  if [[ $names =~ ^[^[:space:]]+$ ]] && [ "$(remoting_port "$1" "$names")" = "$(port_of "$1" api)" ]; then return 0; fi
   for group in ${names:-${BROKER_GROUPS//,/ }}; do
+    # A member's one group without a table shares the API port, however its settings file spells that address.
+    if [ -n "$names" ] && [ "$(remoting_port "$1" "$group")" = "$(port_of "$1" api)" ]; then continue; fi
     ports+="${ports:+, }{ group = \"$group\", listen = \"$(listen_ip "$1"):$(remoting_port "$1" "$group")\" }"
   done
-  printf '[%s]' "$ports"
+  printf '%s' "${ports:+[$ports]}"
 }
 
 # Releases without the remoting protocol reject its settings.
