@@ -78,12 +78,19 @@ impl BrokerGroup {
     }
 
     async fn read_delivered(&self, offset: u64, deadline: Instant) -> Result<StoredMessage, BrokerError> {
-        let records = self.open()?.view.shared().records.clone();
-        let reading = tokio::task::spawn_blocking(move || read::probe(&records, LogOffset(offset)));
-        let timed_out = |_| BrokerError::ReadTimeout { operation: "send-back" };
-        let stored = tokio::time::timeout_at(deadline.into(), reading).await.map_err(timed_out)???;
-        stored
-            .ok_or_else(|| BrokerError::Invalid { detail: format!("there is no message at offset {offset}") })
+        let probe = async || {
+            let shared = self.open()?.view.shared();
+            let reading = tokio::task::spawn_blocking(move || read::probe(&shared, LogOffset(offset)));
+            let timed_out = |_| BrokerError::ReadTimeout { operation: "send-back" };
+            tokio::time::timeout_at(deadline.into(), reading).await.map_err(timed_out)??
+        };
+        if let Some(stored) = probe().await? {
+            return Ok(stored);
+        }
+        // A follower can serve a message before the leader has dispatched it.
+        self.read_barrier(deadline).await?;
+        let missing = || BrokerError::Invalid { detail: format!("there is no message at offset {offset}") };
+        probe().await?.ok_or_else(missing)
     }
 }
 

@@ -8,7 +8,7 @@ use mq_protocol::message::{MessageItem, MessagePointer, Record, properties};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};
-use crate::state::{RecordReader, StateView};
+use crate::state::{RecordReader, Shared, StateView};
 
 /// A stored message as seen from one queue.
 #[derive(Clone, Debug)]
@@ -147,17 +147,33 @@ pub(crate) fn read_one(
     resolve(offset, |at| records.read(at))
 }
 
-/// Like [`read_one`], for an offset from a client: returns `None` unless a visible message or a pointer is there.
-pub(crate) fn probe(records: &RecordReader, offset: LogOffset) -> Result<Option<StoredMessage>, BrokerError> {
-    let is_visible = |item: &ItemRead| match item.kind {
-        command::MESSAGE => MessageItem::parse(&item.body, item.flags)
-            .is_ok_and(|message| message.trailer.release == mq_protocol::message::Release::AtOnce),
-        kind => kind == command::POINTER,
+/// Like [`read_one`], for an offset from a client: returns `None` unless a queue has a message there.
+pub(crate) fn probe(shared: &Shared, offset: LogOffset) -> ReadResult {
+    match shared.records.probe(offset)? {
+        Some(item) if locate(shared, offset, &item)?.is_some() => read_one(&shared.records, offset),
+        _ => Ok(None),
+    }
+}
+
+/// Returns the queue position of the item that was read at `offset`, or `None` if no queue has it. A message body can
+/// imitate an item, so one from an untrusted offset is valid only if it has a position. Blocks on disk.
+pub(crate) fn locate(
+    shared: &Shared,
+    offset: LogOffset,
+    item: &ItemRead,
+) -> Result<Option<(QueueId, QueueOffset)>, StoreError> {
+    let queue = match item.kind {
+        command::MESSAGE => MessageItem::parse(&item.body, item.flags).ok().and_then(|message| {
+            let queue = Record::parse(&message.record).ok()?.queue_id;
+            Some(QueueId::new(message.trailer.topic_id, message.trailer.incarnation, queue))
+        }),
+        command::POINTER => MessagePointer::parse(&item.body)
+            .ok()
+            .map(|pointer| QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue)),
+        _ => None,
     };
-    resolve(
-        offset,
-        |at| if at == offset { Ok(records.probe(at)?.filter(is_visible)) } else { records.probe(at) },
-    )
+    let Some(queue) = queue else { return Ok(None) };
+    Ok(shared.queues.find(queue, offset)?.map(|position| (queue, position)))
 }
 
 /// Reads the message at a queue offset, or returns `None` if it was purged. Blocks on disk.

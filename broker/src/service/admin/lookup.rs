@@ -10,13 +10,13 @@ use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{FindMessagesRequest, FindMessagesResponse, FoundMessage};
 use mq_protocol::command;
 use mq_protocol::message::properties::{self, Properties, name};
-use mq_protocol::message::{MessageItem, MessagePointer, Record};
+use mq_protocol::message::{MessageItem, Record};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
 use super::queues::queue_records;
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
-use crate::group::consume::read::{StoredMessage, read_one};
+use crate::group::consume::read::{StoredMessage, locate, read_one};
 use crate::model::{BrokerError, Delivery, InvalidRequest, RequestContext, Result};
 use crate::service::BrokerService;
 use crate::state::{Shared, Topic};
@@ -225,21 +225,7 @@ impl Query {
         item: &ItemRead,
         found: &mut Found,
     ) -> Result<bool, BrokerError> {
-        let queue = match item.kind {
-            command::MESSAGE => {
-                let message =
-                    MessageItem::parse(&item.body, item.flags).map_err(BrokerError::malformed_record)?;
-                let record = Record::parse(&message.record).map_err(BrokerError::malformed_record)?;
-                QueueId::new(message.trailer.topic_id, message.trailer.incarnation, record.queue_id)
-            }
-            command::POINTER => {
-                let pointer = MessagePointer::parse(&item.body).map_err(BrokerError::malformed_record)?;
-                QueueId::new(pointer.topic_id, pointer.incarnation, pointer.queue)
-            }
-            _ => return Ok(true),
-        };
-        // A message body can imitate an item. Following such a pointer would report the log as corrupt.
-        let Some(QueueOffset(queue_offset)) = shared.queues.find(queue, offset)? else { return Ok(true) };
+        let Some((queue, QueueOffset(queue_offset))) = locate(shared, offset, item)? else { return Ok(true) };
         let Some(stored) = read_one(&shared.records, offset)? else { return Ok(true) };
         let encoded = stored.properties()?;
         let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;

@@ -202,7 +202,7 @@ async fn new_fifo_copy_takes_message_groups_only_while_the_topic_is_empty() {
 
 /// Returns a message body that contains a well-formed pointer item, if the message is alone in its log entry, and the
 /// distance from the message's physical offset to that pointer's.
-fn body_with_a_pointer(target_offset: u64) -> (Vec<u8>, u64) {
+pub fn body_with_a_pointer(target_offset: u64) -> (Vec<u8>, u64) {
     const BODY_IN_RECORD: usize = 88;
     let pointer = MessagePointer {
         topic_id: 1,

@@ -7,6 +7,7 @@ use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::v2::MessageType;
 use mq_remoting::{Client, Frame, request, version};
 
+use super::admin::body_with_a_pointer;
 use super::support::{bodies, connect, ok, property, pull, records, send};
 use crate::support::{digests, make_leader, put_group, put_topic, started, stop, stored};
 
@@ -114,4 +115,20 @@ async fn send_back_that_is_not_stored_gets_no_response() {
         client.timeout = Duration::from_millis(1);
     }
     brokers.remove(0).kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_that_imitates_an_item_cannot_be_sent_back() {
+    let (_env, configs, brokers) = started(1).await;
+    put_topic(&configs[0], "t", MessageType::Normal).await;
+    put_group(&configs[0], "g").await;
+    let mut client = connect(&configs[0]).await;
+    // Through a pointer, the uncommitted message would become visible.
+    let half = send_one(&mut client, &[("TRAN_MSG", "true")]).await;
+    let (body, distance) = body_with_a_pointer(half);
+    let sent = ok(&mut client, send("t", 0, body, &[])).await;
+    let imitation = offset_of_message_id(sent.text("msgId").expect("an id")).expect("an offset") + distance;
+    let response = client.call(send_back(imitation, 1)).await.expect("a response");
+    assert!(response.remark.contains(&format!("no message at offset {imitation}")), "{response:?}");
+    stop(brokers).await;
 }
