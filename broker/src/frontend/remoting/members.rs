@@ -111,11 +111,7 @@ async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 fn check_filter(call: &Call) -> Result<Frame> {
     if let Some(subscription) = parse::<ClientCheck>(&call.request)?.subscription_data {
         let subscription = subscription.decode()?;
-        if subscription.sql {
-            Filter::sql(&subscription.expression)
-        } else {
-            Filter::tags(&subscription.expression)
-        }?;
+        Filter::parse(&subscription.expression, subscription.sql)?;
     }
     Ok(Frame::ok())
 }
