@@ -81,6 +81,7 @@ operations! {
     Remoting(RemotingRequest) -> Bytes, "Remoting", idempotent: true;
     Push(PushRequest) -> Option<Bytes>, "Push", idempotent: false;
     ListSessions(ListSessionsRequest) -> Vec<SessionInfo>, "ListSessions", idempotent: false;
+    ListMembers(ListMembersRequest) -> Vec<String>, "ListMembers", idempotent: true;
 }
 
 /// Asks whether a pop would return messages, without taking any.

@@ -96,6 +96,7 @@ impl ForwardedFrontend {
             }
             Operation::Push(request) => Ok(service.sessions.push(&request).await.encode()),
             Operation::ListSessions(request) => Ok(service.sessions.list(&request.broker_group).encode()),
+            Operation::ListMembers(request) => service.list_members(cx, &request).await.map(Reply::encode),
         }
     }
 }

@@ -17,9 +17,10 @@ pub use mq_protocol::forward::push_request::{Command as PushCommand, Recipient};
 pub use mq_protocol::forward::{
     AckRequest, ChangeInvisibleRequest, CheckTransactionRequest, CommitOffsetRequest, DeadLetterRequest,
     Delivery, EndTransactionRequest, FilterExpression, GetOffsetRequest, HeartbeatRequest,
-    ListProducersRequest, ListSessionsRequest, Message, OffsetsReset, PopRequest, ProducerSequence,
-    PullRequest, PushRequest, Queue, RecallRequest, RemotingRequest, RemotingSend, Resource, Route,
-    RouteRequest, SearchOffsetRequest, SendRequest, SendResult, SessionInfo, TerminateRequest,
+    ListMembersRequest, ListProducersRequest, ListSessionsRequest, Message, OffsetsReset, PopRequest,
+    ProducerSequence, PullRequest, PushRequest, Queue, RecallRequest, RemotingRequest, RemotingSend,
+    Resource, Route, RouteRequest, SearchOffsetRequest, SendRequest, SendResult, SessionInfo,
+    TerminateRequest,
 };
 pub use mq_protocol::{ClientType, ErrorCode, MessageType};
 pub use status::{Error, Outcome, Result};

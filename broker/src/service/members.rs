@@ -1,6 +1,7 @@
 //! Consumer lists, retry topics and queue locks for remoting consumers. These methods run on the leader.
 
 mod assignment;
+mod list;
 mod upkeep;
 
 use std::sync::Arc;
@@ -98,21 +99,6 @@ impl BrokerService {
             broker.members.retry_topic_created(&group.name, index);
         }
         Ok(())
-    }
-
-    /// Returns the sorted ids of a group's members. The read is linearizable, because clients that act on different
-    /// lists leave queues unconsumed.
-    pub(crate) async fn consumer_ids(
-        &self,
-        broker: &BrokerGroup,
-        group: &str,
-        deadline: Instant,
-    ) -> Result<Vec<String>> {
-        names::group(group)?;
-        broker.read_barrier(deadline).await?;
-        let view = &broker.open()?.view;
-        let members = view.group("", group).map(|group| view.members(&group)).unwrap_or_default();
-        Ok(members.iter().map(|member| member.client_id.clone()).collect())
     }
 
     /// Removes a consumer that is shutting down, after storing its offsets. Its locks stay until it releases them or they expire.

@@ -27,7 +27,7 @@ async fn started(dir: &std::path::Path) -> (Vec<Config>, Vec<Broker>) {
 }
 
 /// Makes the nodes at the given indexes the leaders of the two groups.
-async fn make_leader(configs: &[Config], brokers: &[Broker], leaders: [usize; 2]) {
+pub async fn make_leader(configs: &[Config], brokers: &[Broker], leaders: [usize; 2]) {
     for (group, index) in GROUPS.into_iter().zip(leaders) {
         let member = brokers[index].groups().named(group).expect("a member").clone();
         wait_until("the node is the leader", async || {

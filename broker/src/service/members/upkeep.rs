@@ -16,11 +16,6 @@ use crate::model::{BrokerError, PushCommand, PushRequest, Recipient};
 use crate::service::BrokerService;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Every broker group has its own list, and a client asks a random one. While the lists differ, it can take a queue, drop
-/// it and take it again, which repeats messages. So all groups remove a member at nearly the same time, and give each
-/// other time to catch up before they notify the clients.
-const DUE_INTERVAL: Duration = Duration::from_millis(20);
-const NOTIFY_DELAY: Duration = Duration::from_millis(300);
 /// Lease time between two scans of all members.
 const SILENCE_SCAN_MS: u64 = 5_000;
 const CONCURRENT_NOTIFICATIONS: usize = 64;
@@ -65,9 +60,6 @@ async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
         }
         repeats.extend(groups.iter().map(|group| (now + INTERVAL, group.clone())));
         groups.extend(repeats.extract_if(.., |(due, _)| *due <= now).map(|(_, group)| group));
-        if !groups.is_empty() {
-            sleep(NOTIFY_DELAY).await;
-        }
         let notify = |group: String| async {
             let recipient = Some(Recipient::ConsumerGroup(group.clone()));
             let command = Some(PushCommand::ConsumersChanged(group));
@@ -91,9 +83,7 @@ async fn remove_members(service: &BrokerService, broker: &BrokerGroup, term: Ter
         if let Err(error) = result {
             tracing::debug!(group = broker.name, %error, "failed to remove consumers");
         }
-        let soon = broker.raft.lease_now() + INTERVAL.as_millis() as u64;
-        let is_due_soon = broker.members.contacts.lock().has_checks_due(soon);
-        sleep(if is_due_soon { DUE_INTERVAL } else { INTERVAL }).await;
+        sleep(INTERVAL).await;
     }
 }
 

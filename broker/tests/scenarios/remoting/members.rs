@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mq_broker::config::PortSection;
+use mq_broker::config::{GroupSection, PortSection};
 use mq_broker::{Broker, Config, Deps};
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ListClientsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
@@ -469,6 +469,46 @@ async fn filters_and_request_modes_are_checked() {
         assert_eq!(client.call(request.clone()).await.expect("a response").code, code, "{request:?}");
     }
     stop(cluster.brokers).await;
+}
+
+/// A client asks a random broker group. If their lists differed, it would drop a queue and take it again, which repeats
+/// messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_broker_groups_respond_with_the_same_list() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = cluster(dir.path(), 3);
+    for (config, port) in configs.iter_mut().zip(crate::support::free_ports::<3>()) {
+        config.broker.group.push(GroupSection { name: "broker-b".into(), ..config.broker.group[0].clone() });
+        config.auto_create_groups = true;
+        config.remoting.stop_grace_ms = 0;
+        config.remoting.port =
+            [("broker-a", config.api_listen.clone()), ("broker-b", format!("127.0.0.1:{port}"))]
+                .map(|(group, listen)| PortSection { group: group.into(), listen, advertise: None })
+                .into();
+    }
+    let brokers = crate::support::join(&configs).await;
+    crate::broker_groups::make_leader(&configs, &brokers, [1, 2]).await;
+    let open = async |group: usize| {
+        Client::connect(&configs[0].remoting.port[group].listen).await.expect("connects")
+    };
+    let (mut x, mut y) = ([open(0).await, open(1).await], [open(0).await, open(1).await]);
+    for connection in &mut x {
+        ok(connection, heartbeat("x", &[consumer("g", "*", 1)])).await;
+    }
+    let mut expect = async |expected: &[&str]| {
+        for connection in &mut x {
+            assert_eq!(body(&ok(connection, list("g")).await)["consumerIdList"], json!(expected));
+        }
+    };
+    for connection in &mut y {
+        ok(connection, heartbeat("y", &[consumer("g", "*", 1)])).await;
+        expect(&["x", "y"]).await;
+    }
+    for (connection, remaining) in y.iter_mut().zip([&["x", "y"][..], &["x"]]) {
+        ok(connection, unregister("y")).await;
+        expect(remaining).await;
+    }
+    stop(brokers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
