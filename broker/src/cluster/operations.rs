@@ -11,11 +11,15 @@ use mq_protocol::forward::{Entry, ForwardRequest, ForwardResponse};
 use super::forward::{MESSAGE_BYTES_MAX, Operation, Peer};
 use super::legacy;
 use crate::model::{
-    self, BrokerError, Delivery, Error, ErrorCode, PullResponse, Result, Route, SendResult, SessionInfo,
+    self, BrokerError, Delivery, Error, ErrorCode, MemberList, PullResponse, Result, Route, SendResult,
+    SessionInfo,
 };
 
 /// How often a broker that cannot watch is polled instead.
 const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The message of the `Unimplemented` status from a broker that has the `Forward` RPC, but not the requested operation.
+pub(crate) const UNKNOWN_OPERATION: &str = "unknown operation";
 
 /// A response as the `Forward` RPC carries it.
 pub(crate) trait Reply: Sized {
@@ -81,7 +85,7 @@ operations! {
     Remoting(RemotingRequest) -> Bytes, "Remoting", idempotent: true;
     Push(PushRequest) -> Option<Bytes>, "Push", idempotent: false;
     ListSessions(ListSessionsRequest) -> Vec<SessionInfo>, "ListSessions", idempotent: false;
-    ListMembers(ListMembersRequest) -> Vec<String>, "ListMembers", idempotent: true;
+    ListMembers(ListMembersRequest) -> MemberList, "ListMembers", idempotent: true;
 }
 
 /// Asks whether a pop would return messages, without taking any.
@@ -133,6 +137,13 @@ async fn forward(peer: Peer, payload: impl Fn() -> Payload) -> tonic::Result<For
     }
     let mut client = ForwardingClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let mut stream = match client.forward(peer.request(ForwardRequest { operation: Some(payload()) })).await {
+        Err(status)
+            if status.code() == tonic::Code::Unimplemented && status.message() == UNKNOWN_OPERATION =>
+        {
+            let detail = format!("{} runs a release without the request {}", peer.address, name(&payload()));
+            let failure = Error::from(BrokerError::Unsupported { detail }).into();
+            return Ok(ForwardResponse { failure: Some(failure), ..ForwardResponse::default() });
+        }
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             peer.legacy.insert(&peer.address);
             return legacy::forward(peer, payload()).await;
@@ -194,6 +205,15 @@ impl Reply for PullResponse {
     }
 }
 
+impl Reply for MemberList {
+    fn encode(self) -> ForwardResponse {
+        ForwardResponse { inherited_client_ids: self.inherited, ..self.confirmed.encode() }
+    }
+    fn decode(response: ForwardResponse) -> Self {
+        Self { confirmed: response.client_ids, inherited: response.inherited_client_ids }
+    }
+}
+
 /// Implements `Reply` for a response with one result per entry.
 macro_rules! batches {
     ($($value:ty: $write:expr, $read:expr;)+) => {$(
@@ -219,4 +239,55 @@ macro_rules! batches {
 batches! {
     SendResult: Some, Option::unwrap_or_default;
     (): |()| None, drop;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::stream::BoxStream;
+    use mq_protocol::forward::forwarding_server::{Forwarding, ForwardingServer};
+    use tonic::transport::server::TcpIncoming;
+    use tonic::{Request, Response, Status};
+
+    use super::*;
+    use crate::model::Outcome;
+
+    struct WithoutOperations;
+
+    #[tonic::async_trait]
+    impl Forwarding for WithoutOperations {
+        type ForwardStream = BoxStream<'static, tonic::Result<ForwardResponse>>;
+
+        async fn forward(&self, _: Request<ForwardRequest>) -> tonic::Result<Response<Self::ForwardStream>> {
+            Err(Status::unimplemented("unknown operation"))
+        }
+    }
+
+    /// Otherwise its other requests would take the path for the first release, which has no remoting sends.
+    #[tokio::test]
+    async fn a_broker_that_lacks_one_operation_keeps_the_others() {
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("binds");
+        let address = incoming.local_addr().expect("bound").to_string();
+        let server = tonic::transport::Server::builder()
+            .serve_with_incoming(ForwardingServer::new(WithoutOperations), incoming);
+        let (channel, legacy) = (
+            mq_node::ChannelPool::default().get(&address).expect("valid"),
+            Arc::<legacy::LegacyPeers>::default(),
+        );
+        let peer = Peer {
+            channel,
+            metadata: Default::default(),
+            address: address.clone(),
+            legacy: Arc::clone(&legacy),
+        };
+        let request = model::ListMembersRequest::default();
+        let response = tokio::select! {
+            response = request.send(peer) => response,
+            stopped = server => panic!("the server stopped: {stopped:?}"),
+        };
+        assert!(!legacy.contains(&address));
+        let error = response.expect("a response").expect_err("unsupported");
+        assert!(matches!(error.outcome, Outcome::Final | Outcome::NotApplied), "{error:?}");
+    }
 }

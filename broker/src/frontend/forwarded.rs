@@ -31,8 +31,10 @@ impl Forwarding for ForwardedFrontend {
         request: Request<ForwardRequest>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let cx = context::parse(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let operation =
-            request.into_inner().operation.ok_or_else(|| Status::unimplemented("unknown operation"))?;
+        let operation = request
+            .into_inner()
+            .operation
+            .ok_or_else(|| Status::unimplemented(operations::UNKNOWN_OPERATION))?;
         let (name, started) = (operations::name(&operation), Instant::now());
         let polls = matches!(operation, Operation::Pop(_) | Operation::Pull(_));
         let watches = matches!(&operation, Operation::Pop(request) if request.watch);

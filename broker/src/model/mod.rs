@@ -28,6 +28,15 @@ pub use status::{Error, Outcome, Result};
 /// Maximum number of messages that a consumer group may have in flight in one queue.
 pub const MAX_IN_FLIGHT_PER_QUEUE: u64 = 10_000;
 
+/// The client ids of a consumer group's remoting members in one broker group.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct MemberList {
+    /// They have sent a heartbeat to the current leader.
+    pub confirmed: Vec<String>,
+    /// The leader knows them only from the log, so they may have left while it had no leader.
+    pub inherited: Vec<String>,
+}
+
 /// The result of a pull.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PullResponse {

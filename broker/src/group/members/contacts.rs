@@ -36,9 +36,16 @@ struct Disconnect {
     next_check: u64,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Contact {
+    at: u64,
+    /// False if no heartbeat has arrived in this term, and `at` is when the silence began.
+    is_heartbeat: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
-    heard: FxHashMap<MemberId, u64>,
+    heard: FxHashMap<MemberId, Contact>,
     disconnected: FxHashMap<MemberId, Disconnect>,
 }
 
@@ -49,21 +56,26 @@ impl Contacts {
     }
 
     pub(super) fn heard(&mut self, member: MemberId, now: u64) {
-        self.heard.insert(member, now);
+        self.heard.insert(member, Contact { at: now, is_heartbeat: true });
+    }
+
+    /// Returns whether the member has sent a heartbeat in this term.
+    pub(crate) fn is_confirmed(&self, member: &MemberId) -> bool {
+        self.heard.get(member).is_some_and(|heard| heard.is_heartbeat)
     }
 
     pub(super) fn heard_after(&self, member: &MemberId, time: u64) -> bool {
-        self.heard.get(member).is_some_and(|heard| *heard > time)
+        self.heard.get(member).is_some_and(|heard| heard.at > time)
     }
 
     /// Returns the silent ones among all `members`. The silence of one that was never heard from starts now.
     pub(super) fn silent(&mut self, members: impl Iterator<Item = MemberId>, now: u64) -> Vec<MemberId> {
         let with_time = |member| {
-            let heard = self.heard.get(&member).copied().unwrap_or(now);
+            let heard = self.heard.get(&member).copied().unwrap_or(Contact { at: now, is_heartbeat: false });
             (member, heard)
         };
         self.heard = members.map(with_time).collect();
-        let silent = self.heard.iter().filter(|(_, heard)| now.saturating_sub(**heard) >= SILENCE_MS);
+        let silent = self.heard.iter().filter(|(_, heard)| now.saturating_sub(heard.at) >= SILENCE_MS);
         silent.map(|(member, _)| member.clone()).collect()
     }
 
@@ -118,6 +130,8 @@ mod tests {
         assert_eq!(contacts.silent(both(), 620_000), [member("b")]);
         contacts.begin_term();
         assert_eq!(contacts.silent(both(), 900_000), []);
+        contacts.heard(member("b"), 900_000);
+        assert!(both().map(|member| contacts.is_confirmed(&member)).eq([false, true]));
         contacts.silent(std::iter::empty(), 900_001);
         assert!(contacts.heard.is_empty(), "former members are forgotten");
     }

@@ -1,18 +1,21 @@
 //! The list of a consumer group's members, from which each member computes its share of the queues.
 //!
 //! Broker groups add and remove a member at different times, and a client asks a random one in each rebalance. With
-//! differing lists it would drop a queue and take it again, which repeats messages. So each responds with the union of
-//! all their lists: a member appears with its first registration and disappears with its last removal.
+//! differing lists it would drop a queue and take it again, which repeats messages. So each responds with the same
+//! [`merge`] of all their lists.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mq_protocol::names;
 
 use crate::group::BrokerGroup;
-use crate::model::{ClientInfo, ListMembersRequest, RequestContext, Result};
+use crate::group::members::contacts::MemberId;
+use crate::model::{ClientInfo, ListMembersRequest, MemberList, RequestContext, Result};
 use crate::service::BrokerService;
+use crate::state::Member;
 
 /// How long to wait for another broker group. The client waits for 3 s.
 const OTHER_GROUP_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -36,30 +39,76 @@ impl BrokerService {
             let request = ListMembersRequest { broker_group, consumer_group: group.to_owned() };
             self.list_members(cx, &request).await.unwrap_or_else(|error| {
                 tracing::debug!(group = request.broker_group, %error, "failed to list consumers");
-                Vec::new()
+                MemberList::default()
             })
         });
-        let (own, others) = tokio::join!(members(broker, group, deadline), join_all(others));
-        let ids: BTreeSet<_> = own?.into_iter().chain(others.into_iter().flatten()).collect();
-        Ok(ids.into_iter().collect())
+        let (own, mut lists) = tokio::join!(members(broker, group, deadline), join_all(others));
+        lists.push(list(broker, group, &own?));
+        Ok(merge(&lists))
     }
 
-    /// Returns the ids of a group's members in one broker group, from its leader.
+    /// Returns a group's members in one broker group, from its leader. The list is empty if the broker group has none of
+    /// their topics: clients also send heartbeats to such a group, but not all of them do, and none asks it for the list.
     pub(crate) async fn list_members(
         &self,
         cx: &RequestContext,
         request: &ListMembersRequest,
-    ) -> Result<Vec<String>> {
-        let target = self.cluster.named_target(&request.broker_group)?;
-        let local = |broker, _| members(broker, &request.consumer_group, cx.respond_by());
+    ) -> Result<MemberList> {
+        let (target, group) = (self.cluster.named_target(&request.broker_group)?, &request.consumer_group);
+        let local = |broker, _| async move {
+            let members = members(broker, group, cx.respond_by()).await?;
+            let mut subscriptions = members.iter().flat_map(|member| &member.registration.subscriptions);
+            let has_topic = subscriptions.any(|subscription| broker.topic("", &subscription.topic).is_some());
+            Ok(if has_topic { list(broker, group, &members) } else { MemberList::default() })
+        };
         self.cluster.on_leader(cx, &target, request, local).await
     }
 }
 
 /// The read is linearizable, because clients that act on different lists leave queues unconsumed.
-async fn members(broker: &BrokerGroup, group: &str, deadline: Instant) -> Result<Vec<String>> {
+async fn members(broker: &BrokerGroup, group: &str, deadline: Instant) -> Result<Vec<Arc<Member>>> {
     broker.read_barrier(deadline).await?;
     let view = &broker.open()?.view;
-    let members = view.group("", group).map(|group| view.members(&group)).unwrap_or_default();
-    Ok(members.iter().map(|member| member.client_id.clone()).collect())
+    Ok(view.group("", group).map(|group| view.members(&group)).unwrap_or_default())
+}
+
+fn list(broker: &BrokerGroup, group: &str, members: &[Arc<Member>]) -> MemberList {
+    let contacts = broker.members.contacts.lock();
+    let (confirmed, inherited) =
+        members.iter().map(|member| member.client_id.clone()).partition(|client_id| {
+            contacts.is_confirmed(&MemberId { group: group.to_owned(), client_id: client_id.clone() })
+        });
+    MemberList { confirmed, inherited }
+}
+
+/// A member appears with its first registration and disappears with its last removal. But a new leader may have missed a
+/// departure, so a member that is only inherited counts only if every list that has members agrees.
+fn merge(lists: &[MemberList]) -> Vec<String> {
+    let sets = lists.iter().map(|list| list.confirmed.iter().chain(&list.inherited).collect::<BTreeSet<_>>());
+    let mut ids = sets.filter(|ids| !ids.is_empty()).reduce(|common, ids| &common & &ids).unwrap_or_default();
+    ids.extend(lists.iter().flat_map(|list| &list.confirmed));
+    ids.into_iter().cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each list is its confirmed and its inherited members, with one letter per member.
+    fn merged(lists: &[(&str, &str)]) -> String {
+        let ids = |letters: &str| letters.chars().map(String::from).collect();
+        let list = |(confirmed, inherited): &(&str, &str)| MemberList {
+            confirmed: ids(confirmed),
+            inherited: ids(inherited),
+        };
+        merge(&lists.iter().map(list).collect::<Vec<_>>()).concat()
+    }
+
+    #[test]
+    fn inherited_members_stay_until_another_broker_group_has_removed_them() {
+        assert_eq!(merged(&[("yx", ""), ("x", "")]), "xy", "y is joining or leaving");
+        assert_eq!(merged(&[("", "xy"), ("", "xy"), ("", "")]), "xy", "after a restart of all");
+        assert_eq!(merged(&[("", "xy"), ("xz", "")]), "xz", "z replaced y during an outage");
+        assert_eq!(merged(&[("", "")]), "");
+    }
 }

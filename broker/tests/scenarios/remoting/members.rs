@@ -488,6 +488,11 @@ async fn all_broker_groups_respond_with_the_same_list() {
     }
     let brokers = crate::support::join(&configs).await;
     crate::broker_groups::make_leader(&configs, &brokers, [1, 2]).await;
+    for group in ["broker-a", "broker-b"] {
+        let (group, name) = (group.into(), "t".into());
+        let topic = PutTopicRequest { group, name, allow_several_broker_groups: true, ..Default::default() };
+        assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("a response").into_inner().code, OK);
+    }
     let open = async |group: usize| {
         Client::connect(&configs[0].remoting.port[group].listen).await.expect("connects")
     };
@@ -508,6 +513,15 @@ async fn all_broker_groups_respond_with_the_same_list() {
         ok(connection, unregister("y")).await;
         expect(remaining).await;
     }
+
+    // The second group gets a new leader and misses a departure.
+    for connection in &mut y {
+        ok(connection, heartbeat("y", &[consumer("g", "*", 1)])).await;
+    }
+    crate::broker_groups::make_leader(&configs, &brokers, [1, 0]).await;
+    expect(&["x", "y"]).await;
+    ok(&mut y[0], unregister("y")).await;
+    expect(&["x"]).await;
     stop(brokers).await;
 }
 
