@@ -58,6 +58,13 @@ class Producers(unittest.TestCase):
             failing.failures = [Failure(12, "timeout")]
             self.assertEqual("1 sends failed" in missed(results.of_producer(failing, [*self.STORED], FAULT_TIME), fault=fault), expected)
 
+    def test_quick_run_allows_only_one_timeout_in_flight(self) -> None:
+        for failures, expected in [([(13, "timeout")], 0), ([(13, "rejected")], 1), ([(20, "timeout")], 1), ([(13, "timeout")] * 2, 1)]:
+            failing = producer(10, 10.5)
+            failing.failures = [Failure(*failure) for failure in failures]
+            row = results.of_producer(failing, [*self.STORED], FAULT_TIME)
+            self.assertEqual(len(list(results.missed_targets(row, "three-groups", "kill", check_gap=False))), expected)
+
 
 class Consumers(unittest.TestCase):
     def check(self, *members: Workload, fed: str = "012") -> str:
