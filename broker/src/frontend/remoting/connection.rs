@@ -1,4 +1,4 @@
-//! Serves one connection: keeps its session, orders the requests that depend on each other, and records metrics.
+//! Serves one connection: keeps its session, starts its requests and records metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +10,8 @@ use mq_node::listener::{self, RemotingConnection};
 use mq_protocol::names;
 use mq_remoting::server::{self, Link};
 use mq_remoting::{Frame, request};
-use tokio::sync::oneshot;
 
+use super::order::Order;
 use super::push::LinkChannel;
 use super::send::{self, Sender};
 use super::{Call, Failure, Port, RemotingFrontend, Result, call, members, receive};
@@ -50,9 +50,8 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         sender: Sender::default(),
         has_warned: AtomicBool::new(false),
     };
-    let mut last_ordered = None;
-    server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut last_ordered))
-        .await;
+    let mut order = Order::default();
+    server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order)).await;
     drop((entry, open));
     if !stop.is_cancelled() {
         members::closed(&connection.call(Frame::request(request::UNREGISTER_CLIENT)), &connection.session)
@@ -79,26 +78,16 @@ impl Connection {
         Call::new(Arc::clone(&self.template.frontend), Arc::clone(&self.template.port), request, cx)
     }
 
-    /// Starts a request. `last_ordered` is closed when the previous ordered request has ended.
-    fn start(
-        &self,
-        request: Frame,
-        last_ordered: &mut Option<oneshot::Receiver<()>>,
-    ) -> BoxFuture<'_, Option<Frame>> {
+    fn start(&self, request: Frame, order: &mut Order) -> BoxFuture<'_, Option<Frame>> {
         let (code, started, call) = (request.code, Instant::now(), self.call(request));
         let language = call.request.language;
         members::observe(&call, &self.session);
         let polls = matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE);
         let handling: BoxFuture<'_, Result<Frame>> = if send::is_send(code) {
             self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
-        } else if is_ordered(code) {
-            let (done, receiver) = oneshot::channel();
-            let previous = last_ordered.replace(receiver);
+        } else if let Some(turn) = order.enqueue(&call.request) {
             Box::pin(async move {
-                let _done = done;
-                if let Some(previous) = previous {
-                    let _ = previous.await;
-                }
+                let _running = turn.wait().await;
                 receive(&call, &self.session).await
             })
         } else {
@@ -129,19 +118,6 @@ impl Connection {
         }
         .boxed()
     }
-}
-
-/// Returns whether a request must wait for the earlier ones of this set. A consumer commits its offsets with one-way
-/// requests and then gives up its queues; the next owner must find those offsets.
-fn is_ordered(code: i32) -> bool {
-    matches!(
-        code,
-        request::UPDATE_CONSUMER_OFFSET
-            | request::QUERY_CONSUMER_OFFSET
-            | request::UNREGISTER_CLIENT
-            | request::LOCK_BATCH_MQ
-            | request::UNLOCK_BATCH_MQ
-    )
 }
 
 /// Returns a label from a fixed set, since clients choose the code.

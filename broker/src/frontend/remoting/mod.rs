@@ -10,6 +10,7 @@ mod failure;
 mod members;
 mod names;
 mod offsets;
+mod order;
 mod pull;
 mod push;
 mod record;

@@ -50,8 +50,8 @@ async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame
     if request.number::<i64>("commitOffset")? != -1 {
         let offset = request.number("commitOffset")?;
         // Go never reads the response, although it does not mark the request as one-way.
-        let durable = !request.one_way && request.language != "GO";
-        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, durable).await?;
+        let is_awaited = !request.one_way && request.language != "GO";
+        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, is_awaited).await?;
     }
     Ok(Frame::ok())
 }

@@ -1,7 +1,7 @@
 //! The leader's handling of remoting consumers' offsets: commits, the fence of a reset, and where a new group starts.
 //!
-//! Every pull carries a commit, so these and one-way commits are collected and proposed together. A leader that fails loses the collected
-//! ones, which causes redelivery at worst.
+//! Every pull carries a commit, so these are collected and proposed together. A leader change loses the collected ones, but
+//! clients also commit explicitly every few seconds and before they give up a queue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use mq_broker::Broker;
 use mq_protocol::cluster::{
-    DeleteExpiredCommitLogRequest, PutSubscriptionGroupRequest, ResetOffsetRequest, reset_offset_request::To,
+    DeleteExpiredCommitLogRequest, PutSubscriptionGroupRequest, PutTopicRequest, ResetOffsetRequest,
+    reset_offset_request::To,
 };
 use mq_protocol::v2;
 use mq_remoting::{Client, Frame, request, response};
@@ -336,6 +337,47 @@ async fn one_way_commit_during_an_election_is_stored() {
         brokers.iter().any(|broker| applied(broker) == Some(2))
     })
     .await;
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_for_many_queues_complete_after_the_client_has_gone() {
+    const QUEUES: u32 = 500;
+    let (_env, configs, brokers) = started(3).await;
+    let topic = PutTopicRequest { name: "wide".into(), queues: Some(QUEUES), ..Default::default() };
+    assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("a response").into_inner().code, OK);
+    let about = |request: Frame, queue| request.with("topic", "wide").with("queueId", queue);
+    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
+    let mut leaving = connect(follower).await;
+    ok(&mut leaving, about(commit(0), 0)).await;
+    for queue in 0..QUEUES {
+        leaving.send(about(commit(0), queue).into_one_way()).await.expect("sends");
+    }
+    drop(leaving);
+    let client = &mut connect(follower).await;
+    for queue in 0..QUEUES {
+        let stored = about(query("g"), queue).with("setZeroIfNotFound", false);
+        wait_until("the offset is stored", async || code(client, stored.clone()).await == response::SUCCESS)
+            .await;
+    }
+    stop(brokers).await;
+}
+
+/// A consumer that shuts down does not repeat its commits.
+#[tokio::test(flavor = "multi_thread")]
+async fn last_commit_survives_a_leadership_transfer_and_a_stop() {
+    let (_env, configs, mut brokers) = started(3).await;
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["a"; 5]).await;
+    for offset in 1..=5 {
+        // The response shows that the leader has the commit. Otherwise it is handled like a one-way request.
+        ok(client, Frame { language: "GO", ..commit(offset) }).await;
+        match offset {
+            5 => brokers.remove(1).stop().await,
+            _ => support::make_leader(&configs, &brokers, offset as usize % 3).await,
+        }
+        assert_eq!(self::offset(client, query("g")).await, offset as u64);
+    }
     stop(brokers).await;
 }
 
