@@ -1,7 +1,7 @@
 //! The leader's handling of remoting consumers' offsets: commits, the fence of a reset, and where a new group starts.
 //!
 //! Every pull carries a commit, so these are collected and proposed together. A leader change loses the collected ones, but
-//! clients also commit explicitly every few seconds and before they give up a queue.
+//! clients also commit explicitly every few seconds and when they give up a queue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -91,18 +91,37 @@ impl ConsumeService {
         pending.map(|commit| commit.offset).max(cursor.map(|cursor| cursor.offset))
     }
 
-    /// Collects a commit for the next flush. It can only raise the offset.
-    pub(crate) fn collect_commit(&self, key: ProgressKey, offset: u64) {
+    /// Collects a commit for the next flush. It can only raise the offset. Returns false if it would have no effect.
+    pub(crate) fn collect_commit(&self, key: ProgressKey, offset: u64) -> bool {
         let cursor = self.cursor(key);
         if cursor.is_some_and(|cursor| cursor.fenced || offset <= cursor.offset)
             || offset > self.view.queue_range(key.queue).1
         {
-            return;
+            return false;
         }
         let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset };
         let mut pending = self.pulls.pending.lock();
         let entry = pending.entry(key).or_insert(commit);
         *entry = commit.max(*entry);
+        true
+    }
+
+    /// Collects a commit and waits until it is applied. If that fails, as on a busy leader, the next flush has it too.
+    pub(crate) async fn raise_offset(
+        &self,
+        key: ProgressKey,
+        offset: u64,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        if self.collect_commit(key, offset) {
+            self.flush_commits(term, deadline).await?;
+            // A deposed leader discards its collected commits, and the request must then go to the next one.
+            if self.leader_term()? != term {
+                return Err(BrokerError::NotLeader { leader: None });
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the collected commits are applied.

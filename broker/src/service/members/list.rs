@@ -35,16 +35,31 @@ impl BrokerService {
         others.retain(|name| *name != broker.name && !cluster.availability.is_down(name));
         let timeout = OTHER_GROUP_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let cx = &RequestContext::new(ClientInfo::default(), Some(timeout));
-        let others = others.into_iter().map(|broker_group| async move {
-            let request = ListMembersRequest { broker_group, consumer_group: group.to_owned() };
+        let asked = others.iter().map(|name| async move {
+            let request = ListMembersRequest { broker_group: name.clone(), consumer_group: group.to_owned() };
             self.list_members(cx, &request).await.unwrap_or_else(|error| {
                 tracing::debug!(group = request.broker_group, %error, "failed to list consumers");
                 MemberList::default()
             })
         });
-        let (own, mut lists) = tokio::join!(members(broker, group, deadline), join_all(others));
+        let (own, mut lists) = tokio::join!(members(broker, group, deadline), join_all(asked));
         lists.push(list(broker, group, &own?));
-        Ok(merge(&lists))
+        let mut ids = merge(&lists);
+        // A disputed member may instead have joined during another broker group's outage. Then it is still connected.
+        let is_disputed = |list: &MemberList| list.inherited.iter().any(|id| !ids.contains(id));
+        let disputed = others.iter().chain([&broker.name]).zip(&lists).filter(|(_, list)| is_disputed(list));
+        let connected = disputed.map(|(name, list)| async move {
+            let sessions = self.list_sessions(name).await.into_iter();
+            let consumers =
+                sessions.filter(|session| session.consumer_groups.iter().any(|name| name == group));
+            consumers
+                .map(|session| session.client_id)
+                .filter(|id| list.inherited.contains(id))
+                .collect::<Vec<_>>()
+        });
+        let connected = join_all(connected).await;
+        ids.extend(connected.into_iter().flatten());
+        Ok(ids.into_iter().collect())
     }
 
     /// Returns a group's members in one broker group, from its leader. The list is empty if the broker group has none of
@@ -83,7 +98,7 @@ fn list(broker: &BrokerGroup, group: &str, members: &[Arc<Member>]) -> MemberLis
 
 /// A member appears with its first registration and disappears with its last removal. But a new leader may have missed a
 /// departure, so a member that is only inherited counts only if every list that has members agrees.
-fn merge(lists: &[MemberList]) -> Vec<String> {
+fn merge(lists: &[MemberList]) -> BTreeSet<String> {
     let sets = lists.iter().map(|list| list.confirmed.iter().chain(&list.inherited).collect::<BTreeSet<_>>());
     let mut ids = sets.filter(|ids| !ids.is_empty()).reduce(|common, ids| &common & &ids).unwrap_or_default();
     ids.extend(lists.iter().flat_map(|list| &list.confirmed));
@@ -101,7 +116,7 @@ mod tests {
             confirmed: ids(confirmed),
             inherited: ids(inherited),
         };
-        merge(&lists.iter().map(list).collect::<Vec<_>>()).concat()
+        merge(&lists.iter().map(list).collect::<Vec<_>>()).into_iter().collect()
     }
 
     #[test]

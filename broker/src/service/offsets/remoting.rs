@@ -48,7 +48,7 @@ impl BrokerService {
         Ok(finding.await.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset query" }))?)
     }
 
-    /// Stores a group's offset in a queue. Unless the client awaits the response, repeating the stored offset needs no quorum.
+    /// Stores a group's offset in a queue. Unless the client awaits the response, a higher offset shares a proposal with others.
     pub(crate) async fn commit_pull_offset(
         &self,
         cx: &RequestContext,
@@ -69,7 +69,6 @@ impl BrokerService {
             .subscriber(&open.view, &cx.client.id)
             .filter(|member| member.registration.style() == Style::Push && !member.registration.broadcasting);
         let lower_than = consumer.latest_commit(key).filter(|latest| offset < *latest);
-        let may_lower = pusher.is_none() && (is_awaited || lower_than.is_some());
         let rejected = |reason: String| {
             let text = format!("offset {offset} of consumer group {:?} was not stored: {reason}", group.name);
             Err(Error::new(ErrorCode::PreconditionFailed, text))
@@ -78,9 +77,8 @@ impl BrokerService {
             (Some(_), Some(latest)) => {
                 return rejected(format!("its push consumers are at {latest}; reset the offset instead"));
             }
-            (_, None)
-                if !is_awaited && consumer.cursor(key).is_some_and(|cursor| cursor.offset == offset) => {}
-            _ if consumer.commit_pulled(key, offset, may_lower, term, deadline).await? => {}
+            (_, None) if !is_awaited => consumer.raise_offset(key, offset, term, deadline).await?,
+            _ if consumer.commit_pulled(key, offset, pusher.is_none(), term, deadline).await? => {}
             _ => return rejected("the offset was reset, and no consumer has pulled from there yet".into()),
         }
         Ok(())

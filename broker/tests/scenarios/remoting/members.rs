@@ -521,6 +521,9 @@ async fn all_broker_groups_respond_with_the_same_list() {
     crate::broker_groups::make_leader(&configs, &brokers, [1, 0]).await;
     expect(&["x", "y"]).await;
     ok(&mut y[0], unregister("y")).await;
+    expect(&["x", "y"]).await;
+    // It stops consuming on its last connection, but the second group would keep it for another 6 s.
+    ok(&mut y[1], heartbeat("y", &[])).await;
     expect(&["x"]).await;
     stop(brokers).await;
 }
