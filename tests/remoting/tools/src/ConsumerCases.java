@@ -1,6 +1,8 @@
+import java.net.InetSocketAddress;
 import java.util.Collections;
 import java.util.List;
 import org.apache.rocketmq.client.producer.SendResult;
+import org.apache.rocketmq.common.message.MessageDecoder;
 
 /** Commands for consumers and their offsets. */
 final class ConsumerCases {
@@ -28,9 +30,13 @@ final class ConsumerCases {
         Case.eventually(() -> c.mqadmin("producerConnection -g %s -t %s", c.producerGroup, c.topic).hasRows(1, producer));
         Case.eventually(() -> c.mqadmin("producer -b %s", first.getValue()).has("(" + c.producerGroup + ")", producer));
 
-        // The track compares the store host with the master's address, which differ while the leader changes.
-        Case.eventually(() ->
-            MessageCases.hasBody(MessageCases.byId(c, sent.getOffsetMsgId(), ""), "m-0").has(c.group, "trackType=CONSUMED,"));
+        // The tool tracks a message only if its id has the master's address, and the leader may have changed since the send.
+        long physicalOffset = MessageDecoder.decodeMessageId(sent.getOffsetMsgId()).getOffset();
+        Case.eventually(() -> {
+            String[] master = c.cluster.masters().get(sent.getMessageQueue().getBrokerName()).split(":");
+            String id = MessageDecoder.createMessageId(new InetSocketAddress(master[0], Integer.parseInt(master[1])), physicalOffset);
+            MessageCases.hasBody(MessageCases.byId(c, id, ""), "m-0").has(c.group, "trackType=CONSUMED,");
+        });
         MessageCases.byId(c, sent.getOffsetMsgId(), " -g " + c.group + " -d " + client).has("CR_SUCCESS");
         Case.equal(2, Collections.frequency(c.received, "m-0"), "the number of deliveries");
 
