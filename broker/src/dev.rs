@@ -36,7 +36,7 @@ pub struct Dev {
     /// Listen address for remoting clients, `mqadmin` and other nodes.
     #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_API_LISTEN)]
     api_listen: String,
-    /// Listen address for the route queries of remoting clients (`namesrvAddr`), which the API port answers too.
+    /// Listen address for the route queries of remoting clients (`namesrvAddr`), which the API port serves too.
     /// Default: 127.0.0.1:9876 if it is free and `--api-listen` has its default.
     #[arg(long, value_name = "HOST:PORT")]
     namesrv_listen: Option<String>,
