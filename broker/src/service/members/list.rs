@@ -48,18 +48,17 @@ impl BrokerService {
         // A disputed member may instead have joined during another broker group's outage. Then it is still connected.
         let is_disputed = |list: &MemberList| list.inherited.iter().any(|id| !ids.contains(id));
         let disputed = others.iter().chain([&broker.name]).zip(&lists).filter(|(_, list)| is_disputed(list));
-        let connected = disputed.map(|(name, list)| async move {
-            let sessions = self.list_sessions(name).await.into_iter();
-            let consumers =
-                sessions.filter(|session| session.consumer_groups.iter().any(|name| name == group));
-            consumers
-                .map(|session| session.client_id)
-                .filter(|id| list.inherited.contains(id))
-                .collect::<Vec<_>>()
-        });
-        let connected = join_all(connected).await;
+        let connected =
+            join_all(disputed.map(|(name, list)| self.connected(name, group, &list.inherited))).await;
         ids.extend(connected.into_iter().flatten());
         Ok(ids.into_iter().collect())
+    }
+
+    /// Returns those of `client_ids` that consume for `group` on a connection to `broker_group`.
+    async fn connected(&self, broker_group: &str, group: &str, client_ids: &[String]) -> Vec<String> {
+        let sessions = self.list_sessions(broker_group).await.into_iter();
+        let consumers = sessions.filter(|session| session.consumer_groups.iter().any(|name| name == group));
+        consumers.map(|session| session.client_id).filter(|id| client_ids.contains(id)).collect()
     }
 
     /// Returns a group's members in one broker group, from its leader. The list is empty if the broker group has none of
