@@ -1,4 +1,4 @@
-# The work is done by deploy/setup.sh, deploy/cluster.sh and .ci/stages.
+# The work is done by deploy/setup.sh, deploy/cluster.sh, .ci/stages and bench/run.py.
 
 SHELL := bash
 # Sourced by each recipe, because it depends on the tools that setup installs.
@@ -7,7 +7,7 @@ WITH_ENV := . deploy/build-env.sh &&
 FILE ?= Cargo.lock
 STAGES ?= all
 
-.PHONY: help setup setup-build build release demo test check fix long matrices down
+.PHONY: help setup setup-build build release demo test check fix long matrices bench down
 
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
@@ -17,6 +17,7 @@ help:
 	@echo "make fix                formats the code and applies clippy's fixes"
 	@echo "make long               long-running tests; resumes after an interruption"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
+	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
 	@echo "make setup              installs the test dependencies, or lists the missing ones"
 	@echo "make down               stops the clusters that 'make demo' or deploy/cluster.sh started here"
 
@@ -47,13 +48,17 @@ check: setup
 
 fix: setup-build
 	cargo fmt --all
-	$(WITH_ENV) cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
+	$(WITH_ENV) cargo clippy --workspace --all-targets --features mq-bench/mqbench --fix --allow-dirty --allow-staged -- -D warnings
 
 long: setup
 	@bash .ci/stages long
 
 matrices: setup release
 	@bash .ci/job matrices
+
+bench: setup-build
+	@$(WITH_ENV) cargo build --release --workspace --bins --features mq-bench/mqbench --locked
+	@$(WITH_ENV) exec python3 -B bench/run.py $(ARGS)
 
 down:
 	@bash deploy/cluster.sh down --dir ./demo-data

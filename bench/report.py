@@ -1,0 +1,140 @@
+"""Turns samples into medians, verdicts and Markdown tables."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+from cases import BY_NAME, CASES, SYSTEMS, TARGETS, Target
+
+# A driver's result, the resource usage, and the keys "case", "system" and "round".
+Sample = dict[str, Any]
+METRICS = {
+    "rate": "messages/s",
+    "p50_ms": "p50 ms",
+    "p99_ms": "p99 ms",
+    "server_cpu_us": "server CPU µs/message",
+    "client_cpu_us": "client CPU µs/message",
+    "broker_cpu_percent": "broker CPU % of a core",
+    "broker_rss_mb": "peak broker RSS MB",
+    "other_cpu_percent": "other CPU % of a core",
+}
+
+
+@dataclass(frozen=True)
+class Spread:
+    median: float
+    low: float
+    high: float
+
+    def __str__(self) -> str:
+        return number(self.median) + (f" ({number(self.low)}–{number(self.high)})" if self.low != self.high else "")
+
+
+@dataclass(frozen=True)
+class Verdict:
+    target: Target
+    value: Spread | None
+    # The best reference: its name, its figure, and the ratios of the rounds.
+    reference: str | None
+    reference_value: Spread | None
+    ratio: Spread | None
+    result: str
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+def spread(values: Iterable[float]) -> Spread | None:
+    ordered = sorted(values)
+    return Spread(median(ordered), ordered[0], ordered[-1]) if ordered else None
+
+
+def figure(sample: Sample, metric: str) -> float | None:
+    if metric == "rate":
+        return sample["messages"] / sample["seconds"] if sample["case"] != "idle" else None
+    if metric.endswith("_cpu_us"):
+        return sample[metric.removesuffix("us") + "s"] * 1e6 / sample["messages"] if sample["messages"] else None
+    return sample.get(metric)
+
+
+def select(samples: list[Sample], case: str, system: str) -> list[Sample]:
+    return [sample for sample in samples if (sample["case"], sample["system"]) == (case, system)]
+
+
+def by_round(samples: list[Sample], case: str, system: str, metric: str) -> dict[int, float]:
+    return {sample["round"]: value for sample in select(samples, case, system) if (value := figure(sample, metric)) is not None}
+
+
+def judge(samples: list[Sample], target: Target) -> Verdict:
+    """Compare with the reference that has the best median, round by round, so that drift of the machine cancels."""
+    ours = by_round(samples, target.case, "raftmq", target.metric)
+    references = {key: rounds for key in target.references if (rounds := by_round(samples, *key, target.metric))}
+    name, theirs = None, {}
+    if references:
+        best = max if target.bound == "min" else min
+        case, system = best(references, key=lambda key: median(references[key].values()))
+        name, theirs = BY_NAME[case].title if system == "raftmq" else SYSTEMS[system], references[case, system]
+    value, ratio = spread(ours.values()), spread(ours[i] / theirs[i] for i in ours if theirs.get(i))
+    judged = ratio if target.references else value
+    errors = sum(sample["errors"] for sample in select(samples, target.case, "raftmq"))
+    if errors:
+        result = f"missed: {errors:,} errors"
+    elif judged is None:
+        result = "not measured"
+    elif judged.median < target.limit if target.bound == "min" else judged.median > target.limit:
+        result = "missed"
+    elif absent := [SYSTEMS[system] for case, system in target.references if (case, system) not in references]:
+        result = f"incomplete: no {', '.join(absent)}"
+    else:
+        result = "met"
+    if their_errors := sum(sample["errors"] for key in references for sample in select(samples, *key)):
+        result += f"; references had {their_errors:,} errors"
+    return Verdict(target, value, name, spread(theirs.values()), ratio, result)
+
+
+def verdicts(samples: list[Sample]) -> list[Verdict]:
+    return [judge(samples, target) for target in TARGETS]
+
+
+def table(heading: list[str], rows: Iterable[Iterable[object]]) -> str:
+    lines = ["| " + " | ".join("" if cell is None else str(cell) for cell in row) + " |" for row in (heading, *rows)]
+    return "\n".join([lines[0], "|" + "---|" * len(heading), *lines[1:]])
+
+
+def target_table(samples: list[Sample]) -> str:
+    def row(verdict: Verdict) -> list[object]:
+        target = verdict.target
+        limit = f"{'≥' if target.bound == 'min' else '≤'} {target.limit:g}{' ×' if target.references else ''}"
+        reference = verdict.reference and f"{verdict.reference}: {verdict.reference_value}"
+        return [target.title, METRICS[target.metric], verdict.value, reference, verdict.ratio, limit, verdict.result]
+
+    rows = [row(verdict) for verdict in verdicts(samples) if select(samples, verdict.target.case, "raftmq")]
+    return table(["Case", "Figure", "RaftMQ", "Reference", "Ratio", "Target", "Result"], rows)
+
+
+def detail_table(samples: list[Sample]) -> str:
+    rows = []
+    for case in CASES:
+        for system in case.systems:
+            if selected := select(samples, case.name, system):
+                figures = {metric: spread(by_round(samples, case.name, system, metric).values()) for metric in METRICS}
+                cells = [value if metric == case.metric else value and number(value.median) for metric, value in figures.items()]
+                rows.append([case.title, SYSTEMS[system], *cells, f"{sum(sample['errors'] for sample in selected):,}"])
+    return table(["Case", "System", *METRICS.values(), "errors"], rows)
+
+
+def markdown(run: dict[str, Any], samples: list[Sample]) -> str:
+    about = "\n".join(f"- {name}: {value}" for name, value in run.items())
+    errors = [f"- {s['case']}, {SYSTEMS[s['system']]}, round {s['round']}: {s['errors']:,}, first `{s['error']}`" for s in samples if s["errors"]]
+    sections = ["# Benchmark results", about, "Medians of the rounds, with their range in parentheses.",
+                "## Targets", target_table(samples), "## All figures", detail_table(samples)]
+    return "\n\n".join(sections + (["## Errors", "\n".join(errors)] if errors else [])) + "\n"
+
+
+def progress(sample: Sample) -> str:
+    metrics = dict.fromkeys([BY_NAME[sample["case"]].metric, "rate", "p50_ms", "server_cpu_us", "client_cpu_us"])
+    figures = [f"{METRICS[metric]} {number(value)}" for metric in metrics if (value := figure(sample, metric)) is not None]
+    errors = [f"{sample['errors']:,} errors: {sample['error']}"] if sample["errors"] else []
+    return f"round {sample['round']}  {sample['system']:16} {sample['case']:24} {', '.join(figures + errors)}"

@@ -1,0 +1,81 @@
+//! Workloads that use mq-client with its default settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use mq_bench::deliveries::{self, Deliveries};
+use mq_bench::load::{self, Sender};
+use mq_bench::meter::Report;
+use mq_client::{Client, FilterExpression, Message, Producer};
+use mq_protocol::v2::MessageType;
+
+use crate::{Options, resources};
+
+const FILL_IN_FLIGHT: u32 = 1024;
+
+struct Sends {
+    producer: Producer,
+    topics: Vec<String>,
+}
+
+impl Sends {
+    fn new(client: &Client, options: &Options) -> Result<Self> {
+        let topics = (0..options.topics).map(|index| resources::name(options, index)).collect();
+        Ok(Self { producer: client.producer().build()?, topics })
+    }
+}
+
+impl Sender for Sends {
+    async fn send(&self, number: u64, body: Bytes) -> Result<()> {
+        self.producer.send(Message::new(&self.topics[number as usize % self.topics.len()], body)).await?;
+        Ok(())
+    }
+}
+
+pub(crate) async fn send(options: &Options) -> Result<Report> {
+    let client = resources::create(options, MessageType::Normal, 0).await?;
+    options.measure(Sends::new(&client, options)?).await
+}
+
+pub(crate) async fn drain(options: &Options) -> Result<Report> {
+    let client = resources::create(options, MessageType::Normal, options.groups).await?;
+    let (bodies, counts) = (options.bodies(true), options.drain_counts());
+    load::fill(Arc::new(Sends::new(&client, options)?), &bodies, counts.0, FILL_IN_FLIGHT).await?;
+    let consume = |group, deliveries| consume(options, group, deliveries);
+    deliveries::drain(&bodies, counts, options.groups, consume).await
+}
+
+pub(crate) async fn end_to_end(options: &Options) -> Result<Report> {
+    let rate = options.rate.context("end-to-end needs --rate")?;
+    let client = resources::create(options, MessageType::Normal, 1).await?;
+    let (sender, bodies) = (Arc::new(Sends::new(&client, options)?), options.bodies(true));
+    let consume = |deliveries| consume(options, 0, deliveries);
+    deliveries::end_to_end(sender, &bodies, options.window(), rate, consume).await
+}
+
+/// Starts one consumer with its own connections, as in a separate application.
+fn consume(options: &Options, group: u32, deliveries: Arc<Deliveries>) -> Result<()> {
+    let client = Client::builder().name_servers(&options.address).build()?;
+    let consumer = client.simple_consumer(resources::name(options, group));
+    let consumer =
+        Arc::new(consumer.subscribe(resources::name(options, 0), FilterExpression::all()).build()?);
+    for _ in 0..16 {
+        let (consumer, deliveries) = (consumer.clone(), deliveries.clone());
+        tokio::spawn(async move {
+            loop {
+                let messages =
+                    match consumer.receive(32, Duration::from_secs(60), Duration::from_secs(10)).await {
+                        Ok(messages) => messages,
+                        Err(error) => return deliveries.failed(error),
+                    };
+                messages.iter().for_each(|message| deliveries.received(message.body()));
+                for outcome in consumer.ack_all(&messages).await {
+                    outcome.map_or_else(|error| deliveries.failed(error), |()| deliveries.acked());
+                }
+            }
+        });
+    }
+    Ok(())
+}
